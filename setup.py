@@ -30,15 +30,18 @@ COMPILED_FILES = (
     "nbdserver/transmission.py",
     *("repl/core/barrier.py", "repl/core/blockmap.py", "repl/core/changes.py"),
     *("repl/core/commits.py", "repl/core/intents.py", "repl/core/invariants.py"),
-    "repl/core/outbox.py",
-    "repl/core/receiver.py",
+    *("repl/core/absence.py", "repl/core/departure.py", "repl/core/liveness.py"),
+    *("repl/core/outbox.py", "repl/core/receiver.py"),
     *("repl/core/roles.py", "repl/core/room.py", "repl/core/routing.py", "repl/core/session.py"),
     *("repl/core/source.py", "repl/core/spans.py", "repl/core/volume.py"),
     *("repl/core/unsynced.py", "repl/core/wire.py", "repl/core/writes.py"),
     *("repl/link/connection.py", "repl/link/drain.py"),
     *("repl/node/applying.py", "repl/node/copying.py", "repl/node/engine.py"),
-    *("repl/node/reading.py", "repl/node/writing.py"),
+    *("repl/node/clock.py", "repl/node/reading.py", "repl/node/writing.py"),
 )
+#: Without these each call from one compiled function to another goes through the dynamic linker's
+#: table, and none is inlined.
+DIRECT_CALLS = ("-fvisibility=hidden", "-fno-plt")
 #: The steps of an installation that compile: not those for metadata, nor an editable one's.
 BUILDS = frozenset({"build", "build_ext", "bdist_wheel"})
 
@@ -59,6 +62,8 @@ def extensions() -> list[Extension]:
     # A library that is not installed while the package is built is as good as untyped.
     flags = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
     found = mypycify([*flags, *COMPILED_FILES], opt_level="2", debug_level="0")
+    for extension in found:
+        extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
     return found
 
 
