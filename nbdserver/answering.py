@@ -142,14 +142,14 @@ class AnsweringHalf(ClientSocket):
         are of this connection; return the index behind them. LocalError if that is none."""
         if requests[first].connection is not self:
             raise LocalError("a request was answered twice, or on another connection")
-        add_success, done, closed = self._replies.add_success, self._done, self._closed
+        replies, closed = self._replies, self._closed
         for index in range(first, len(requests)):
             request = requests[index]
             if request.connection is not self:
                 return index
             if not closed:
-                add_success(request)
-            done(request)
+                replies.add_success(request)
+            self._done(request)
         return len(requests)
 
     def reply_sparse(

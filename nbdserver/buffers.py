@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Callable
+from typing import Final
 
 from nbdserver.errors import LocalError
 from nbdserver.protocol import PAYLOAD_BYTES_MAX, REQUEST_BYTES
 
 # One payload of 1 MiB and the headers around it fit, so that a stream of such writes, which is
 # what kernels and copy tools send, needs no larger chunk.
-CHUNK_BYTES = (1 << 20) + 4096
+CHUNK_BYTES: Final = (1 << 20) + 4096
 CHUNK_BYTES_MAX = PAYLOAD_BYTES_MAX + REQUEST_BYTES + 4096
 #: What counts as going on while others wait for bytes.
 CONTENDED_STEP_BYTES = 1 << 20

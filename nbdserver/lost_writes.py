@@ -48,7 +48,7 @@ class LostWrites:
             *(ctypes.c_int(fd), ctypes.c_int64(_NOWHERE)),
             *(ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)),
         )
-        self._block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
+        self.block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
         self._looks = threading.Lock()
         self.found = False
 
@@ -67,7 +67,7 @@ class LostWrites:
 
     def look_before_write(self, offset: int, length: int) -> bool:
         """As `look`, if this range has a part of a block: the system reads the rest of that."""
-        return bool(offset % self._block_bytes or length % self._block_bytes) and self.look()
+        return bool(offset % self.block_bytes or length % self.block_bytes) and self.look()
 
     def close(self) -> None:
         """Let go of the file."""

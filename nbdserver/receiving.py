@@ -6,14 +6,16 @@ of a request that straddles the end of a chunk, once. Parsing is the subclasses'
 
 from __future__ import annotations
 
+from typing import Final
+
 from nbdserver.buffers import CHUNK_BYTES, Chunk, ChunkPool
 
 # Below this a receive would mostly pay for the system call, so the next chunk is begun.
-ROOM_BYTES_MIN = 32 << 10
+ROOM_BYTES_MIN: Final = 32 << 10
 # From here on it pays to end a receive at the end of a request, so that none straddles a chunk.
-LARGE_REQUEST_BYTES = 64 << 10
+LARGE_REQUEST_BYTES: Final = 64 << 10
 # On a boundary the next request is expected to be as large as the last one, up to this.
-EXPECTED_REQUEST_BYTES_MAX = 4 << 20
+EXPECTED_REQUEST_BYTES_MAX: Final = 4 << 20
 
 
 class ReceiveWindow:

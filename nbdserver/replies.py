@@ -185,7 +185,8 @@ class ReplyQueue:
     def _send_some(self, sock: socket.socket) -> int:
         pieces = cast("list[Data]", self.pieces)
         if not self._has_data:
-            pieces[:] = [b"".join(pieces)]
+            if len(pieces) > 1:
+                pieces[:] = [b"".join(pieces)]
             return sock.send(pieces[0])
         return sock.sendmsg(pieces if len(pieces) <= IOVECS_MAX else pieces[:IOVECS_MAX])
 

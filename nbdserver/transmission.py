@@ -15,7 +15,8 @@ Spec: proto.md, "Transmission phase", "Request types", "Command flags".
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
 
 from nbdserver.buffers import ChunkPool
 from nbdserver.errors import TransmissionViolation
@@ -37,6 +38,11 @@ from nbdserver.terms import Terms
 
 if TYPE_CHECKING:
     from nbdserver.connection import Connection
+
+#: With the types of what it returns: compiled code reckons with these numbers by itself then.
+_unpack: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
+    REQUEST.unpack_from
+)
 
 
 class RequestReader(ReceiveWindow):
@@ -107,11 +113,11 @@ class RequestReader(ReceiveWindow):
         view, position, end = chunk.view, self._start, self._end
         size, longest = self._size_bytes, self._payload_bytes_max
         fast_command_max = self._fast_command_max
-        connection, unpack, append = self._connection, REQUEST.unpack_from, requests.append
+        connection = self._connection
         bytes_left, read_bytes_left = bytes_max, read_bytes_max
         wanted = self._wanted_bytes if position == end else REQUEST_BYTES
         while end - position >= REQUEST_BYTES:
-            magic, flags, command, cookie, offset, length = unpack(view, position)
+            magic, flags, command, cookie, offset, length = _unpack(view, position)
             if not (
                 command <= fast_command_max
                 and flags <= NBD_CMD_FLAG_FUA
@@ -143,7 +149,8 @@ class RequestReader(ReceiveWindow):
                 position = body + length
                 chunk.holders += 1
                 payload = view[body:position]
-                append(Request(connection, command, flags, cookie, offset, length, payload, chunk))
+                write = Request(connection, command, flags, cookie, offset, length, payload, chunk)
+                requests.append(write)
                 continue
             wanted = REQUEST_BYTES
             if command == NBD_CMD_READ:
@@ -154,9 +161,9 @@ class RequestReader(ReceiveWindow):
                 read_bytes_left -= length
             position += REQUEST_BYTES
             if command == NBD_CMD_BLOCK_STATUS:
-                append(self._status(flags, cookie, offset, length))
+                requests.append(self._status(flags, cookie, offset, length))
                 continue
-            append(Request(connection, command, flags, cookie, offset, length))
+            requests.append(Request(connection, command, flags, cookie, offset, length))
         self.taken_bytes = bytes_max - bytes_left
         self.taken_read_bytes = read_bytes_max - read_bytes_left
         self._rest_at(position, wanted)

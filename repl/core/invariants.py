@@ -38,6 +38,6 @@ def replies_may_leave(box: Outbox, stored: Facts) -> None:
     """Assert what a client's answer rests on: the stored record says that this node serves."""
     if not box.replies:
         return
-    serves = stored.is_primary and stored.generation.primary == stored.node_id
+    serves = stored.is_primary and stored.lineage[0].primary == stored.node_id
     assert serves, "the ordering law: an answer before the role is stored"
     assert not stored.inconsistent, "the ordering law: an answer from half a copy"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from repl.core import chronicle, contact, lineage
 from repl.core import hello as hellos
@@ -33,7 +33,8 @@ REST_BYTES = 512 << 20
 _RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _WITH_PAYLOAD = frozenset({Type.WRITE, Type.RESYNC_WRITE})
 _ZEROING = frozenset({Type.ZERO, Type.RESYNC_ZERO})
-_WRITE = Type.WRITE
+_WRITE: Final = Type.WRITE
+_TARGET: Final = Phase.TARGET
 
 
 class Receiver:
@@ -87,7 +88,7 @@ class Receiver:
         if self._held or self._inbox or not session.receiving:
             return first
         generation, size_bytes, name = self._generation(), volume.size_bytes, session.name
-        touch, queue = volume.intents.touch, volume.outbox.apply.append
+        intents, jobs = volume.intents, volume.outbox.apply
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
             kind, number, offset, length, its_generation, flags, payload = frames[index]
@@ -103,11 +104,11 @@ class Receiver:
             seq = number
             index += 1
             job = (name, _WRITE, seq, offset, length, flags, payload)
-            if not touch(offset, length, seq):
+            if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
                 break
             self._unsynced.add(offset, length)
-            queue(job)
+            jobs.append(job)
             self._queued_seq = seq
         self._last_seq = seq
         return index
@@ -158,7 +159,7 @@ class Receiver:
     def _sync_is_due(self) -> bool:
         if self._queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
             return True
-        if self._session.phase is Phase.TARGET:
+        if self._session.phase is _TARGET:
             return self._unsynced.is_much_for_a_copy
         return self._unsynced.is_much
 
@@ -252,8 +253,7 @@ class Receiver:
             # Whether it may be applied at all is judged in its turn.
             writes = kind in _WITH_PAYLOAD or kind in _ZEROING
             if writes and 0 < length <= volume.size_bytes - offset:
-                ahead_extents = self._ahead_extents(kind)
-                ready = volume.intents.touch(offset, length, seq, ahead_extents) and ready
+                ready &= volume.intents.touch(offset, length, seq, self._ahead_extents(kind))
         self._marked_ahead = len(self._inbox)
         job, self._cold = self._cold, None
         if job is not None:

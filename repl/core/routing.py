@@ -6,7 +6,7 @@ may hold them; the others act at once. Raises `PeerError` for what breaks the pr
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from repl.core import chronicle, contact
 from repl.core.states import Phase
@@ -53,8 +53,8 @@ def route(volume: Volume, peer: str, frames: list[Frame]) -> None:
         index += 1
 
 
-_DOWN = Phase.DOWN
-_WRITE = Type.WRITE
+_DOWN: Final = Phase.DOWN
+_WRITE: Final = Type.WRITE
 
 
 def _route(volume: Volume, session: Session, frame: Frame) -> None:

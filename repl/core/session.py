@@ -438,9 +438,9 @@ class Session:
                 self.volume.writes.applied_there(self.name, applied)
             left = applied < self.sent_seq
             self.live.unapplied_since_s = self.volume.now if left else None
-            awaiting, one_done = self.awaiting, self.volume.writes.one_done
+            awaiting, writes = self.awaiting, self.volume.writes
             while awaiting and awaiting[0][0] <= applied:
-                one_done(awaiting.popleft()[1])
+                writes.one_done(awaiting.popleft()[1])
         if durable > self.durable_seq:
             self.durable_seq = durable
             # Under load a newer sync is always asked for; each one that ends is an answer.

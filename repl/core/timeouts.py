@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 #: A longer pause between two turns is this node's own absence. Far below what anybody needs to
 #: notice it and to promote a peer in its place; the price of a false alarm is one ping.
-AWAY_S = 0.5
+AWAY_S: Final = 0.5
 #: Connecting and shaking hands go on over a shorter one: it takes nothing of the time to meet.
 SHORT_S = 1.0
 

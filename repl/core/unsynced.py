@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 #: Unsynced data that starts a sync without being asked (design §7): the kernel's cache stays well
 #: below where it makes writers wait, and little is copied again after the loss of a node.
 BACKGROUND_SYNC_BYTES = 512 << 20
 #: The same where a copy is received. Its disk has work all the time then, instead of much at the
 #: end. A metadata commit that a client's write waits for meets a sync more often, but a short one.
 COPY_SYNC_BYTES = 32 << 20
-_EXTENT_SHIFT = 20
+_EXTENT_SHIFT: Final = 20
 
 
 class Unsynced:

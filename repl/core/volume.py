@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from repl.core import adopting, chronicle, contact, invariants, pacing, routing, splitbrain
 from repl.core.absence import Absence
@@ -35,7 +35,7 @@ from repl.core.writes import ClientWrites
 from repl.events import Note, event
 
 #: Looked up every turn: an attribute of an enumeration costs several times more.
-_DOWN = Phase.DOWN
+_DOWN: Final = Phase.DOWN
 
 
 class Volume:

@@ -27,8 +27,10 @@ HEADER: Final = struct.Struct(">2sBBIQQQQII")
 HEADER_BYTES: Final = 48
 assert HEADER.size == HEADER_BYTES
 _UNCHECKED_BYTES = HEADER_BYTES - 4
-_CHECKSUM: Final = struct.Struct(">I")
-_HEADER_BODY: Final = struct.Struct(">2sBBIQQQQI")
+_pack_checksum: Final = struct.Struct(">I").pack
+_pack_header_body: Final = struct.Struct(">2sBBIQQQQI").pack
+_unpack_header: Final = HEADER.unpack_from
+_crc32c: Final = crc32c
 DIGEST_BYTES = 16
 #: A verified frame: (type, seq, offset, length, generation, flags, payload).
 Frame = tuple["Type", int, int, int, int, int, object]
@@ -140,13 +142,13 @@ def encode_header(
     flags: int = 0,
 ) -> bytes:
     """Return the 48 bytes that go before `payload`; the checksum covers both."""
-    body = _HEADER_BODY.pack(
+    body = _pack_header_body(
         MAGIC, VERSION, kind, len(payload), seq, offset, length, generation, flags
     )
-    checksum = crc32c(body)
+    checksum = _crc32c(body)
     if payload:
-        checksum = crc32c(payload, checksum)
-    return body + _CHECKSUM.pack(checksum)
+        checksum = _crc32c(payload, checksum)
+    return body + _pack_checksum(checksum)
 
 
 def decode_header(buffer: bytes | bytearray | memoryview, start: int = 0) -> Header:
@@ -182,9 +184,9 @@ def verify(
     start: int = 0,
 ) -> None:
     """Raise `PeerError` unless the checksum covers header (at `start` in `buffer`) and payload."""
-    checksum = crc32c(memoryview(buffer)[start : start + _UNCHECKED_BYTES])
+    checksum = _crc32c(memoryview(buffer)[start : start + _UNCHECKED_BYTES])
     if header.payload_bytes:
-        checksum = crc32c(payload, checksum)
+        checksum = _crc32c(payload, checksum)
     if checksum != header.checksum:
         raise PeerError(f"a {header.type.name} frame's checksum is wrong")
 
@@ -193,10 +195,11 @@ def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame]
     """Return the verified frames that lie whole between `start` and `end`, and where the rest
     begins. Payloads are slices of `buffer`. Raises `PeerError` for a broken one."""
     frames: list[Frame] = []
-    unpack, write, ack = HEADER.unpack_from, _WRITE, _ACK
+    write, ack = _WRITE, _ACK
+    payload_bytes: int  # compiled code reckons with it by itself then
     while end - start >= HEADER_BYTES:
         magic, version, kind, payload_bytes, seq, offset, length, generation, flags, checksum = (
-            unpack(buffer, start)
+            _unpack_header(buffer, start)
         )
         known = write
         # The two of every write, the rest with care.
@@ -211,9 +214,9 @@ def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame]
         if stop > end:
             break
         payload = buffer[body:stop]
-        found = crc32c(buffer[start : body - 4])
+        found = _crc32c(buffer[start : body - 4])
         if payload_bytes:
-            found = crc32c(payload, found)
+            found = _crc32c(payload, found)
         if found != checksum:
             raise PeerError(f"a {known.name} frame's checksum is wrong")
         frames.append((known, seq, offset, length, generation, flags, payload))

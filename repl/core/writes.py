@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from repl.core.barrier import Barrier, Waiter
 from repl.core.facts import Facts
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from repl.core.volume import Volume
 
 #: Looked up for every write: an attribute of an enumeration costs several times more.
-_WRITE = WriteKind.WRITE
-_WRITE_FRAME = Type.WRITE
+_WRITE: Final = WriteKind.WRITE
+_WRITE_FRAME: Final = Type.WRITE
 
 #: Behind every frame: the peer has not been told the end of its copy yet.
 END_NOT_TOLD = 1 << 62
@@ -315,8 +315,12 @@ class ClientWrites:
         if volume.intents.touch(write.offset, write.length, write.number):
             self._launch(write)
         else:
-            epoch = self._epoch
-            volume.commit_intents(lambda: self._launch(write) if epoch == self._epoch else None)
+            self._launch_once_marked(write)
+
+    def _launch_once_marked(self, write: Write) -> None:
+        # Apart, because every call of a function pays for the closures in it.
+        volume, epoch = self._volume, self._epoch
+        volume.commit_intents(lambda: self._launch(write) if epoch == self._epoch else None)
 
     def _launch(self, write: Write) -> None:
         volume = self._volume
@@ -325,7 +329,7 @@ class ClientWrites:
         write.waiting = 1
         for session in volume.sessions.values():
             replicate(session, write)
-        assert write.waiting >= len(volume.facts.generation.members), "G2: one is not waited for"
+        assert write.waiting >= len(volume.facts.lineage[0].members), "G2: one is not waited for"
         assert volume.intents.durable(write.offset, write.length), "data before its intent"
         volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
 

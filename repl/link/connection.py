@@ -14,7 +14,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from repl.core import wire
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
@@ -29,7 +29,7 @@ SOCKET_BUFFER_BYTES = 4 << 20
 SO_SNDBUFFORCE = 32
 SO_RCVBUFFORCE = 33
 #: Buffers per sendmsg (Linux IOV_MAX).
-BUFFERS_PER_SEND = 1024
+BUFFERS_PER_SEND: Final = 1024
 
 
 class Owner(Protocol):
@@ -94,7 +94,7 @@ class PeerConnection:
         """Some times a second: see how fast the link is."""
         self._drain.look(now_s, self.sent_bytes, self.unsent_bytes)
 
-    def send(self, pieces: Sequence[bytes | memoryview], owners: Sequence[Owner] = ()) -> None:
+    def send(self, pieces: list[bytes | memoryview], owners: Sequence[Owner] = ()) -> None:
         """Send the pieces, behind what is queued: once per turn.
 
         What the kernel does not take now follows when it does, and the owners of the pieces are
@@ -103,7 +103,8 @@ class PeerConnection:
         if self.closed:
             return
         self._outgoing += pieces
-        self._queued_bytes += sum(map(len, pieces))
+        for piece in pieces:
+            self._queued_bytes += len(piece)
         if not self._writing:
             self._send()
         if owners and self._outgoing:

@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable
 from functools import cache
 from hashlib import blake2b
-from typing import Protocol
+from typing import Final, Protocol
 
 from repl.core.facts import Maps
 from repl.core.outbox import ApplyJob
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
 from repl.store.backing import NO_ROOM, Backing
 
-_WRITES = (Type.WRITE, Type.RESYNC_WRITE)
+_WRITES: Final = (Type.WRITE, Type.RESYNC_WRITE)
 
 
 class Core(Protocol):

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final, cast
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
@@ -48,7 +48,7 @@ from repl.store.open import Store
 
 TICK_S = 0.2
 #: Turns longer than this are counted and shown.
-SLOW_TURN_S = 0.1
+SLOW_TURN_S: Final = 0.1
 #: How long a turn may apply a peer's frames before the rest waits for the next one.
 APPLY_SLICE_S = 0.05
 #: How often a disk without room is tried again.
@@ -184,12 +184,12 @@ class Engine:
         self.run()
 
     def _feed(self, requests: Sequence[Request]) -> None:
-        volume, write, plain = self.volume, self.volume.client_write, WriteKind.WRITE
+        volume, plain = self.volume, WriteKind.WRITE
         for request in requests:
             command = request.command
             if command == NBD_CMD_WRITE:
                 fua = request.flags & NBD_CMD_FLAG_FUA != 0
-                write(request, plain, request.offset, request.length, fua)
+                volume.client_write(request, plain, request.offset, request.length, fua)
             elif command == NBD_CMD_FLUSH:
                 volume.client_flush(request)
             elif command == NBD_CMD_WRITE_ZEROES or (
@@ -211,13 +211,8 @@ class Engine:
             return
         self._reader.forget_holes()
         self._copier.forget_holes()
-        self.volume.client_write(
-            request,
-            WriteKind.TRIM if punch else WriteKind.ZERO,
-            request.offset,
-            request.length,
-            bool(flags & NBD_CMD_FLAG_FUA),
-        )
+        kind, fua = WriteKind.TRIM if punch else WriteKind.ZERO, bool(flags & NBD_CMD_FLAG_FUA)
+        self.volume.client_write(request, kind, request.offset, request.length, fua)
 
     def disconnected(self, connection: Connection) -> None:
         """A client is gone; its requests in flight are finished, unanswered."""
@@ -351,7 +346,8 @@ class Engine:
             self._commit(box.commit)
         for name, jobs in box.send.items():
             self._send(name, jobs)
-        self._answer_clients(box)  # before any disk can hold them up, or fail
+        if box.replies or box.reads:
+            self._answer_clients(box)  # before any disk can hold them up, or fail
         if box.disk:
             self._writer.write(box.disk)
         if box.apply:
@@ -444,23 +440,23 @@ class Engine:
                 payload = self._copier.take(source, owners)
             elif source is not None:
                 payload = source
-            header = wire.encode_header(kind, payload, seq, offset, length, generation, flags)
-            pieces.append(header)
+            pieces.append(wire.encode_header(kind, payload, seq, offset, length, generation, flags))
             if payload:
                 pieces.append(payload)
         peer.send(pieces, owners)
 
     def _answer_clients(self, box: Outbox) -> None:
-        if (box.replies or box.reads) and volume_now_s() - self.volume.now > AWAY_S:
+        if volume_now_s() - self.volume.now > AWAY_S:
             # What this turn did until here took so long that another node may be primary.
             self._now()
             self.volume.absence.answer_late(box.replies, box.reads)
             return
         self.volume.absence.answers_leave(box.replies)
         answered: set[Connection] = set()
-        replies, index = box.replies, 0
+        replies, index = cast("Sequence[Request]", box.replies), 0
         while index < len(replies):
-            connection = replies[index].connection  # type: ignore[attr-defined]
+            connection = replies[index].connection
+            assert connection is not None
             index = connection.reply_done(replies, index)
             answered.add(connection)
         for request in box.reads:

@@ -86,13 +86,15 @@ class Reader:
             answered.add(connection)
         else:
             assert request.command == NBD_CMD_CACHE, request
-            length = min(request.length, CACHE_BYTES_MAX)
-            self._threads.run(
-                self._backing.prefetch,
-                request.offset,
-                length,
-                done=lambda _result, error: self._read_ahead(request, error),
-            )
+            self._prefetch(request)
+
+    def _prefetch(self, request: Request) -> None:
+        self._threads.run(
+            self._backing.prefetch,
+            request.offset,
+            min(request.length, CACHE_BYTES_MAX),
+            done=lambda _result, error: self._read_ahead(request, error),
+        )
 
     def met_old_data(self) -> bool:
         """To be asked before what `answer` read is sent; if so, this copy is failed.

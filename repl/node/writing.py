@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from repl.core.outbox import DiskJob, Op, WriteKind
 from repl.store.backing import NO_ROOM, Backing
@@ -20,7 +20,7 @@ ZERO_IN_TURN_BYTES = 8 << 20
 #: Buffers of adjacent writes that go down in one call.
 BUFFERS_PER_CALL = 256
 
-_WRITE = WriteKind.WRITE
+_WRITE: Final = WriteKind.WRITE
 
 
 class Core(Protocol):

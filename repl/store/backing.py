@@ -180,7 +180,8 @@ class Backing:
         """Write one buffer at `offset`; raise OSError."""
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
-        self._refuse_to_fill_up(offset, length)
+        if offset % self.lost.block_bytes or length % self.lost.block_bytes:
+            self._refuse_old_data()  # as `_refuse_to_fill_up`, without two calls for every write
         if os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
 

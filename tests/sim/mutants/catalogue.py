@@ -72,8 +72,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "apply-a-run-of-writes-without-intents",
         "repl/core/receiver.py",
-        "if not touch(offset, length, seq):",
-        "if not touch(offset, length, seq) and not length:",
+        "if not intents.touch(offset, length, seq):",
+        "if not intents.touch(offset, length, seq) and not length:",
         Rule.ORDER,
         quick=True,
     ),
