@@ -24,7 +24,7 @@ CODES: dict[str, str] = {
     "PERMISSION": "This user may not do that.",
     "ADDRESS_IN_USE": "Another process listens on the address or socket.",
     "STATE_DIR_IN_USE": "Another repld uses this state directory.",
-    "CALLER_GONE": "Nobody waits for the order any more; it was not carried out.",
+    "CALLER_GONE": "Nobody is seen to wait for the order any more; it was not carried out.",
     "VOLUME_BUSY": "Another role change of this volume is in progress.",
     "BACKING_MISSING": "Metadata exists, the backing does not: nothing is created in its place.",
     "BACKING_UNREADABLE": "The backing cannot be opened.",

@@ -123,7 +123,14 @@ class Worker:
         """`caller_fd`: the connection to whoever gave an order that is void without them."""
         verb, args = message["verb"], message["args"]
         if caller_fd is None:
-            return await volume.request(verb, args)
+            if not message.get("needs_caller"):
+                return await volume.request(verb, args)
+            raise Refused(
+                f"{verb} was not carried out.",
+                "the volume's worker is out of file descriptors, and cannot see who waits for it",
+                "close NBD clients or raise the limit on open files (LimitNOFILE), then again",
+                code="CALLER_GONE",
+            )
         with contextlib.closing(Caller(caller_fd, message["until_s"])) as caller:
             if caller.waits():
                 try:

@@ -236,7 +236,8 @@ class WorkerProcess:
             message = {"kind": "request", "id": number, "verb": verb, "args": args}
             # Both processes may stand still now, and go on when the caller has turned elsewhere.
             caller_fds = () if caller_fd is None else (caller_fd,)
-            if not run.channel.send(message | {"until_s": until_s}, *caller_fds):
+            message |= {"until_s": until_s, "needs_caller": bool(caller_fds)}
+            if not run.channel.send(message, *caller_fds):
                 raise self._silence("its worker process takes no more messages")
             async with asyncio.timeout_at(deadline_s):
                 return await reply

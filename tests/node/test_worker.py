@@ -66,7 +66,7 @@ def test_order_is_void_when_its_giver_hung_up_or_its_time_is_over(
 
         async def ordered(verb: str, until_s: float, *fds: int) -> Message:
             order = {"kind": "request", "id": 1, "verb": verb, "args": {}, "until_s": until_s}
-            channel.send(order, *fds)
+            channel.send(order | {"needs_caller": verb != "demote"}, *fds)
             return await replies.get()
 
         async with asyncio.timeout(DEADLINE_S):
@@ -75,9 +75,12 @@ def test_order_is_void_when_its_giver_hung_up_or_its_time_is_over(
             RecordingVolume.giver = giver
             given_up = await ordered("continue", now_s + DEADLINE_S, connection.fileno())
             nobodys = await ordered("promote", now_s + DEADLINE_S, connection.fileno())
+            # A process that is out of descriptors gets the message without its one.
+            unseen = await ordered("promote", now_s + DEADLINE_S)
             taken_back = await ordered("demote", now_s - 0.1)
         connection.close()
         assert {each["error"]["code"] for each in (late, given_up, nobodys)} == {"CALLER_GONE"}
+        assert "out of file descriptors" in unseen["error"]["why"]
         assert in_time["result"] == {"asked": ["promote"]}
         assert taken_back["result"] == {"asked": ["promote", "demote"]}
         assert not serving.finished.done()
