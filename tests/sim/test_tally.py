@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import py_compile
-import shutil
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -17,11 +14,9 @@ import tests.sim.run
 import tests.sim.tally
 from tests.sim.run import main
 from tests.sim.scenario import Outcome
+from tests.sim.source_copy import copy_sources, said_in
 from tests.sim.swarm import SUMMED, Totals, run_batch
 from tests.sim.tally import Tally, TallyError, counted_sources, digest_of_sources
-
-#: Where these modules come from: the sources, or a compiled tree that has them beside its modules.
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_two_sittings_are_one_swarm(tmp_path: Path) -> None:
@@ -76,21 +71,7 @@ def test_the_core_the_store_and_the_simulator_are_the_sources() -> None:
 
 @pytest.fixture
 def copied(tmp_path: Path) -> Path:
-    """The sources of the product and the simulator, in a folder of their own, not compiled."""
-    made = tmp_path / "copied"
-    left_out = shutil.ignore_patterns("__pycache__", "*.so")
-    shutil.copytree(ROOT / "repl", made / "repl", ignore=left_out)
-    shutil.copytree(ROOT / "tests" / "sim", made / "tests" / "sim", ignore=left_out)
-    shutil.copy(ROOT / "tests" / "__init__.py", made / "tests")
-    return made
-
-
-def said_in(folder: Path, program: str) -> str:
-    """What a fresh process prints that has its modules from the folder."""
-    command = [sys.executable, "-c", program]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    return copy_sources(tmp_path)
 
 
 SAY_DIGEST = "from tests.sim.tally import digest_of_sources; print(digest_of_sources())"
