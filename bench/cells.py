@@ -137,7 +137,7 @@ def pair_rows(
         _row("write-4k-2x32", replace(WRITE, connections=2), short, "two connections"),
         _row("write-4k-4x32", replace(WRITE, connections=4), short, "four connections"),
         _row("flush-each", replace(WRITE_1, flush_every=1), short, "a flush after each"),
-        _row("flush-32", replace(WRITE, flush_every=32), short, "a flush after every 32"),
+        _row("flush-32", replace(WRITE, flush_every=32), short, "flushes after every 32"),
         replace(
             _row("poured-write-4k-32", WRITE, short, "into what was written in 1 MiB pieces"),
             stage=Stage.POURED,

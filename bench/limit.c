@@ -206,13 +206,14 @@ static void serve_secondary(uint16_t port)
     struct buffer in = {.bytes = allocate(RECEIVE_BYTES)};
     while (receive(fd, &in)) {
         struct frame frame, ack = {.kind = FRAME_ACK};
+        bool flushes = false;
         while (in.end - in.start >= sizeof frame) {
             memcpy(&frame, in.bytes + in.start, sizeof frame);
             if (in.end - in.start < sizeof frame + frame.length)
                 break;
             unsigned char *payload = in.bytes + in.start + sizeof frame;
             if (frame.kind == FRAME_FLUSH) {
-                sync_file();
+                flushes = true;
             } else {
                 if (with_crc && crc32c(payload, frame.length) != frame.crc)
                     errx(1, "frame %llu is broken", (unsigned long long)frame.seq);
@@ -221,6 +222,8 @@ static void serve_secondary(uint16_t port)
             in.start += sizeof frame + frame.length;
             ack.seq = frame.seq;
         }
+        if (flushes)
+            sync_file();
         if (ack.seq)
             send_bytes(fd, &ack, sizeof ack);
     }
@@ -313,7 +316,8 @@ static size_t complete(const struct buffer *in, struct request *request)
     return in->end - in->start < bytes ? 0 : bytes;
 }
 
-/* First what goes to the secondary, in one call; then the local file, while it travels. */
+/* First what goes to the secondary, in one call; then the local file, while it travels. Flushes
+ * that came together share one sync on each of two nodes, as the product's do. */
 static void carry_out(struct client *client)
 {
     struct buffer *in = &client->in;
@@ -328,6 +332,7 @@ static void carry_out(struct client *client)
     }
     send_frames();
     in->start = first;
+    bool flushes = false;
     for (; (bytes = complete(in, &request)); in->start += bytes) {
         uint32_t length = be32toh(request.length);
         uint64_t offset = be64toh(request.offset);
@@ -335,7 +340,10 @@ static void carry_out(struct client *client)
         if (type == NBD_CMD_WRITE) {
             write_file(in->bytes + in->start + sizeof request, length, offset);
         } else if (type == NBD_CMD_FLUSH) {
-            sync_file();
+            if (peer_fd < 0)
+                sync_file();  /* its answer is queued below */
+            else
+                flushes = true;
         } else if (type == NBD_CMD_READ) {
             unsigned char *data = answer(client, request.cookie, length);
             if (pread(file_fd, data, length, (off_t)offset) != (ssize_t)length)
@@ -347,6 +355,8 @@ static void carry_out(struct client *client)
         if (type != NBD_CMD_READ && peer_fd < 0)
             answer(client, request.cookie, 0);
     }
+    if (flushes)
+        sync_file();
     send_answers(client);
 }
 
