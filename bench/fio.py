@@ -36,7 +36,8 @@ class Workload:
     connections: int = 1
     #: Share of reads, for a mixed pattern.
     read_percent: int | None = None
-    #: A flush after so many writes; 0 is never.
+    #: A flush after so many writes; 0 is never. Beyond depth 1 fio 3.33 sends one after another
+    #: until the first is answered.
     flush_every: int = 0
     #: Where the client's buffers begin: "mmap" with a page, as a kernel's and a virtual machine's
     #: do, "malloc" 16 bytes behind one (bench/README.md).
@@ -94,6 +95,8 @@ def arguments_for_each(
         "clat_percentiles": 0,
         "output-format": "json",
         "mem": workload.buffers,
+        # Other places each time: a sample that is taken again would find a cold volume warm.
+        "randrepeat": 0,
     }
     if workload.read_percent is not None:
         options["rwmixread"] = workload.read_percent

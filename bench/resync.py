@@ -13,6 +13,10 @@ from tests.pair import is_in_sync
 VOLUME = "r0"
 
 
+class EndedEarly(ContenderBroke):
+    """The copying did not last as long as the sample."""
+
+
 def is_copying(volume: Json) -> bool:
     """Whether the peer is being brought up to date."""
     (peer,) = volume["peers"]
@@ -36,7 +40,7 @@ def begin(served: Served, size_bytes: int) -> None:
 def end(served: Served) -> str:
     """Say how much was left to copy; wait until it is over.
 
-    Raises ContenderBroke if the copying ended before the sample: that would be another figure.
+    Raises EndedEarly if the copying ended before the sample: that would be another figure.
     """
     primary = served.nodes[0]
     try:
@@ -47,5 +51,5 @@ def end(served: Served) -> str:
     except (DeadlineMissed, AssertionError) as error:
         raise ContenderBroke(str(error)) from error
     if not is_copying(volume):
-        raise ContenderBroke("the resync ended before the sample did")
+        raise EndedEarly("the resync ended before the sample did")
     return f"{left_bytes >> 20} MiB left to copy at the end"

@@ -185,13 +185,23 @@ class Runner:
         return min(samples, key=lambda sample: sample.stolen_share)
 
     def _sample(self, row: Row, served: Served, repetition: int) -> Sample:
+        """Take one of the suite's length; a shorter one, which says so, where a machine is through
+        with the resync sooner."""
+        runtime_s = self._suite.runtime_s
+        while runtime_s > 1:
+            with contextlib.suppress(resync.EndedEarly):
+                return self._load(row, served, repetition, runtime_s)
+            runtime_s //= 2
+        return self._load(row, served, repetition, runtime_s)
+
+    def _load(self, row: Row, served: Served, repetition: int, runtime_s: int) -> Sample:
         size_bytes = self._sizes[row.stage]
         if row.resyncing:
             resync.begin(served, size_bytes)
         else:
             os.sync()
-        command = fio.arguments(row.workload, served.uri, size_bytes, self._suite.runtime_s)
-        deadline_s = self._suite.runtime_s + fio.DEADLINE_EXTRA_S
+        command = fio.arguments(row.workload, served.uri, size_bytes, runtime_s)
+        deadline_s = runtime_s + fio.DEADLINE_EXTRA_S
         accounting.reset_peaks(served.groups)
         peaks = [0]
 
@@ -212,7 +222,7 @@ class Runner:
             raise ContenderBroke(str(error)) from error
         note = poller.summary() if poller is not None else ""
         if row.resyncing:
-            note = resync.end(served)
+            note = f"{resync.end(served)} of {runtime_s} s"
         active_s = measured.runtime_s + fio.RAMP_MS / 1000
         return Sample(
             repetition=repetition,

@@ -48,10 +48,11 @@ class Verdict(enum.Enum):
 
 
 def verdict(ratio: Spread) -> Verdict:
-    """Judge a ratio of speeds: clear if its median is, or if every repetition says the same."""
-    if ratio.low > STEADY_RATIO or ratio.median > CLEAR_RATIO:
+    """Judge a ratio of speeds: clear if its median is, or if several repetitions all agree."""
+    repeated = ratio.low != ratio.high
+    if (repeated and ratio.low > STEADY_RATIO) or ratio.median > CLEAR_RATIO:
         return Verdict.FASTER
-    if ratio.high < 1 / STEADY_RATIO or ratio.median < 1 / CLEAR_RATIO:
+    if (repeated and ratio.high < 1 / STEADY_RATIO) or ratio.median < 1 / CLEAR_RATIO:
         return Verdict.SLOWER
     return Verdict.SAME
 

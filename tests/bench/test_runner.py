@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import fio, runner
+from bench import fio, resync, runner
 from bench.cells import QUICK, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders.limit import Limit
@@ -210,3 +210,22 @@ def test_sample_that_lost_least_to_the_host_counts_not_the_fastest(
     done = ran(suite_of("limit"), tmp_path, limit=Limit("limit", "limit", replicated=True))
     ((kept,),) = (cell.samples for cell in done.cells)
     assert (kept.iops, next(taken)) == (200.0, (0.0, 50.0))
+
+
+@pytest.mark.parametrize(("resync_s", "tried_s"), [(9, [5]), (3, [5, 2]), (0, [5, 2, 1])])
+def test_sample_is_shortened_until_the_resync_outlasts_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resync_s: int, tried_s: list[int]
+) -> None:
+    asked_s = []
+
+    def load(*arguments: int) -> Sample:
+        asked_s.append(arguments[-1])
+        if asked_s[-1] > resync_s:
+            raise resync.EndedEarly
+        return runs.sample(100.0)
+
+    monkeypatch.setattr(Runner, "_load", load)
+    suite = Suite("long", suite_of("limit").rows[:1], repetitions=1, runtime_s=5)
+    done = ran(suite, tmp_path, limit=Limit("limit", "limit", replicated=True))
+    assert asked_s == tried_s
+    assert (len(done.cells), len(done.breakages)) == ((1, 0) if resync_s else (0, 1))

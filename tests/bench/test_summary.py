@@ -74,3 +74,8 @@ def test_ratio_is_absent_without_anybody_to_compare_with() -> None:
 def test_row_without_ours_compares_nothing() -> None:
     run = run_of({"write-4k-32": {"limit": [1.0]}})
     assert row_comparisons(run, run.rows[0]) == []
+
+
+@pytest.mark.parametrize("ratio", [1.1, 0.9])
+def test_one_repetition_agrees_with_nothing(ratio: float) -> None:
+    assert verdict(Spread.of_ratios([ratio])) is Verdict.SAME
