@@ -29,6 +29,9 @@ JOBS ?= 2
 DURATION ?=
 ROUNDS ?=
 SEED ?=
+# How many samples of each figure a benchmark takes; none: as many as its suite says.
+REPETITIONS ?=
+REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo lint test test-all bench-quick bench bench-full bench-scale \
@@ -75,26 +78,26 @@ test-all: setup ## everything: about an hour on two quiet cores
 bench-quick: ## first speed figure: beside a C program and qemu's mirror, copies compared; 3 minutes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
-	@$(PYTHON) -m bench run quick
+	@$(PYTHON) -m bench run quick $(REPEATED)
 
 bench: ## about 70 cells in 15 minutes: build/bench/standard.{json,md,svg} (bench/README.md)
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
-	@$(PYTHON) -m bench run standard
+	@$(PYTHON) -m bench run standard $(REPEATED)
 
 bench-full: ## all rows on all who can take part, under two hours: build/bench/full.{json,md,svg}
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
-	@$(PYTHON) -m bench run full
+	@$(PYTHON) -m bench run full $(REPEATED)
 
 bench-scale: ## what grows with volumes, clients, dirty blocks; how long changes of state take
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
-	@$(PYTHON) -m bench scale
+	@$(PYTHON) -m bench scale $(REPEATED)
 
 bench-micro: setup ## what the Python between two system calls costs (bench/README.md)
 	@deploy/setup/compile.sh
-	@$(IN_COMPILED)$(PYTHON) -m pytest -q bench/micro.py bench/micro_nbd.py --benchmark-only \
+	@$(IN_COMPILED)$(PYTHON) -m pytest -q bench/micro*.py --benchmark-only \
 	  --benchmark-columns=min,median,ops
 
 sim: setup ## simulated faults until stopped, or make sim SEEDS=1..1000
