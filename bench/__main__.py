@@ -18,7 +18,19 @@ from typing import Any
 
 import click
 
-from bench import fio, machine, memory, plot, publish, report, results, runner, targets
+from bench import (
+    builds,
+    fio,
+    machine,
+    memory,
+    options,
+    plot,
+    publish,
+    report,
+    results,
+    runner,
+    targets,
+)
 from bench.cells import GIB, SUITES, Row, Suite
 from bench.contenders import CONTENDERS
 from bench.contenders.ours import commit_of
@@ -26,23 +38,6 @@ from bench.processes import unwind_on_signals
 from bench.results import ContenderFacts, Memory, RowFacts, Run
 from bench.scale import measuring, tables
 from tests.daemon import ROOT, DeadlineMissed
-
-OUTPUT = ROOT / "build/bench"
-SCALE_OUTPUT = OUTPUT / "scale.json"
-
-
-FULL_OPTION = click.option(
-    "--full",
-    type=click.Path(path_type=Path),
-    default=OUTPUT / "full.json",
-    help="What `make bench-full` left; default: build/bench/full.json.",
-)
-SCALE_OPTION = click.option(
-    "--scale",
-    type=click.Path(path_type=Path),
-    default=SCALE_OUTPUT,
-    help="What `make bench-scale` left; default: build/bench/scale.json.",
-)
 
 
 class Commands(click.Group):
@@ -175,10 +170,11 @@ def write_report(run: Run, path: Path) -> None:
 
 
 def prepare() -> None:
-    """Leave no server behind when stopped. Raises UsageError without the program that loads all."""
+    """Leave no server behind when stopped, and measure no stale build. Raises UsageError."""
     unwind_on_signals()
     if reason := fio.missing():
         raise click.UsageError(f"fio with its nbd engine is what loads everybody: {reason}")
+    builds.refresh(ROOT)
 
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
@@ -196,8 +192,8 @@ def report_command(path: Path) -> None:
 
 
 @main.command("targets")
-@FULL_OPTION
-@SCALE_OPTION
+@options.FULL
+@options.SCALE
 def targets_command(full: Path, scale: Path) -> None:
     """Show what is wanted beside what `make bench-full` and `make bench-scale` have measured."""
     found = targets.answers(results.load(full), tables.load(scale))
@@ -205,8 +201,8 @@ def targets_command(full: Path, scale: Path) -> None:
 
 
 @main.command("publish")
-@FULL_OPTION
-@SCALE_OPTION
+@options.FULL
+@options.SCALE
 def publish_command(full: Path, scale: Path) -> None:
     """Put both runs into bench/README.md and bench/figures/, which are committed."""
     try:
@@ -217,25 +213,15 @@ def publish_command(full: Path, scale: Path) -> None:
 
 @main.command("run")
 @click.argument("suite_name", metavar="SUITE", type=click.Choice(sorted(SUITES)))
-@click.option("--only", default="", help="Rows whose key matches this regular expression.")
+@options.ONLY
 @click.option(
     "--repetitions",
     type=click.IntRange(1, 50),
     help="Samples of each cell, however long that takes; default: the suite's, within its time.",
 )
 @click.option("--seconds", "runtime_s", type=click.IntRange(1, 300), help="Length of a sample.")
-@click.option(
-    "--folder",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    default=Path(tempfile.gettempdir()),
-    show_default=True,
-    help="Where the backing files go: the disk that is measured.",
-)
-@click.option(
-    "--output",
-    type=click.Path(path_type=Path),
-    help="Results file; default: build/bench/SUITE.json. Report and plots lie beside it.",
-)
+@options.FOLDER
+@options.RESULTS
 def run_command(
     suite_name: str,
     only: str,
@@ -253,7 +239,7 @@ def run_command(
         f"{suite.cells} cells, {suite.repetitions} repetitions of {suite.runtime_s} s: "
         f"about {runner.estimate_s(suite) / 60:.0f} min"
     )
-    path = output or OUTPUT / f"{suite.name}.json"
+    path = output or options.results_path(suite.name, only)
     run = measure(suite, folder, path, with_memory=not only)
     write_report(run, path)
     click.echo(report.brief(run))
@@ -261,7 +247,7 @@ def run_command(
 
 
 @main.command("scale")
-@click.option("--only", default="", help="Tables whose key matches this regular expression.")
+@options.ONLY
 @click.option("--repetitions", type=click.IntRange(1, 50), default=3, show_default=True)
 @click.option(
     "--seconds",
@@ -271,20 +257,22 @@ def run_command(
     show_default=True,
     help="Length of a sample under load.",
 )
-@click.option(
-    "--folder",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    default=Path(tempfile.gettempdir()),
-    show_default=True,
-    help="Where the backing files go: the disk that is measured.",
-)
-def scale_command(only: str, repetitions: int, runtime_s: int, folder: Path) -> None:
+@options.FOLDER
+@options.RESULTS
+def scale_command(
+    only: str, repetitions: int, runtime_s: int, folder: Path, output: Path | None
+) -> None:
     """How costs grow with volumes, clients and dirty blocks; how long changes of state take."""
     prepare()
-    run = measuring.measure(folder, only, repetitions, runtime_s, say, SCALE_OUTPUT)
+    path = output or options.results_path("scale", only)
+    run = measuring.measure(folder, only, repetitions, runtime_s, say, path)
     wanted = [*targets.markdown(targets.answers(scale=run)), "", *targets.unanswered(scale=run)]
     text = "\n".join([tables.markdown(run), "## What is wanted", "", *wanted, ""])
-    SCALE_OUTPUT.with_suffix(".md").write_text(text)
+    path.with_suffix(".md").write_text(text)
+    try:
+        plot.draw_curves(run, path.with_suffix(".svg"))
+    except plot.NoMatplotlib as missing:
+        say(f"no plot: {missing}")
     click.echo(text)
     sys.exit(1 if run.breakages else 0)
 

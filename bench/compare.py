@@ -17,13 +17,22 @@ from pathlib import Path
 
 import click
 
-from bench import fio, runner
+from bench import builds, fio, runner
 from bench.cells import FULL, Row, Suite
 from bench.contender import Contender
 from bench.contenders.ours import Repl
 from bench.processes import unwind_on_signals
 from bench.results import Cell
-from bench.summary import CLEAR_RATIO, Spread, Verdict, median_of, ratio, spread, verdict
+from bench.summary import (
+    CLEAR_RATIO,
+    STEADY_RATIO,
+    Spread,
+    Verdict,
+    median_of,
+    ratio,
+    spread,
+    verdict,
+)
 from tests.daemon import ROOT
 
 BEFORE, AFTER = "before", "after"
@@ -52,8 +61,9 @@ def suite_of(keys: str, repetitions: int, runtime_s: int) -> Suite:
     """
     by_key = {row.key: row for row in FULL.rows if "repl" in row.contenders}
     unknown = [key for key in keys.split() if key not in by_key]
-    if unknown:
-        raise click.UsageError(f"no row {', '.join(unknown)}; rows are: {' '.join(by_key)}")
+    if unknown or not keys.split():
+        named = ", ".join(unknown) or "was named"
+        raise click.UsageError(f"no row {named}; rows are: {' '.join(by_key)}")
     rows = tuple(
         dataclasses.replace(by_key[key], contenders=(BEFORE, AFTER)) for key in keys.split()
     )
@@ -107,7 +117,10 @@ def changes(suite: Suite, cells: tuple[Cell, ...]) -> list[Change]:
 @click.option("--rows", default=DEFAULT_ROWS, show_default=True, help="Keys of bench/cells.py.")
 @click.option("--repetitions", type=click.IntRange(1, 50), default=5, show_default=True)
 @click.option("--seconds", "runtime_s", type=click.IntRange(1, 300), default=2, show_default=True)
-def main(before: str, after: str | None, rows: str, repetitions: int, runtime_s: int) -> None:
+@click.option("--interpreted", is_flag=True, help="Compile neither: starts minutes sooner.")
+def main(
+    before: str, after: str | None, rows: str, repetitions: int, runtime_s: int, interpreted: bool
+) -> None:
     """Compare the speed of two commits: BEFORE, and AFTER (default: the files as they are)."""
     unwind_on_signals()
     if reason := fio.missing():
@@ -115,8 +128,10 @@ def main(before: str, after: str | None, rows: str, repetitions: int, runtime_s:
     suite = suite_of(rows, repetitions, runtime_s)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-compare-")))
-        roots = {BEFORE: stack.enter_context(checkout(before, folder))}
-        roots[AFTER] = stack.enter_context(checkout(after, folder)) if after else ROOT
+        roots = {BEFORE: stack.enter_context(checkout(before, folder / BEFORE))}
+        roots[AFTER] = stack.enter_context(checkout(after, folder / AFTER)) if after else ROOT
+        if not interpreted:
+            roots = {key: builds.compiled(root) for key, root in roots.items()}
         contenders: dict[str, Contender] = {
             key: Repl(key, key, replicated=True, root=root) for key, root in roots.items()
         }
@@ -132,7 +147,7 @@ def main(before: str, after: str | None, rows: str, repetitions: int, runtime_s:
     differing = [check for check in running.checks if check.difference_offset is not None]
     for check in differing:
         click.echo(f"COPIES DIFFER: {check.contender} at offset {check.difference_offset}")
-    click.echo(f"clear: ranges apart, or medians by a factor of {CLEAR_RATIO:g}")
+    click.echo(f"clear: the median by {CLEAR_RATIO:g} ×, or every repetition by {STEADY_RATIO:g} ×")
     slower = any(change.verdict is Verdict.SLOWER for change in found)
     sys.exit(1 if slower or running.breakages or differing else 0)
 

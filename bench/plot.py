@@ -1,14 +1,16 @@
-"""A run as two pictures: our speed over the limit's and over the fastest other one's, row by row.
+"""Runs as pictures: our speed over the limit's and the fastest other one's; costs as things grow.
 
 Only the drawing is here; what is drawn comes from `summary`. matplotlib is in the `bench` extra.
 """
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
 from bench.results import Run
+from bench.scale.tables import ScaleRun
 from bench.summary import Comparison, comparisons
 
 BAR_HEIGHT = 0.38
@@ -80,6 +82,42 @@ def draw_headline(run: Run, target: Path) -> None:
     _prepare()
     title = f"Two copies on {run.machine.cpus} processors, commit {run.commit}"
     _draw_one(headline(run), title, target)
+
+
+def curves(run: ScaleRun) -> dict[str, dict[str, float]]:
+    """Return the µs of processor time for a write, by the title of each table that has them, and
+    by its lines."""
+    found = {
+        table.title: {
+            point.label: statistics.median(costs)
+            for point in table.points
+            if (costs := point.figures.get("CPU_us_per_op"))
+        }
+        for table in run.tables
+    }
+    return {title: curve for title, curve in found.items() if curve}
+
+
+def draw_curves(run: ScaleRun, target: Path) -> None:
+    """Write what a write costs as things grow, if that was measured. Raises NoMatplotlib."""
+    if not (found := curves(run)):
+        return
+    _prepare()
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(WIDTH_INCHES, 3), layout="constrained")
+    (row,) = figure.subplots(1, len(found), sharey=True, squeeze=False)
+    for axes, (title, curve) in zip(row, found.items(), strict=True):
+        axes.bar_label(
+            axes.bar(range(len(curve)), list(curve.values()), color=LIMIT_COLOUR),
+            fmt="%.0f",
+            fontsize=8,
+        )
+        axes.set_xticks(range(len(curve)), list(curve), fontsize=8, rotation=30)
+        axes.set_title(title, fontsize=10)
+        axes.spines[["top", "right"]].set_visible(False)
+    row[0].set_ylabel("µs of processor time a write")
+    figure.savefig(target, metadata={"Date": None})
 
 
 def _prepare() -> None:

@@ -21,13 +21,14 @@ from pathlib import Path
 
 import click
 
-from bench import fio, runner
-from bench.cells import FULL, LOCAL_BYTES, Row
+from bench import builds, fio, runner
+from bench.cells import FULL, LOCAL_BYTES, Row, Stage
 from bench.contender import Contender, Place, Served
 from bench.contenders.limit import Limit
 from bench.contenders.ours import Repl
 from bench.pages import populate
-from bench.processes import missing_command
+from bench.processes import missing_command, unwind_on_signals
+from tests.daemon import ROOT
 
 SAMPLES_PER_S = 500
 TOOL_DEADLINE_S = 60.0
@@ -227,11 +228,15 @@ def show_costs(profiler: Profiler, say: Callable[[str], None]) -> Mapping[str, U
     return costs
 
 
-def show_python(profiler: Profiler, costs: Mapping[str, Usage], say: Callable[[str], None]) -> None:
-    """Measure and say what only a Python process has to tell."""
+def show_system_calls(profiler: Profiler, say: Callable[[str], None]) -> None:
+    """Measure and say how many of each an operation takes."""
     for name, calls in profiler.system_calls().items():
         shown = ", ".join(f"{call} {n:.2f}" for call, n in sorted(calls.items()) if n >= 0.005)
         say(f"{name}: system calls per operation: {shown}")
+
+
+def show_python(profiler: Profiler, costs: Mapping[str, Usage], say: Callable[[str], None]) -> None:
+    """Measure and say which interpreted functions take the time."""
     for name, (own, total) in profiler.functions().items():
         whole = sum(own.values()) or 1
         say(f"{name}: Python functions, their own user time")
@@ -268,23 +273,33 @@ def pair(contender: Contender, folder: Path) -> Iterator[Served]:
         yield served
 
 
+def is_plain(row: Row) -> bool:
+    """Whether `pair` is all the setting that a row needs, for us and for the C program."""
+    return row.stage is Stage.LOCAL and {"repl", "limit"} <= set(row.contenders)
+
+
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("row_key", metavar="ROW")
 @click.option("--seconds", type=click.IntRange(2, 60), default=5, show_default=True)
-def main(row_key: str, seconds: int) -> None:
+@click.option("--interpreted", is_flag=True, help="The sources, not the compiled build.")
+def main(row_key: str, seconds: int, interpreted: bool) -> None:
     """Show where the time of one operation of ROW (a key of bench/cells.py) goes."""
-    rows = {row.key: row for row in FULL.rows if "repl" in row.contenders}
+    rows = {row.key: row for row in FULL.rows if is_plain(row)}
     if row_key not in rows:
-        raise click.UsageError(f"no such row; rows are: {' '.join(rows)}")
+        raise click.UsageError(f"{row_key} cannot be profiled; these rows can: {' '.join(rows)}")
     if reason := fio.missing() or missing_command("perf", "py-spy"):
         raise click.UsageError(f"{reason} (Debian: linux-perf; PyPI: the extra `bench`)")
+    unwind_on_signals()
+    root = ROOT if interpreted else builds.compiled(ROOT)
     with tempfile.TemporaryDirectory(prefix="repl-profile-") as inner:
         folder = Path(inner)
-        with pair(Repl("repl", "", replicated=True), folder) as served:
+        with pair(Repl("repl", "", replicated=True, root=root), folder) as served:
             workers = {node.name: node.worker_pid() for node in served.nodes}
             ours = Profiler(rows[row_key], served, workers, folder, seconds)
             costs = show_costs(ours, click.echo)
-            show_python(ours, costs, click.echo)
+            show_system_calls(ours, click.echo)
+            if interpreted:  # py-spy sees no compiled function
+                show_python(ours, costs, click.echo)
             show_symbols(ours, costs, click.echo)
         click.echo("\nThe C program that moves the same bytes:")
         with pair(Limit("limit", "", replicated=True), folder) as served:

@@ -94,6 +94,7 @@ def publish(full: Run, scale: ScaleRun, folder: Path) -> None:
     figures.mkdir(exist_ok=True)
     plot.draw(full, figures / "full.json")
     plot.draw_headline(full, figures / "speed.svg")
+    plot.draw_curves(scale, figures / "scale.svg")
     (figures / "full.md").write_text(report.markdown(full))
     (figures / "scale.md").write_text(tables.markdown(scale))
     readme.write_text(text)

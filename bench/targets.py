@@ -159,7 +159,7 @@ _WRITES = "replicated 4 KiB random write, depth 32"
 _INTERPRETED = Over(("write-4k-32", "repl-interpreted"), ("write-4k-32", "limit"))
 _SINGLE = "replicated 4 KiB random write, depth 1, pinned"
 _PINNED = ("write-4k-1-pinned", "repl"), ("write-4k-1-pinned", "limit")
-_READS = "4 KiB random read, depth 32"
+_READS = "4 KiB random read, depth 32, one copy"
 _READ_CPU = Over(("one-read-4k-32", "repl-single"), ("one-read-4k-32", "nbdkit"), cpu_us)
 #: The same load on the same volume soon after it; `write-4k-32` meets that new, and is quicker.
 _BUSY = Over(("busy", "repl"), ("tls-peer", "repl"), p99_us)
@@ -175,7 +175,7 @@ TARGETS = (
     *_write("replicated 1 MiB sequential write", "write-1m", (0.7, 0.9), 1.8),
     *_read(_READS, "one-read-4k-32", (0.65, 0.85)),
     Target(_READS, "CPU per operation of nbdkit's", 1, _READ_CPU, at_most=True),
-    *_read("1 MiB sequential read", "one-read-1m", (0.9, 1.5)),
+    *_read("1 MiB sequential read, one copy", "one-read-1m", (0.9, 1.5)),
     Target("busy control plane, depth 32", "p99 of the idle one's", 1.5, _BUSY, 1.1, True),
     Target(_BESIDE, "IOPS of those after it", 0.5, Over(*_DURING), aim=0.8),
     Target(_BESIDE, "p99 of that after it", 3, Over(*_DURING, p99_us), 1.5, True),

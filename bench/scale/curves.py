@@ -161,12 +161,10 @@ CURVES = (
         "dirty",
         "Dirty blocks",
         "dirty before",
-        _METHOD.format(
-            "one copy while the peer is away and so many other blocks (discarded ones) are dirty "
-            f"for it, depth {DEPTH}; the writes themselves make dirty what they hit, up to "
-            f"{WRITTEN_BYTES // BLOCK_BYTES:,} blocks more; the peer comes back afterwards and is "
-            "brought up to date"
-        ),
+        "4 KiB random writes into one copy while the peer is away and so many other blocks "
+        f"(discarded ones) are dirty for it, depth {DEPTH}; the writes themselves make dirty what "
+        f"they hit, up to {WRITTEN_BYTES // BLOCK_BYTES:,} blocks more; the peer comes back "
+        "afterwards and is brought up to date.",
         (10, 1_000, 100_000, 10_000_000),
         lambda count: f"{count:,}",
         by_dirty_blocks,

@@ -26,9 +26,9 @@ def test_rows_are_taken_from_the_full_suite_for_both_sides() -> None:
     assert all(row.contenders == (BEFORE, AFTER) for row in suite.rows)
 
 
-@pytest.mark.parametrize("key", ["nothing", "one-write-4k-1"])
+@pytest.mark.parametrize("key", ["nothing", "one-write-4k-1", ""])
 def test_row_without_a_pair_of_ours_is_refused(key: str) -> None:
-    with pytest.raises(click.UsageError, match=key):
+    with pytest.raises(click.UsageError, match=f"no row {key}"):
         suite_of(key, 3, 2)
 
 

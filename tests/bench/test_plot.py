@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bench import plot
-from tests.bench.runs import run_of
+from bench.scale.tables import Point
+from tests.bench.runs import run_of, scale_run_of
 
 
 def test_rows_are_drawn_by_how_many_copies_they_keep() -> None:
@@ -21,3 +22,10 @@ def test_rows_are_drawn_by_how_many_copies_they_keep() -> None:
 
 def test_nothing_is_drawn_without_somebody_to_compare_with() -> None:
     assert plot.groups(run_of({"busy": {"repl": [100]}})) == {}
+
+
+def test_curves_are_the_median_costs_of_tables_that_have_any() -> None:
+    costs = Point(label="4", figures={"CPU_us_per_op": (30.0, 90.0, 40.0)})
+    broken = Point(label="16", figures={})
+    assert list(plot.curves(scale_run_of(costs, broken)).values()) == [{"4": 40.0}]
+    assert plot.curves(scale_run_of(broken)) == {}

@@ -1,0 +1,33 @@
+"""The compiled build of a checkout, made of its files as they are now.
+
+Nothing is measured under the name of a commit that it was not compiled from.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+
+
+def compiled(root: Path) -> Path:
+    """Compile the checkout at `root` if its sources changed, and return the folder of the build.
+
+    Raises click.UsageError if that cannot be done.
+    """
+    script = root / "deploy/setup/compile.sh"
+    if not script.exists():
+        raise click.UsageError(f"{root.name} is older than the compiled build: use --interpreted")
+    if not (root / ".venv").exists():
+        (root / ".venv").symlink_to(sys.prefix)
+    if subprocess.run([script], stdin=subprocess.DEVNULL, check=False).returncode != 0:
+        raise click.UsageError(f"{root} could not be compiled (above)")
+    return root / "build/compiled"
+
+
+def refresh(root: Path) -> None:
+    """Bring the build of a checkout up to date, if it has one. Raises as `compiled` does."""
+    if (root / "build/compiled/compiled-stamp").exists():
+        compiled(root)

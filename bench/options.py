@@ -1,0 +1,79 @@
+"""Options that several commands share. A mistake in one is told before anything is measured."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from pathlib import Path
+
+import click
+
+from tests.daemon import ROOT
+
+OUTPUT = ROOT / "build/bench"
+
+
+def _pattern(_context: click.Context, _option: click.Parameter, text: str) -> str:
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise click.BadParameter(f"{text!r} is no regular expression: {error}") from error
+    return text
+
+
+def _writable(context: click.Context, option: click.Parameter, folder: Path) -> Path:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=folder).close()
+    except OSError as error:
+        reason = f"no file can be made in {folder}: {error.strerror}"
+        raise click.BadParameter(reason, context, option) from error
+    return folder
+
+
+def _results(context: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
+    if path is not None:
+        if path.suffix != ".json":
+            raise click.BadParameter("it has to end in .json: report and plots are named after it")
+        _writable(context, option, path.parent)
+    return path
+
+
+def results_path(suite_name: str, only: str) -> Path:
+    """Return where results go by default; a part of a suite never replaces a whole one."""
+    return OUTPUT / f"{suite_name}{'-part' if only else ''}.json"
+
+
+ONLY = click.option(
+    "--only",
+    default="",
+    callback=_pattern,
+    help="Only rows or tables whose key matches this regular expression.",
+)
+FOLDER = click.option(
+    "--folder",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=Path(tempfile.gettempdir()),
+    show_default=True,
+    callback=_writable,
+    help="Where the backing files go: the disk that is measured.",
+)
+RESULTS = click.option(
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    callback=_results,
+    help="Results file; default: build/bench/SUITE.json, or SUITE-part.json with --only. Report "
+    "and plots lie beside it.",
+)
+FULL = click.option(
+    "--full",
+    type=click.Path(path_type=Path),
+    default=results_path("full", ""),
+    help="What `make bench-full` left; default: build/bench/full.json.",
+)
+SCALE = click.option(
+    "--scale",
+    type=click.Path(path_type=Path),
+    default=results_path("scale", ""),
+    help="What `make bench-scale` left; default: build/bench/scale.json.",
+)

@@ -1,0 +1,37 @@
+"""Mistakes on the command line are told before anything is measured, and cost no results."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from bench import options, profiling
+from bench.__main__ import main
+
+
+@pytest.mark.parametrize("command", ["run quick", "scale"])
+@pytest.mark.parametrize(
+    ("mistake", "said"),
+    [
+        ("--only (", "no regular expression"),
+        ("--output /", "is a directory"),
+        ("--output results.md", "has to end in .json"),
+        ("--output /proc/results.json", "no file can be made"),
+        ("--folder /proc", "no file can be made"),
+    ],
+)
+def test_mistake_is_a_usage_error(command: str, mistake: str, said: str) -> None:
+    result = CliRunner().invoke(main, f"{command} {mistake}")
+    assert result.exit_code == 2
+    assert said in result.output
+
+
+def test_part_of_a_suite_does_not_replace_the_whole() -> None:
+    assert options.results_path("full", "^cold") != options.results_path("full", "")
+
+
+@pytest.mark.parametrize("row", ["cold", "busy", "resync", "tls-peer", "far-write-4k-1"])
+def test_no_profile_is_taken_without_the_setting_of_its_row(row: str) -> None:
+    result = CliRunner().invoke(profiling.main, [row])
+    assert result.exit_code == 2
+    assert "cannot be profiled" in result.output
