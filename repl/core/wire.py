@@ -134,7 +134,7 @@ class Header(NamedTuple):
 
 def encode_header(
     kind: int,
-    payload: bytes | memoryview,
+    payload: bytes | bytearray | memoryview,
     seq: int = 0,
     offset: int = 0,
     length: int = 0,

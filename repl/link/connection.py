@@ -31,6 +31,8 @@ SO_RCVBUFFORCE = 33
 #: Buffers per sendmsg (Linux IOV_MAX).
 BUFFERS_PER_SEND: Final = 1024
 
+Piece = bytes | bytearray | memoryview
+
 
 class Owner(Protocol):
     """Whoever owns a payload that is being sent; it is kept until the kernel has taken it."""
@@ -60,7 +62,7 @@ class PeerConnection:
         self._buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
         self._start = 0
         self._end = 0
-        self._outgoing: list[bytes | memoryview] = []
+        self._outgoing: list[Piece] = []
         #: Owners to release once so many bytes have been sent over the connection's life.
         self._owners: deque[tuple[int, Sequence[Owner]]] = deque()
         self._queued_bytes = 0
@@ -94,7 +96,7 @@ class PeerConnection:
         """Some times a second: see how fast the link is."""
         self._drain.look(now_s, self.sent_bytes, self.unsent_bytes)
 
-    def send(self, pieces: list[bytes | memoryview], owners: Sequence[Owner] = ()) -> None:
+    def send(self, pieces: Sequence[Piece], owners: Sequence[Owner] = ()) -> None:
         """Send the pieces, behind what is queued: once per turn.
 
         What the kernel does not take now follows when it does, and the owners of the pieces are
@@ -235,7 +237,7 @@ class PeerConnection:
             self._on_lost(self, reason)
 
 
-def _drop_sent(pieces: list[bytes | memoryview], count: int) -> None:
+def _drop_sent(pieces: list[Piece], count: int) -> None:
     """Remove the first `count` bytes."""
     whole = 0
     for piece in pieces:

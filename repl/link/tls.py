@@ -136,7 +136,7 @@ class TlsSocket:
             self._received.write_eof()
         return count
 
-    def sendmsg(self, buffers: Sequence[bytes | memoryview]) -> int:
+    def sendmsg(self, buffers: Sequence[bytes | bytearray | memoryview]) -> int:
         """Encrypt as many buffers as one round takes; return how many of their bytes that were."""
         self.flush()
         if self._unsent:

@@ -37,7 +37,7 @@ from repl.core.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame, PeerError, Type
 from repl.events import Note
-from repl.link.connection import Owner, PeerConnection
+from repl.link.connection import Owner, PeerConnection, Piece
 from repl.node.applying import Applier
 from repl.node.clock import volume_now_s
 from repl.node.copying import Copier
@@ -424,7 +424,7 @@ class Engine:
         if peer is None:
             return
         write = Type.WRITE
-        pieces: list[bytes | memoryview] = []
+        pieces: list[Piece] = []
         owners: list[Owner] = []
         for kind, seq, offset, length, generation, flags, source in jobs:
             payload: Any = b""

@@ -16,7 +16,6 @@ from tests.node.recorded_pair import RecordedPair, Tape
 pytestmark = pytest.mark.interpreted
 
 
-@pytest.mark.interpreted
 def test_an_answer_behind_a_hung_write_is_decided_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
