@@ -231,10 +231,10 @@ def run_command(
     output: Path | None,
 ) -> None:
     """Run a suite, and write JSON, a report and plots."""
-    prepare()
     suite = chosen(SUITES[suite_name], only, repetitions, runtime_s)
     if not suite.rows:
         raise click.UsageError(f"no row's key matches {only!r}")
+    prepare()
     say(
         f"{suite.cells} cells, {suite.repetitions} repetitions of {suite.runtime_s} s: "
         f"about {runner.estimate_s(suite) / 60:.0f} min"

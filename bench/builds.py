@@ -5,6 +5,7 @@ Nothing is measured under the name of a commit that it was not compiled from.
 
 from __future__ import annotations
 
+import filecmp
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,9 @@ def compiled(root: Path) -> Path:
 
     Raises click.UsageError if that cannot be done.
     """
+    build = root / "build/compiled"
+    if _is_current(build, root):
+        return build  # untouched: a test may be running in it
     script = root / "deploy/setup/compile.sh"
     if not script.exists():
         raise click.UsageError(f"{root.name} is older than the compiled build: use --interpreted")
@@ -24,7 +28,14 @@ def compiled(root: Path) -> Path:
         (root / ".venv").symlink_to(sys.prefix)
     if subprocess.run([script], stdin=subprocess.DEVNULL, check=False).returncode != 0:
         raise click.UsageError(f"{root} could not be compiled (above)")
-    return root / "build/compiled"
+    return build
+
+
+def _is_current(build: Path, root: Path) -> bool:
+    sources = [root / "setup.py", *root.glob("repl/**/*.py"), *root.glob("nbdserver/**/*.py")]
+    names = [str(source.relative_to(root)) for source in sources]
+    same, _different, _missing = filecmp.cmpfiles(root, build, names, shallow=False)
+    return same == names and (build / "compiled-stamp").exists()
 
 
 def refresh(root: Path) -> None:

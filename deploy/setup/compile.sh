@@ -33,6 +33,7 @@ compile() {
     wanted=$(wanted_stamp)
     [[ -f $TREE/compiled-stamp && $(<"$TREE/compiled-stamp") == "$wanted" ]] && return 0
     say "compiling the hot path (one to three minutes)"
+    rm -f "$TREE/compiled-stamp" # first: it must not outlive the modules if this is interrupted
     find "$TREE" -name '*.so' -delete
     log=$(mktemp)
     if ! (cd "$TREE" && REPL_COMPILE=yes "$PYTHON" setup.py -q build_ext --inplace) >"$log" 2>&1; then

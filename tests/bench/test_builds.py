@@ -17,13 +17,18 @@ def compiles_by(root: Path, command: str) -> None:
     script.chmod(0o755)
 
 
-def test_build_is_made_anew_only_where_there_is_one(tmp_path: Path) -> None:
+def test_build_is_made_anew_only_where_there_is_a_stale_one(tmp_path: Path) -> None:
     stamp = tmp_path / "build/compiled/compiled-stamp"
     stamp.parent.mkdir(parents=True)
     compiles_by(tmp_path, f"echo new >{stamp}")
     builds.refresh(tmp_path)
     assert not stamp.exists()
     stamp.write_text("old\n")
+    for folder in (tmp_path, stamp.parent):
+        (folder / "setup.py").write_text("same")
+    builds.refresh(tmp_path)
+    assert stamp.read_text() == "old\n"
+    (tmp_path / "setup.py").write_text("changed")
     builds.refresh(tmp_path)
     assert stamp.read_text() == "new\n"
 
