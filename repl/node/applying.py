@@ -7,6 +7,7 @@ nothing.
 
 from __future__ import annotations
 
+import errno
 import math
 import time
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from functools import cache
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from repl.core.facts import Maps
+from repl.core.facts import Facts, Maps
 from repl.core.outbox import ApplyJob
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
 from repl.store.backing import NO_ROOM, Backing
@@ -27,6 +28,9 @@ class Core(Protocol):
 
     @property
     def maps(self) -> Maps: ...
+    @property
+    def facts(self) -> Facts: ...
+    def note(self, level: str, text: str) -> None: ...
     def applied(self, peer: str, seq: int) -> None: ...
     def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None: ...
     def no_space(self, reason: str) -> None: ...
@@ -60,6 +64,7 @@ class Applier:
         self._before_sync = 0
         #: The range for which there was no room; probed until there is.
         self._wanted: tuple[int, int] | None = None
+        self._told_unreadable = False
 
     @property
     def busy(self) -> bool:
@@ -118,12 +123,13 @@ class Applier:
                     break
         except OSError as error:
             self._jobs, self._before_sync = [], 0
-            peer, _kind, _seq, offset, length, *_ = jobs[index]
+            peer, kind, _seq, offset, length, *_ = jobs[index]
             if error.errno in NO_ROOM:
                 self._wanted = (offset, length)
                 self._volume.no_space(f"{error.strerror or error} ({length} bytes at {offset})")
             else:
-                self._failed(f"write for {peer}: {error}")
+                what = "read" if kind == Type.DIGEST else "write"
+                self._failed(f"{what} for {peer}: {error}")
             return
         self._jobs = jobs[index:]
         self._before_sync = max(0, self._before_sync - index)
@@ -170,10 +176,9 @@ class Applier:
     def _compare(self, offset: int, length: int, digests: object) -> bytes:
         """Return one bit per block: set where this copy's digest is not the source's."""
         buffer = bytearray(length)
-        self._backing.preadv([buffer], offset)
-        mine = digests_of(buffer, self._block_bytes)
+        mine = digests_of(buffer, self._block_bytes) if self._read(buffer, offset) else b""
         theirs = bytes(digests)  # type: ignore[call-overload]
-        blocks = len(mine) // DIGEST_BYTES
+        blocks = len(theirs) // DIGEST_BYTES
         number = 0
         if mine != theirs:
             for block in range(blocks):
@@ -181,6 +186,24 @@ class Applier:
                 if mine[start : start + DIGEST_BYTES] != theirs[start : start + DIGEST_BYTES]:
                     number |= 1 << block
         return number.to_bytes((blocks + 7) >> 3, "little")
+
+    def _read(self, buffer: bytearray, offset: int) -> bool:
+        """Fill the buffer; False where an inconsistent copy cannot be read. Raises OSError.
+
+        Writing is what mends a bad sector, or a page whose writing failed: a copy that failed at
+        it again would never come back. A disk that loses writes fails the sync before the join.
+        """
+        try:
+            self._backing.preadv([buffer], offset)
+        except OSError as error:
+            if error.errno != errno.EIO or not self._volume.facts.inconsistent:
+                raise
+            if not self._told_unreadable:
+                self._told_unreadable = True
+                text = f"the local copy cannot be read at {offset}: {error}"
+                self._volume.note("warning", f"{text}; all such places are copied anew")
+            return False
+        return True
 
 
 def digests_of(data: bytearray, block_bytes: int) -> bytes:

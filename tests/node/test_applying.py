@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from hashlib import blake2b
 from typing import cast
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.core.facts import Maps
+from repl.core.facts import Facts, Maps
 from repl.core.outbox import ApplyJob
 from repl.core.wire import DIGEST_BYTES, Type
 from repl.node.applying import Applier, digests_of
@@ -35,14 +36,20 @@ class Core:
 
     def __init__(self) -> None:
         self.maps = Maps.empty(1 << 20, ("beta",))
+        self.facts = Facts(node_id=1, size_bytes=1 << 20)
+        self.different: list[bytes] = []
+        self.notes: list[str] = []
         self.applied_seqs: list[int] = []
         self.full = ""
 
     def applied(self, _peer: str, seq: int) -> None:
         self.applied_seqs.append(seq)
 
-    def compared(self, _peer: str, seq: int, *_rest: object) -> None:
-        raise AssertionError(f"frame {seq} compared nothing")
+    def compared(self, _peer: str, _seq: int, _offset: int, _length: int, different: bytes) -> None:
+        self.different.append(different)
+
+    def note(self, _level: str, text: str) -> None:
+        self.notes.append(text)
 
     def no_space(self, reason: str) -> None:
         self.full = reason
@@ -52,7 +59,7 @@ class Core:
 
 
 class Disk:
-    """Takes writes up to a limit, slowly if told so."""
+    """Takes writes up to a limit, slowly if told so; cannot be read."""
 
     def __init__(self) -> None:
         self.room_until = 1 << 20
@@ -65,6 +72,9 @@ class Disk:
         time.sleep(self.pause_s)
         if offset + sum(map(len, buffers)) > self.room_until:
             raise OSError(errno.ENOSPC, "No space left on device")
+
+    def preadv(self, _buffers: list[bytearray], _offset: int) -> None:
+        raise OSError(errno.EIO, "Input/output error")
 
     def reserve(self, offset: int, length: int) -> bool:
         self.pwritev([bytes(length)], offset)
@@ -148,3 +158,24 @@ def test_sync_waits_for_no_frame_of_a_connection_that_ended() -> None:
     assert applier.sync_waits
     applier.discard("beta")
     assert not applier.sync_waits
+
+
+def digest_frame(seq: int, blocks: int) -> ApplyJob:
+    return ("beta", Type.DIGEST, seq, 0, blocks * 4096, 0, bytes(blocks * DIGEST_BYTES))
+
+
+def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
+    core = Core()
+    core.facts = replace(core.facts, inconsistent=True)
+    make_applier(core, Disk(), []).apply([digest_frame(1, 10), digest_frame(2, 1)])
+    assert core.different == [b"\xff\x03", b"\x01"]
+    (note,) = core.notes
+    assert "cannot be read" in note
+
+
+def test_whole_copy_that_cannot_be_read_is_failed() -> None:
+    core = Core()
+    failures: list[str] = []
+    Applier(core, cast(Backing, Disk()), failures.append).apply([digest_frame(1, 10)])
+    assert failures == ["read for beta: [Errno 5] Input/output error"]
+    assert not core.different
