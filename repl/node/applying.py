@@ -96,6 +96,7 @@ class Applier:
         """The connection ended: what was not applied of it never will be."""
         self._before_sync = sum(job[0] != peer for job in self._jobs[: self._before_sync])
         self._jobs = [job for job in self._jobs if job[0] != peer]
+        self._told_unreadable = False
 
     def probe(self) -> None:
         """Look whether there is room for what found none; tell the core if so."""

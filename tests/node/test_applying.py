@@ -179,3 +179,13 @@ def test_whole_copy_that_cannot_be_read_is_failed() -> None:
     Applier(core, cast(Backing, Disk()), failures.append).apply([digest_frame(1, 10)])
     assert failures == ["read for beta: [Errno 5] Input/output error"]
     assert not core.different
+
+
+def test_what_is_still_unreadable_is_told_again_on_the_next_connection() -> None:
+    core = Core()
+    core.facts = replace(core.facts, inconsistent=True)
+    applier = make_applier(core, Disk(), [])
+    applier.apply([digest_frame(1, 1)])
+    applier.discard("beta")
+    applier.apply([digest_frame(1, 1)])
+    assert len(core.notes) == 2
