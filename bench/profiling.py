@@ -1,10 +1,10 @@
 """`python -m bench.profiling ROW`: where the processor time of one operation goes, in our pair.
 
 Each instrument has a run of the row's load to itself, so that none disturbs another one: processor
-time of both workers (/proc), system calls (perf stat), Python functions (py-spy, which pauses the
-worker for each sample, so that only its shares are used), kernel and library functions (perf
-record). All is per operation, and time on a processor only: other work on the machine makes caches
-colder but is not in it. The C program that moves the same bytes is looked at afterwards.
+time of both workers and their wait for a processor (/proc), system calls (perf stat), syncs, kernel
+and library functions (perf record), and with `--interpreted` Python functions (py-spy, which pauses
+the worker for each sample, so that only its shares are used). What the row's target compares with
+is looked at afterwards: the C program that moves the same bytes, or the same load after the resync.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import click
 
-from bench import builds, fio, runner
-from bench.cells import FULL, LOCAL_BYTES, Row, Stage
+from bench import builds, fio, resync, runner, waits
+from bench.cells import FULL, Row, Stage
 from bench.contender import Contender, Place, Served
 from bench.contenders.limit import Limit
 from bench.contenders.ours import Repl
 from bench.pages import populate
-from bench.processes import missing_command, unwind_on_signals
+from bench.processes import ContenderBroke, missing_command, unwind_on_signals
 from tests.daemon import ROOT
 
 SAMPLES_PER_S = 500
@@ -36,7 +36,7 @@ TOOL_DEADLINE_S = 60.0
 SYSTEM_CALLS = (
     *("recvfrom", "recvmsg", "sendto", "sendmsg", "pwrite64", "pwritev", "pread64", "preadv"),
     *("preadv2", "pwritev2", "fdatasync", "epoll_wait", "epoll_pwait", "epoll_ctl", "futex"),
-    *("read", "write", "mmap", "munmap"),
+    *("read", "write", "mmap", "munmap", "poll"),
 )
 TICK_US = 1e6 / os.sysconf("SC_CLK_TCK")
 FUNCTIONS_SHOWN = 28
@@ -46,10 +46,11 @@ LIBRARIES_SHOWN = 6
 
 @dataclass(frozen=True)
 class Usage:
-    """User and system processor time of one process."""
+    """User and system processor time of one process, and how long it waited for a processor."""
 
     user_us: float
     system_us: float
+    queued_us: float = 0.0
 
     @property
     def total_us(self) -> float:
@@ -60,6 +61,7 @@ class Usage:
         return Usage(
             (self.user_us - earlier.user_us) / operations,
             (self.system_us - earlier.system_us) / operations,
+            (self.queued_us - earlier.queued_us) / operations,
         )
 
 
@@ -70,7 +72,13 @@ def parse_usage(stat: str) -> Usage:
 
 
 def usage(pid: int) -> Usage:
-    return parse_usage(Path(f"/proc/{pid}/stat").read_text())
+    used = parse_usage(Path(f"/proc/{pid}/stat").read_text())
+    return replace(used, queued_us=waits.queued_us(pid))
+
+
+def operations_with_ramp(measured: fio.Measured) -> float:
+    """Return about how many operations an instrument saw: fio counts none of its ramp."""
+    return measured.iops * (measured.runtime_s + fio.RAMP_MS / 1000)
 
 
 def parse_stacks(text: str) -> tuple[dict[str, int], dict[str, int]]:
@@ -109,6 +117,7 @@ def parse_symbols(text: str) -> list[tuple[float, str]]:
         match = re.match(r"\s*(\d+\.\d+)%\s+(\S+)\s+\[(.)\]\s+(.+?)(?:\s+-)*\s*$", line)
         if match:
             percent, library, ring, symbol = match.groups()
+            library = "ours-compiled" if "__mypyc." in library else library.partition(".cpython")[0]
             shown = f"kernel {symbol}" if ring == "k" else f"{library} {symbol}"
             found.append((float(percent), shown))
     return found
@@ -135,30 +144,55 @@ class Profiler:
         self, row: Row, served: Served, workers: Mapping[str, int], folder: Path, seconds: int
     ) -> None:
         self._row = row
+        self._size_bytes = runner.SIZES[row.stage]
         self._served = served
         self._folder = folder
         self._seconds = seconds
         self.workers = workers
 
-    def load(self) -> fio.Measured:
-        """One run of the row's load; what comes before its measured time is warm-up for all."""
-        command = fio.arguments(self._row.workload, self._served.uri, LOCAL_BYTES, self._seconds)
+    def load(self, under: Sequence[str] = ()) -> fio.Measured:
+        """One run of the row's load, as the last argument of an instrument if one is given."""
+        with self._setting():
+            return self._run_fio(under)
+
+    @contextlib.contextmanager
+    def _setting(self) -> Iterator[None]:
+        """What the suite does around a sample; no instrument is to see it."""
+        if self._row.resyncing:
+            resync.begin(self._served, self._size_bytes)
+            yield
+            resync.end(self._served)
+        else:
+            os.sync()
+            yield
+
+    def _run_fio(self, under: Sequence[str] = ()) -> fio.Measured:
+        load = fio.arguments(self._row.workload, self._served.uri, self._size_bytes, self._seconds)
         deadline_s = self._seconds + fio.DEADLINE_EXTRA_S
         with runner.placed(self._row, self._served) as client_cpu:
-            return fio.parse(fio.run(command, deadline_s, client_cpu))
+            return fio.parse(fio.run([*under, *load], deadline_s, client_cpu))
 
-    def _active_s(self, measured: fio.Measured) -> float:
-        return measured.runtime_s + fio.RAMP_MS / 1000
+    def _recorded(self, pid: int, events: Sequence[str], reader: Sequence[str]) -> str:
+        """Have perf record a process for one run of the load; return what `perf READER` prints."""
+        log = str(self._folder / f"{pid}.perf")
+        self.load(["perf", "record", "-q", "-N", *events, "-o", log, "-p", str(pid), "--"])
+        command = ["perf", *reader, "-i", log]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def costs(self) -> tuple[fio.Measured, dict[str, Usage]]:
         """Return the load's figures, and what each worker used per operation."""
-        before = {name: usage(pid) for name, pid in self.workers.items()}
-        measured = self.load()
-        operations = measured.iops * self._active_s(measured)
-        per_operation = {
-            name: usage(pid).since(before[name], operations) for name, pid in self.workers.items()
-        }
-        return measured, per_operation
+        with self._setting():
+            before = {name: usage(pid) for name, pid in self.workers.items()}
+            measured = self._run_fio()
+            return measured, {
+                name: usage(pid).since(before[name], operations_with_ramp(measured))
+                for name, pid in self.workers.items()
+            }
+
+    def syncs(self, pid: int) -> dict[int, list[float]]:
+        """Return how many ms each sync of a worker took, by descriptor."""
+        reader = ["script", "-F", waits.SYNC_FIELDS]
+        return waits.parse_syncs(self._recorded(pid, ["-e", waits.SYNC_EVENTS], reader))
 
     def system_calls(self) -> dict[str, dict[str, float]]:
         """Return calls per operation by worker."""
@@ -167,10 +201,7 @@ class Profiler:
         for name, pid in self.workers.items():
             log = self._folder / f"{name}.stat"
             command = ["perf", "stat", "-x,", "-o", str(log), "-e", events, "-p", str(pid)]
-            with attached([*command, "--", "sleep", str(self._seconds)]):
-                measured = self.load()
-            # perf looks on for as long as the measured time; the load goes on around it.
-            operations = measured.iops * self._seconds
+            operations = operations_with_ramp(self.load([*command, "--"]))
             counts = parse_events(log.read_text())
             found[name] = {call: count / operations for call, count in counts.items() if count}
         return found
@@ -189,24 +220,19 @@ class Profiler:
                 *("--rate", str(SAMPLES_PER_S), "--duration", str(self._seconds)),
                 *("--pid", str(pid)),
             ]
-            with attached(command):
-                self.load()
+            with self._setting(), attached(command):
+                self._run_fio()
             found[name] = parse_stacks(log.read_text())
         return found
 
     def symbols(self) -> dict[str, list[tuple[float, str]]]:
         """Return perf's percentages by worker, of kernel and library functions."""
-        found = {}
-        for name, pid in self.workers.items():
-            log = self._folder / f"{name}.perf"
-            record = ["perf", "record", "-q", "-e", "cpu-clock", "-F", str(4 * SAMPLES_PER_S)]
-            command = [*record, "-o", str(log), "-p", str(pid), "--", "sleep", str(self._seconds)]
-            with attached(command):
-                self.load()
-            report = ["perf", "report", "--stdio", "-q", "-i", str(log), "--sort", "dso,symbol"]
-            done = subprocess.run(report, capture_output=True, text=True, check=False)
-            found[name] = parse_symbols(done.stdout)
-        return found
+        events = ["-e", "cpu-clock", "-F", str(4 * SAMPLES_PER_S)]
+        reader = ["report", "--stdio", "-q", "--sort", "dso,symbol"]
+        return {
+            name: parse_symbols(self._recorded(pid, events, reader))
+            for name, pid in self.workers.items()
+        }
 
 
 def shares(counts: Mapping[str, int], whole: int, cost_us: float, most: int) -> Iterable[str]:
@@ -223,7 +249,7 @@ def show_costs(profiler: Profiler, say: Callable[[str], None]) -> Mapping[str, U
     for name, cost in costs.items():
         say(
             f"{name}: {cost.total_us:.1f} µs/op = user {cost.user_us:.1f} "
-            f"+ system {cost.system_us:.1f}"
+            f"+ system {cost.system_us:.1f}; {cost.queued_us:.1f} more waiting for a processor"
         )
     return costs
 
@@ -233,6 +259,13 @@ def show_system_calls(profiler: Profiler, say: Callable[[str], None]) -> None:
     for name, calls in profiler.system_calls().items():
         shown = ", ".join(f"{call} {n:.2f}" for call, n in sorted(calls.items()) if n >= 0.005)
         say(f"{name}: system calls per operation: {shown}")
+
+
+def show_syncs(profiler: Profiler, say: Callable[[str], None]) -> None:
+    """Measure and say which files are synced during one run of the load, and for how long."""
+    for name, pid in profiler.workers.items():
+        for fd, durations_ms in sorted(profiler.syncs(pid).items()):
+            say(f"{name}: {waits.syncs_line(pid, fd, durations_ms)}")
 
 
 def show_python(profiler: Profiler, costs: Mapping[str, Usage], say: Callable[[str], None]) -> None:
@@ -263,9 +296,9 @@ def show_symbols(
 
 
 @contextlib.contextmanager
-def pair(contender: Contender, folder: Path) -> Iterator[Served]:
+def pair(contender: Contender, row: Row, folder: Path) -> Iterator[Served]:
     """Bring up two nodes on volumes that are wholly in the page cache."""
-    place = Place(folder / contender.key, LOCAL_BYTES)
+    place = Place(folder / contender.key, runner.SIZES[row.stage])
     place.folder.mkdir()
     with contender.serve(place) as served:
         for copy in served.copies:
@@ -273,9 +306,37 @@ def pair(contender: Contender, folder: Path) -> Iterator[Served]:
         yield served
 
 
-def is_plain(row: Row) -> bool:
-    """Whether `pair` is all the setting that a row needs, for us and for the C program."""
-    return row.stage is Stage.LOCAL and {"repl", "limit"} <= set(row.contenders)
+def can_be_profiled(row: Row) -> bool:
+    """Whether the row's setting is made here, for us and for what we are compared with."""
+    return row.resyncing or (row.stage is Stage.LOCAL and {"repl", "limit"} <= set(row.contenders))
+
+
+def show(profiler: Profiler, *, interpreted: bool = False) -> None:
+    """Measure and print everything. py-spy sees no compiled function."""
+    costs = show_costs(profiler, click.echo)
+    show_system_calls(profiler, click.echo)
+    show_syncs(profiler, click.echo)
+    if interpreted:
+        show_python(profiler, costs, click.echo)
+    show_symbols(profiler, costs, click.echo)
+
+
+def show_both(row: Row, folder: Path, seconds: int, interpreted: bool) -> None:
+    """Print the profile of our pair, then that of what it is compared with."""
+    root = ROOT if interpreted else builds.compiled(ROOT)
+    with pair(Repl("repl", "", replicated=True, root=root), row, folder) as served:
+        workers = {node.name: node.worker_pid() for node in served.nodes}
+        click.echo(f"{row.title}:")
+        show(Profiler(row, served, workers, folder, seconds), interpreted=interpreted)
+        if row.resyncing:
+            click.echo("\nThe same load after the resync:")
+            after = Profiler(replace(row, resyncing=False), served, workers, folder, seconds)
+            show(after, interpreted=interpreted)
+            return
+    click.echo("\nThe C program that moves the same bytes:")
+    with pair(Limit("limit", "", replicated=True), row, folder) as served:
+        (first,), (second,) = served.primary, served.secondary
+        show(Profiler(row, served, {"first node": first, "second node": second}, folder, seconds))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -284,29 +345,20 @@ def is_plain(row: Row) -> bool:
 @click.option("--interpreted", is_flag=True, help="The sources, not the compiled build.")
 def main(row_key: str, seconds: int, interpreted: bool) -> None:
     """Show where the time of one operation of ROW (a key of bench/cells.py) goes."""
-    rows = {row.key: row for row in FULL.rows if is_plain(row)}
+    rows = {row.key: row for row in FULL.rows if can_be_profiled(row)}
     if row_key not in rows:
         raise click.UsageError(f"{row_key} cannot be profiled; these rows can: {' '.join(rows)}")
-    if reason := fio.missing() or missing_command("perf", "py-spy"):
-        raise click.UsageError(f"{reason} (Debian: linux-perf; PyPI: the extra `bench`)")
+    tools = ("perf", "py-spy") if interpreted else ("perf",)
+    if reason := fio.missing() or missing_command(*tools):
+        raise click.UsageError(f"{reason}: run `deploy/setup/setup.sh bench`")
     unwind_on_signals()
-    root = ROOT if interpreted else builds.compiled(ROOT)
-    with tempfile.TemporaryDirectory(prefix="repl-profile-") as inner:
-        folder = Path(inner)
-        with pair(Repl("repl", "", replicated=True, root=root), folder) as served:
-            workers = {node.name: node.worker_pid() for node in served.nodes}
-            ours = Profiler(rows[row_key], served, workers, folder, seconds)
-            costs = show_costs(ours, click.echo)
-            show_system_calls(ours, click.echo)
-            if interpreted:  # py-spy sees no compiled function
-                show_python(ours, costs, click.echo)
-            show_symbols(ours, costs, click.echo)
-        click.echo("\nThe C program that moves the same bytes:")
-        with pair(Limit("limit", "", replicated=True), folder) as served:
-            (first,), (second,) = served.primary, served.secondary
-            workers = {"first node": first, "second node": second}
-            limit = Profiler(rows[row_key], served, workers, folder, seconds)
-            show_symbols(limit, show_costs(limit, click.echo), click.echo)
+    try:
+        with tempfile.TemporaryDirectory(prefix="repl-profile-") as folder:
+            show_both(rows[row_key], Path(folder), seconds, interpreted)
+    except resync.EndedEarly as error:
+        raise click.ClickException(f"{error}: give fewer --seconds") from error
+    except ContenderBroke as error:
+        raise click.ClickException(str(error)) from error
 
 
 if __name__ == "__main__":

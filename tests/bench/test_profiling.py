@@ -38,10 +38,12 @@ def test_symbols_tell_kernel_from_libraries() -> None:
         "# a remark\n"
         "    23.50%  libpython3.11.so.1.0  [.] _PyEval_EvalFrameDefault  -      -\n"
         "     7.00%  [kernel.kallsyms]  [k] ext4_block_write_begin\n"
+        "     1.00%  7b00__mypyc.cpython-311-x86_64-linux-gnu.so  [.] CPyDef_wire___encode\n"
     )
     assert parse_symbols(text) == [
         (23.5, "libpython3.11.so.1.0 _PyEval_EvalFrameDefault"),
         (7.0, "kernel ext4_block_write_begin"),
+        (1.0, "ours-compiled CPyDef_wire___encode"),
     ]
 
 
