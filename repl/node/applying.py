@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from repl.core.facts import Facts, Maps
 from repl.core.outbox import ApplyJob
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
-from repl.store.backing import NO_ROOM, Backing
+from repl.store.backing import NO_ROOM, Backing, DataGone
 
 _WRITES: Final = (Type.WRITE, Type.RESYNC_WRITE)
 
@@ -197,7 +197,8 @@ class Applier:
         try:
             self._backing.preadv([buffer], offset)
         except OSError as error:
-            if error.errno != errno.EIO or not self._volume.facts.inconsistent:
+            mendable = error.errno == errno.EIO and not isinstance(error, DataGone)
+            if not mendable or not self._volume.facts.inconsistent:
                 raise
             if not self._told_unreadable:
                 self._told_unreadable = True

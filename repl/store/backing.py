@@ -42,6 +42,11 @@ _ZEROES = bytes(ZERO_BYTES)
 Buffer = bytes | bytearray | memoryview
 
 
+class DataGone(OSError):
+    """What was written is not in the backing any more, and nobody knows where else: other than a
+    sector that cannot be read, writing this place again does not mend it."""
+
+
 class Backing:
     """An open and locked backing. Made by `open` or `create`."""
 
@@ -139,7 +144,7 @@ class Backing:
             while rest:
                 got = os.preadv(self._fd, [rest], offset)
                 if got == 0:
-                    raise OSError(errno.EIO, f"{self.path} ends at {offset}: it was cut short")
+                    raise DataGone(errno.EIO, f"{self.path} ends at {offset}: it was cut short")
                 rest = rest[got:]
                 offset += got
 
@@ -155,8 +160,14 @@ class Backing:
         if self.lost.look_before_write(offset, length):
             self._refuse()
 
+    def _refuse_if_cut_short(self) -> None:
+        """To be called after a sync, and before the last byte is written: that would give a file
+        its size again, and nothing would tell of the hole in place of its data."""
+        if self.kind is BackingKind.FILE and (end := os.fstat(self._fd).st_size) < self.size_bytes:
+            raise DataGone(errno.EIO, f"{self.path} ends at {end}: it was cut short")
+
     def _refuse(self) -> NoReturn:
-        raise OSError(errno.EIO, f"something could not be written to {self.path}")
+        raise DataGone(errno.EIO, f"something could not be written to {self.path}")
 
     def preadv_cached(self, buffer: bytearray | memoryview, offset: int) -> bool:
         """Fill the buffer if the page cache holds all of it; False, at once, if it does not.
@@ -182,6 +193,8 @@ class Backing:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         if offset % self.lost.block_bytes or length % self.lost.block_bytes:
             self._refuse_old_data()  # as `_refuse_to_fill_up`, without two calls for every write
+        if offset + length == self.size_bytes:
+            self._refuse_if_cut_short()
         if os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
 
@@ -190,6 +203,8 @@ class Backing:
         length = sum(map(len, buffers))
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         self._refuse_to_fill_up(offset, length)
+        if offset + length == self.size_bytes:
+            self._refuse_if_cut_short()
         if len(buffers) <= BUFFERS_MAX and os.pwritev(self._fd, buffers, offset) == length:
             return
         # A short write: all of it again, piece by piece. The same bytes at the same place do no
@@ -211,6 +226,7 @@ class Backing:
             os.fdatasync(self._fd)
             # Another call on this descriptor may have been told of the failure in its place.
             self._refuse_old_data()
+            self._refuse_if_cut_short()
         except OSError:
             self._sync_failed = True
             raise

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import blake2b
+from pathlib import Path
 from typing import cast
 
 from hypothesis import given
@@ -171,6 +173,19 @@ def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
     assert core.different == [b"\xff\x03", b"\x01"]
     (note,) = core.notes
     assert "cannot be read" in note
+
+
+def test_half_a_copy_that_was_cut_short_is_failed(tmp_path: Path) -> None:
+    """What was found equal before is gone too, and would not be asked for again."""
+    core, image = Core(), tmp_path / "r0.img"
+    core.facts = replace(core.facts, inconsistent=True)
+    image.write_bytes(bytes(1 << 20))
+    failures: list[str] = []
+    with contextlib.closing(Backing.open(str(image), "r0")) as backing:
+        image.write_bytes(b"")
+        Applier(core, backing, failures.append).apply([digest_frame(1, 10)])
+    assert not core.different
+    assert "cut short" in failures[0]
 
 
 def test_whole_copy_that_cannot_be_read_is_failed() -> None:

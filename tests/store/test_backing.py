@@ -90,6 +90,22 @@ def test_a_backing_cut_short_under_us_is_an_io_error(image: Backing) -> None:
     assert caught.value.errno == errno.EIO
 
 
+def test_no_sync_vouches_for_a_backing_that_was_cut_short(image: Backing) -> None:
+    os.truncate(image.path, 0)
+    image.pwrite(bytes(4096), SIZE_BYTES // 2)
+    with pytest.raises(OSError, match="cut short"):
+        image.sync()
+
+
+def test_no_write_gives_a_backing_that_was_cut_short_its_size_again(image: Backing) -> None:
+    os.truncate(image.path, 0)
+    with pytest.raises(OSError, match="cut short"):
+        image.pwrite(bytes(4096), SIZE_BYTES - 4096)
+    with pytest.raises(OSError, match="cut short"):
+        image.pwritev([bytes(4096)] * 2, SIZE_BYTES - 8192)
+    assert Path(image.path).stat().st_size == 0
+
+
 def without_punch_and_zero(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fallocate, "punch_hole", lambda fd, offset, length: False)
     monkeypatch.setattr(fallocate, "zero_range", lambda fd, offset, length: False)
