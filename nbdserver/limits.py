@@ -57,7 +57,7 @@ class Limits:
         128 << 20, 2 * PAYLOAD_BYTES_MAX, 1 << 40, "receive buffers of one client"
     )
     spare_buffer_bytes: int = _limit(
-        4 << 20, 0, 1 << 30, "receive buffers that one client keeps for its next requests"
+        20 << 20, 0, 1 << 30, "receive buffers that one client keeps for its next requests"
     )
     # One client's silence.
     payload_stall_s: float = _limit(

@@ -10,6 +10,8 @@ import pytest
 
 from nbdserver.buffers import CHUNK_BYTES, CHUNK_BYTES_MAX, ByteBudget, Chunk, ChunkPool
 from nbdserver.errors import LocalError
+from nbdserver.limits import Limits
+from nbdserver.protocol import REQUEST_BYTES
 
 MIB = 1 << 20
 
@@ -40,6 +42,16 @@ def test_one_release_too_many_is_our_own_error() -> None:
     chunk.release()
     with pytest.raises(LocalError):
         chunk.release()
+
+
+@pytest.mark.parametrize(("payload_bytes", "depth"), [(MIB, 16), (4 * MIB, 4), (16 * MIB, 1)])
+def test_stream_of_large_writes_gets_the_same_buffers_again(payload_bytes: int, depth: int) -> None:
+    """A new one costs a page fault and a cleared page for every 4 KiB."""
+    pool = a_pool(spare=Limits().spare_buffer_bytes)
+    first = {taken(pool, REQUEST_BYTES + payload_bytes) for _ in range(depth)}
+    for chunk in first:
+        chunk.release()
+    assert {taken(pool, REQUEST_BYTES + payload_bytes) for _ in range(depth)} == first
 
 
 def test_length_that_nobody_bounded_is_refused_loudly() -> None:
