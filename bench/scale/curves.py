@@ -85,7 +85,7 @@ def by_volumes(folder: Path, line: int, runtime_s: int) -> Figures:
         workload = Workload("randwrite", BLOCK_BYTES, max(1, DEPTH_IN_ALL // line))
         uris = [pair.alpha.uri(volume.name) for volume in volumes]
         command = fio.arguments_for_each(workload, uris, written_bytes, runtime_s)
-        return loaded(pair, command, runtime_s).figures()
+        return loaded(pair, command, runtime_s, jobs=line).figures()
 
 
 def by_clients(folder: Path, line: int, runtime_s: int) -> Figures:
@@ -95,7 +95,7 @@ def by_clients(folder: Path, line: int, runtime_s: int) -> Figures:
         _prepared(pair, volumes, WRITTEN_BYTES)
         workload = Workload("randwrite", BLOCK_BYTES, DEPTH_IN_ALL // line, connections=line)
         command = fio.arguments(workload, pair.alpha.uri(), WRITTEN_BYTES, runtime_s)
-        return loaded(pair, command, runtime_s).figures()
+        return loaded(pair, command, runtime_s, jobs=line).figures()
 
 
 def by_dirty_blocks(folder: Path, line: int, runtime_s: int) -> Figures:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from bench import accounting, fio
 from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke
+from bench.scale.gate import run_together
 from repl.cli.client import Client
 from repl.errors import ReplError
 from tests.daemon import DeadlineMissed, Node, VolumeSpec
@@ -126,13 +127,17 @@ def groups(pair: Pair) -> list[int]:
     return [node.groups[-1] for node in pair.nodes if node.process is not None]
 
 
-def loaded(pair: Pair, command: list[str], runtime_s: int) -> Load:
-    """Run one fio, and account for what both nodes used meanwhile."""
+def loaded(pair: Pair, command: list[str], runtime_s: int, jobs: int = 1) -> Load:
+    """Run one fio of so many jobs, and account for what both nodes used meanwhile."""
     os.sync()
     accounting.reset_peaks(groups(pair))
-    before_s = accounting.cpu_s(groups(pair))
-    printed = fio.run(command, runtime_s + fio.DEADLINE_EXTRA_S)
-    used_s = accounting.cpu_s(groups(pair)) - before_s
+    marks_s: list[float] = []
+
+    def mark() -> None:
+        marks_s.append(accounting.cpu_s(groups(pair)))
+
+    printed = run_together(command, jobs, runtime_s + fio.DEADLINE_EXTRA_S, mark)
+    used_s = accounting.cpu_s(groups(pair)) - marks_s[0]
     try:
         measured = fio.parse(printed)
     except ValueError as error:
