@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -49,3 +50,17 @@ def test_no_map_outgrows_32_mebibytes_however_large_the_volume_is(size_bytes: in
     maps = Maps.empty(size_bytes, ("beta",))
     for bitmap in (maps.dirty["beta"], maps.remaining, maps.intents):
         assert bitmap.bits <= (32 << 20) * 8
+
+
+def test_dirty_map_of_15_tebibytes_with_a_mark_in_every_page_takes_under_32_mebibytes() -> None:
+    size_bytes = 15 << 40
+    dirty = Maps.empty(size_bytes, ("beta",)).dirty["beta"]
+    tracemalloc.start()
+    try:
+        for offset in range(0, size_bytes, dirty.page_bytes * 8 << dirty.block_shift):
+            dirty.mark(offset, 4096)
+        _now_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert dirty.count == dirty.page_count
+    assert peak_bytes <= 32 << 20
