@@ -51,7 +51,7 @@ lint: setup ## format, lint and types
 	@ruff check .
 	@mypy
 
-test: setup ## lint, types and the tests: about 15 minutes on two cores
+test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	@deploy/setup/run-steps.sh "make test" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
@@ -85,7 +85,7 @@ bench: ## about 70 cells in 15 minutes: build/bench/standard.{json,md,svg} (benc
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run standard $(REPEATED)
 
-bench-full: ## all rows on all who can take part, under two hours: build/bench/full.{json,md,svg}
+bench-full: ## every row, in samples of 5 s, under two hours: build/bench/full.{json,md,svg}
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run full $(REPEATED)
