@@ -94,6 +94,7 @@ class Copier:
         try:
             if not self._backing.preadv_cached(data, offset):
                 return False
+            self._backing.refuse_if_cut_short()
         except OSError as error:
             self._failed(f"read for a resync: {error}")
             return True
@@ -128,9 +129,11 @@ class Copier:
         data = self._backing.next_data(offset)
         hole_end = self._backing.size_bytes if data is None else data[0]
         if data is None or hole_end >= offset + length:
+            self._backing.refuse_if_cut_short()
             return _Found(hole_end)
         buffer = bytearray(length)
         self._backing.preadv([buffer], offset)
+        self._backing.refuse_if_cut_short()
         if digest:
             return _Found(0, digests=digests_of(buffer, self._block_bytes))
         return _Found(0, buffer, data=data)

@@ -160,9 +160,12 @@ class Backing:
         if self.lost.look_before_write(offset, length):
             self._refuse()
 
-    def _refuse_if_cut_short(self) -> None:
-        """To be called after a sync, and before the last byte is written: that would give a file
-        its size again, and nothing would tell of the hole in place of its data."""
+    def refuse_if_cut_short(self) -> None:
+        """Raise DataGone if the file is shorter than it was: below a later write is a hole then.
+
+        To be called after a sync, after reading for a peer, and before the last byte is written,
+        which would give the file its size again and leave nothing to tell it by.
+        """
         if self.kind is BackingKind.FILE and (end := os.fstat(self._fd).st_size) < self.size_bytes:
             raise DataGone(errno.EIO, f"{self.path} ends at {end}: it was cut short")
 
@@ -194,7 +197,7 @@ class Backing:
         if offset % self.lost.block_bytes or length % self.lost.block_bytes:
             self._refuse_old_data()  # as `_refuse_to_fill_up`, without two calls for every write
         if offset + length == self.size_bytes:
-            self._refuse_if_cut_short()
+            self.refuse_if_cut_short()
         if os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
 
@@ -204,7 +207,7 @@ class Backing:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         self._refuse_to_fill_up(offset, length)
         if offset + length == self.size_bytes:
-            self._refuse_if_cut_short()
+            self.refuse_if_cut_short()
         if len(buffers) <= BUFFERS_MAX and os.pwritev(self._fd, buffers, offset) == length:
             return
         # A short write: all of it again, piece by piece. The same bytes at the same place do no
@@ -226,7 +229,7 @@ class Backing:
             os.fdatasync(self._fd)
             # Another call on this descriptor may have been told of the failure in its place.
             self._refuse_old_data()
-            self._refuse_if_cut_short()
+            self.refuse_if_cut_short()
         except OSError:
             self._sync_failed = True
             raise

@@ -51,7 +51,15 @@ class Threads:
         self._calls: list[Callable[[], None]] = []
 
     def run(self, call: Callable[..., Any], *args: Any, done: Callable[..., None]) -> None:
-        self._calls.append(lambda: done(call(*args), None))
+        def work() -> None:
+            try:
+                result = call(*args)
+            except OSError as error:
+                done(None, error)
+            else:
+                done(result, None)
+
+        self._calls.append(work)
 
     def work(self) -> int:
         """Return how many calls there were."""
@@ -167,3 +175,20 @@ def test_bytes_that_wait_for_the_socket_are_not_overwritten(bench: Bench) -> Non
     bench.read(3, 128 * KIB)
     assert len(bench.core.sent) == 3
     assert bytes(waiting) == bench.data[64 * KIB : 128 * KIB]
+
+
+@pytest.mark.parametrize("found_as", ["hole", "data", "cached"])
+def test_zeroes_of_a_backing_that_was_cut_short_are_not_sent(bench: Bench, found_as: str) -> None:
+    """The peer has the only copy of what was there."""
+    if found_as == "cached":
+        bench.read(1, 0)
+        bench.threads.work()
+    os.truncate(bench.backing.path, 0)
+    bench.backing.pwrite(b"x" * 4 * KIB, DATA_END if found_as == "hole" else 60 * KIB)
+    if found_as == "cached":
+        Path(bench.backing.path).read_bytes()
+    bench.read(2, 0)
+    bench.threads.work()
+    assert 2 not in bench.core.sent and not bench.core.holes
+    (failure,) = bench.failures
+    assert "cut short" in failure
