@@ -239,15 +239,16 @@ class ChunkPool:
     def take_back(self, chunk: Chunk) -> None:
         """Called by the last release of a chunk."""
         self.out_bytes -= chunk.capacity
-        if (
-            self._closed
-            or self.budget.contended
-            or self._spare_bytes + chunk.capacity > self.spare_bytes_max
-        ):
+        if self._closed or self.budget.contended or chunk.capacity > self.spare_bytes_max:
             self._uncharge(chunk)
         else:
             self._spares.append(chunk)
             self._spare_bytes += chunk.capacity
+            while self._spare_bytes > self.spare_bytes_max:
+                # The oldest goes: the newest has the size that this client needs now.
+                oldest = self._spares.pop(0)
+                self._spare_bytes -= oldest.capacity
+                self._uncharge(oldest)
         if self.on_return is not None:
             self.on_return()
 

@@ -54,6 +54,16 @@ def test_stream_of_large_writes_gets_the_same_buffers_again(payload_bytes: int, 
     assert {taken(pool, REQUEST_BYTES + payload_bytes) for _ in range(depth)} == first
 
 
+def test_small_spares_make_way_when_writes_become_larger() -> None:
+    pool = a_pool(spare=4 * MIB)
+    for chunk in [taken(pool) for _ in range(3)]:
+        chunk.release()
+    large = taken(pool, 3 * MIB)
+    large.release()
+    assert taken(pool, 3 * MIB) is large
+    assert pool.budget.used_bytes == 3 * MIB
+
+
 def test_length_that_nobody_bounded_is_refused_loudly() -> None:
     with pytest.raises(LocalError):
         a_pool().take(CHUNK_BYTES_MAX + 1)
