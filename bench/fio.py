@@ -209,9 +209,11 @@ def run(
                 try:
                     out, err = process.communicate(timeout=WATCH_PAUSE_S)
                     break
-                except subprocess.TimeoutExpired:
+                except subprocess.TimeoutExpired as late:
                     if time.monotonic() > deadline:
-                        raise ContenderBroke(f"fio did not end in {deadline_s:g} s") from None
+                        said = (late.stderr or b"")[-600:].decode(errors="replace").strip()
+                        what = f"fio did not end in {deadline_s:g} s"
+                        raise ContenderBroke(f"{what}: {said}" if said else what) from None
                     watch()
         finally:
             process.kill()
