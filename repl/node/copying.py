@@ -138,9 +138,9 @@ class Copier:
             return _Found(0, digests=digests_of(buffer, self._block_bytes))
         return _Found(0, buffer, data=data)
 
-    def _done(self, peer: str, number: int, chunk: _Found, error: Exception | None) -> None:
+    def _done(self, peer: str, number: int, chunk: _Found | None, error: Exception | None) -> None:
         def feed() -> None:
-            if error is not None:
+            if chunk is None:
                 self._failed(f"read for a resync: {error}")
                 return
             if chunk.buffer is not None:

@@ -12,12 +12,14 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, TypeVar
 
-#: `done(result, error)`: exactly one of the two is meant; the error is None after a success.
-Done = Callable[[Any, Exception | None], None]
+Result = TypeVar("Result")
+#: `done(result, None)` after a success, `done(None, error)` else. The None is part of the type: a
+#: compiled callback checks its arguments, and one that declares no None would end the worker.
+Done = Callable[[Result | None, Exception | None], None]
 
-_Call = tuple[Callable[..., Any], tuple[Any, ...], Done]
+_Call = tuple[Callable[..., Any], tuple[Any, ...], Done[Any]]
 
 
 class IoThreads:
@@ -29,7 +31,7 @@ class IoThreads:
         self.pending = 0
         self._loop = loop
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
-        self._finished: deque[tuple[Done, Any, Exception | None]] = deque()
+        self._finished: deque[tuple[Done[Any], Any, Exception | None]] = deque()
         self._wake_lock = threading.Lock()
         self._wake_sent = False
         self._closed = False
@@ -40,7 +42,7 @@ class IoThreads:
         for thread in self._threads:
             thread.start()
 
-    def run(self, call: Callable[..., Any], *args: Any, done: Done) -> None:
+    def run(self, call: Callable[..., Result], *args: Any, done: Done[Result]) -> None:
         """Call `call(*args)` in a thread, then `done(result, error)` on the loop.
 
         Calls start in the order given; with more than one thread they may end in any order. Call

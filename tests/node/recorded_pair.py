@@ -102,7 +102,7 @@ class Tape:
         monkeypatch.setattr(os, "fdatasync", self.fdatasync)
         monkeypatch.setattr(fallocate, "_call", self.fallocate)
 
-        def run(threads: IoThreads, call: Callable[..., Any], *args: Any, done: Done) -> None:
+        def run(threads: IoThreads, call: Callable[..., Any], *args: Any, done: Done[Any]) -> None:
             asked = places_on_the_way(sys._getframe(1))
 
             def called() -> Any:

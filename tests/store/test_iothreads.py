@@ -59,7 +59,7 @@ def test_one_thread_keeps_the_order_and_wakes_the_loop_once_a_batch(
 
         monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
         pool = IoThreads(loop, "io", 1)
-        seen: list[int] = []
+        seen: list[int | None] = []
         all_ended = threading.Event()
         for number in range(100):
             pool.run(int, number, done=lambda result, error: seen.append(result))
@@ -79,7 +79,7 @@ def test_close_waits_and_delivers_what_is_left() -> None:
     async def body(loop: asyncio.AbstractEventLoop) -> None:
         pool = IoThreads(loop, "io", 3)
         release = threading.Event()
-        seen: list[bool] = []
+        seen: list[bool | None] = []
         for _ in range(10):
             pool.run(release.wait, DEADLINE_S, done=lambda result, error: seen.append(result))
         threading.Timer(0.05, release.set).start()
@@ -99,7 +99,7 @@ def test_a_done_that_breaks_is_loud_and_holds_nobody_up() -> None:
         loud: list[Any] = []
         loop.set_exception_handler(lambda loop, context: loud.append(context["exception"]))
         pool = IoThreads(loop, "io", 1)
-        seen: list[int] = []
+        seen: list[int | None] = []
         both_ended = threading.Event()
 
         def broken(result: Any, error: Exception | None) -> None:
