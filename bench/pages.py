@@ -1,4 +1,4 @@
-"""Gives every backing file the same shape in the page cache before anything is measured.
+"""Gives every backing file the same shape in the page cache, and keeps it there.
 
 A kernel with large folios (ext4 since Linux 6.16) caches what was written in pieces of 1 MiB in
 units of up to 1 MiB, and a later write of 4 KiB then walks all buffers of its unit: 30 µs instead
@@ -9,10 +9,15 @@ that are there.
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 PIECE_BYTES = 4096
+#: Linux's number, which the mmap module does not export.
+MAP_LOCKED = 0x2000
 
 
 def populate(path: Path) -> None:
@@ -24,3 +29,19 @@ def populate(path: Path) -> None:
             os.pwrite(fd, zeroes, offset)
     finally:
         os.close(fd)
+
+
+@contextlib.contextmanager
+def held(path: Path) -> Iterator[bool]:
+    """Keep a file in the page cache during the block; yield False if so much cannot be locked.
+
+    Some machines take cached pages away that were not used for a few seconds, with memory to spare
+    (`pgsteal_proactive` in /proc/vmstat). Whoever had waited longest for its sample would then be
+    measured reading from the disk, at a tenth of its speed.
+    """
+    flags, locked = mmap.MAP_SHARED | MAP_LOCKED, False
+    with path.open("rb") as file, contextlib.ExitStack() as stack:
+        with contextlib.suppress(BlockingIOError, PermissionError):
+            stack.enter_context(mmap.mmap(file.fileno(), 0, flags, mmap.PROT_READ))
+            locked = True
+        yield locked

@@ -26,7 +26,7 @@ from bench.cells import FULL, Row, Stage
 from bench.contender import Contender, Place, Served
 from bench.contenders.limit import Limit
 from bench.contenders.ours import Repl
-from bench.pages import populate
+from bench.pages import held, populate
 from bench.processes import ContenderBroke, missing_command, unwind_on_signals
 from tests.daemon import ROOT
 
@@ -300,9 +300,10 @@ def pair(contender: Contender, row: Row, folder: Path) -> Iterator[Served]:
     """Bring up two nodes on volumes that are wholly in the page cache."""
     place = Place(folder / contender.key, runner.SIZES[row.stage])
     place.folder.mkdir()
-    with contender.serve(place) as served:
+    with contender.serve(place) as served, contextlib.ExitStack() as stack:
         for copy in served.copies:
             populate(copy)
+            stack.enter_context(held(copy))
         yield served
 
 

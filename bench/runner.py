@@ -29,7 +29,7 @@ from bench.cells import (
 )
 from bench.contender import Contender, Place, Served
 from bench.copies import first_difference
-from bench.pages import populate
+from bench.pages import held, populate
 from bench.polling import Poller
 from bench.processes import ContenderBroke
 from bench.results import Breakage, Cell, CopyCheck, Sample
@@ -153,9 +153,11 @@ class Runner:
         served = stack.enter_context(self._contenders[key].serve(place))
         if stage is Stage.POURED:
             fio.run(fio.fill_arguments(served.uri, place.size_bytes))
-        elif stage is not Stage.COLD:
-            for copy in served.copies:
+        for copy in served.copies if stage is not Stage.COLD else ():
+            if stage is not Stage.POURED:
                 populate(copy)
+            if not stack.enter_context(held(copy)):
+                self._say(f"{key}: {copy.name} may leave the page cache (ulimit -l is too low)")
         return served
 
     def _row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
