@@ -37,7 +37,8 @@ COMPILED_FILES = (
     *("repl/core/unsynced.py", "repl/core/wire.py", "repl/core/writes.py"),
     *("repl/link/connection.py", "repl/link/drain.py"),
     *("repl/node/applying.py", "repl/node/copying.py", "repl/node/engine.py"),
-    *("repl/node/clock.py", "repl/node/reading.py", "repl/node/writing.py"),
+    *("repl/node/clock.py", "repl/node/reading.py", "repl/node/sending.py"),
+    *("repl/node/spin.py", "repl/node/writing.py"),
 )
 #: Without these each call from one compiled function to another goes through the dynamic linker's
 #: table, and none is inlined.

@@ -92,6 +92,8 @@ class VolumeSettings:
     resync_rate_bytes_max: int = 0
     #: Names of certificates that NBD clients over TCP must have one of; empty: any will do.
     clients: tuple[str, ...] = ()
+    #: Stay awake between small requests that follow each other closely (`repl/node/spin.py`).
+    spin: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +277,7 @@ class _Reader:
             backing=self._path((*path, "backing"), table, None) or "",
             peers=tuple(table.get("peers", ())),
             preallocate=table.get("preallocate", False),
+            spin=table.get("spin", True),
             alone=table.get("alone", "continue"),
             resync_rate_bytes_max=self._rate((*path, "resync_rate_limit"), table),
             clients=tuple(table.get("clients") or ()),

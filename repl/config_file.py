@@ -65,6 +65,7 @@ class _Volume(_Table):
     backing: str = Field(description='backing = "/srv/repl/r0.img"')
     peers: list[str] = Field(description='peers = ["beta"], or peers = [] for a single copy')
     preallocate: bool = False
+    spin: bool = True
     alone: Literal["continue", "ask"] | None = None
     resync_rate_limit: str | None = None
     clients: list[str] | None = None

@@ -116,11 +116,11 @@ def test_defaults_are_those_of_the_design(tmp_path: Path) -> None:
 
 
 def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
-    options = 'alone = "ask"\nresync_rate_limit = "100MB/s"\n'
+    options = 'alone = "ask"\nresync_rate_limit = "100MB/s"\nspin = false\n'
     volume = load(tmp_path, NODE + NBD + PEER + VOLUME + options).volumes["r0"]
-    assert (volume.alone, volume.resync_rate_bytes_max) == ("ask", 100_000_000)
+    assert (volume.alone, volume.resync_rate_bytes_max, volume.spin) == ("ask", 100_000_000, False)
     volume = load(tmp_path, NODE + NBD + PEER + VOLUME).volumes["r0"]
-    assert (volume.alone, volume.resync_rate_bytes_max) == ("continue", 0)
+    assert (volume.alone, volume.resync_rate_bytes_max, volume.spin) == ("continue", 0, True)
 
 
 @pytest.mark.parametrize(

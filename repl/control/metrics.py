@@ -84,6 +84,7 @@ class VolumeCollector(Collector):
         for volume in volumes:
             problem.add_metric([volume["name"]], volume.get("problem") is not None)
         yield problem
+        yield _spin_family(volumes)
         yield from _order_families(volumes)
         yield from _peer_families(volumes)
         if "events" in status:
@@ -99,6 +100,17 @@ def _states(
         for state in states:
             family.add_metric([volume["name"], state], volume[label] == state)
     return family
+
+
+def _spin_family(volumes: Iterable[JsonObject]) -> Metric:
+    spun = CounterMetricFamily(
+        "repl_volume_spin_seconds",
+        "Time in which the worker waited awake for the next small request.",
+        labels=["volume"],
+    )
+    for volume in volumes:
+        spun.add_metric([volume["name"]], volume.get("spun_s", 0))
+    return spun
 
 
 def _peer_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
@@ -29,19 +29,20 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Request
 from nbdserver.succession import Succession
-from repl.core import wire
-from repl.core.outbox import Commit, Outbox, SendJob, WriteKind
+from repl.core.outbox import Commit, Outbox, WriteKind
 from repl.core.promotion import PromoteRequest
 from repl.core.timeouts import AWAY_S
 from repl.core.verdict import Verdict
 from repl.core.volume import Volume
-from repl.core.wire import Frame, PeerError, Type
+from repl.core.wire import Frame, PeerError
 from repl.events import Note
-from repl.link.connection import Owner, PeerConnection, Piece
+from repl.link.connection import PeerConnection
 from repl.node.applying import Applier
 from repl.node.clock import volume_now_s
 from repl.node.copying import Copier
 from repl.node.reading import Reader
+from repl.node.sending import send_frames
+from repl.node.spin import Spin
 from repl.node.writing import Writer
 from repl.store.iothreads import IoThreads
 from repl.store.open import Store
@@ -69,6 +70,7 @@ class Engine:
         on_lost: Callable[[str, str], None],
         on_fatal: Callable[[str], None],
         limits: Limits | None = None,
+        spin: bool = False,
     ) -> None:
         self.volume = volume
         self._loop = loop
@@ -82,6 +84,8 @@ class Engine:
         self._disk_threads = IoThreads(loop, "disk", 4)
         #: Of their own: each may take minutes, and a sync or a read is not to wait behind them.
         self._zero_threads = IoThreads(loop, "zero", 4)
+        threads = (self._commit_threads, self._disk_threads, self._zero_threads)
+        self.spin = Spin(loop, threads, enabled=spin)
         self._peers: dict[str, PeerConnection] = {}
         #: Who holds the export.
         self.clients: set[Connection] = set()
@@ -149,6 +153,7 @@ class Engine:
     def close(self) -> None:
         """Carry out the last commit and let go of everything. Blocks for what is under way."""
         self.closed = True
+        self.spin.stop()
         if self._timer is not None:
             self._timer.cancel()
         self.abandon_clients()
@@ -180,8 +185,10 @@ class Engine:
             self._stalled.append((connection, requests))
             return
         self._now()
+        count, size_bytes = connection.requests_in_flight, connection.bytes_in_flight
         self._feed(requests)
         self.run()
+        self.spin.after_turn(self.volume.now, count, size_bytes)
 
     def _feed(self, requests: Sequence[Request]) -> None:
         volume, plain = self.volume, WriteKind.WRITE
@@ -274,6 +281,10 @@ class Engine:
         backlog = volume.sessions[name].receiver.backlog or self._applier.busy
         if backlog and not peer.closed:
             peer.keep_received()
+        size_bytes = 0
+        for frame in frames:
+            size_bytes += frame[3]
+        self.spin.after_turn(volume.now, len(frames), size_bytes)
 
     def peer_lost(self, name: str, peer: PeerConnection, reason: str) -> None:
         """The socket broke."""
@@ -345,7 +356,8 @@ class Engine:
         if box.commit is not None:
             self._commit(box.commit)
         for name, jobs in box.send.items():
-            self._send(name, jobs)
+            if (peer := self._peers.get(name)) is not None:
+                send_frames(peer, jobs, self._copier)
         if box.replies or box.reads:
             self._answer_clients(box)  # before any disk can hold them up, or fail
         if box.disk:
@@ -354,6 +366,7 @@ class Engine:
             self._applier.apply(box.apply)
         if box.copies:
             self._copier.read(box.copies)
+            self.spin.stop()
         if box.sync:
             # It covers all frames given out until now: those that wait for a turn come first.
             self._sync_waiting = box.sync
@@ -418,32 +431,6 @@ class Engine:
         else:
             self.volume.sync_done(number)
         self.run()
-
-    def _send(self, name: str, jobs: list[SendJob]) -> None:
-        peer = self._peers.get(name)
-        if peer is None:
-            return
-        write = Type.WRITE
-        pieces: list[Piece] = []
-        owners: list[Owner] = []
-        for kind, seq, offset, length, generation, flags, source in jobs:
-            payload: Any = b""
-            if kind is write:
-                assert isinstance(source, Request) and source.payload is not None
-                payload = source.payload
-                if length != source.length:
-                    start = offset - source.offset
-                    payload = payload[start : start + length]
-                if source.chunk is not None:
-                    owners.append(source.chunk)
-            elif kind == Type.RESYNC_WRITE:
-                payload = self._copier.take(source, owners)
-            elif source is not None:
-                payload = source
-            pieces.append(wire.encode_header(kind, payload, seq, offset, length, generation, flags))
-            if payload:
-                pieces.append(payload)
-        peer.send(pieces, owners)
 
     def _answer_clients(self, box: Outbox) -> None:
         if volume_now_s() - self.volume.now > AWAY_S:

@@ -117,8 +117,7 @@ class ServedVolume:
         return (self._peer["name"],) if self._peer is not None else ()
 
     def _serve(self, store: Store) -> None:
-        self._problem = None
-        self._store = store
+        self._problem, self._store = None, store
         for report in store.reports:
             self._tell("METADATA_DAMAGED", report)
         if self._settings["volume"].get("preallocate"):
@@ -155,6 +154,7 @@ class ServedVolume:
             on_lost=self._peer_lost,
             on_fatal=self._on_fatal,
             limits=self._clients.limits,
+            spin=self._settings["volume"].get("spin", False),
         )
         self._testament.open(core, store.backing.path)
         self._engine.start()
@@ -480,6 +480,7 @@ class ServedVolume:
             "space": None if space is None else space.to_json(),
             "worker_pid": os.getpid(),
             "slow_turns": self._engine.slow_turns,
+            "spun_s": self._engine.spin.spun_s,
             "nbd": self._clients.totals(self._engine.clients),
         }
 

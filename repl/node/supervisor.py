@@ -314,6 +314,7 @@ def worker_settings(config: Config, volume: VolumeSettings) -> dict[str, Any]:
             "size_bytes": volume.size_bytes,
             "backing": volume.backing,
             "preallocate": volume.preallocate,
+            "spin": volume.spin,
             "alone": volume.alone,
             "resync_rate_bytes_max": volume.resync_rate_bytes_max,
         },

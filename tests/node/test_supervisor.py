@@ -196,6 +196,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "size_bytes": 1 << 20,
                     "backing": str(tmp_path / "r0.img"),
                     "preallocate": False,
+                    "spin": True,
                     "alone": "continue",
                     "resync_rate_bytes_max": 0,
                 }
