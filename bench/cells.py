@@ -232,7 +232,7 @@ STANDARD = Suite(
 )
 FULL = Suite(
     "full",
-    (*pair_rows(PAIRS, NEAR_PAIRS, PAIRS), *single_rows(SINGLES, SHORT_SINGLES)),
+    (*pair_rows(PAIRS, NEAR_PAIRS, (*PAIRS, "repl-no-spin")), *single_rows(SINGLES, SHORT_SINGLES)),
     repetitions=5,
     runtime_s=5,
     time_max_s=115 * MINUTE_S,

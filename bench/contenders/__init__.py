@@ -14,6 +14,7 @@ CONTENDERS: dict[str, Contender] = {
     for contender in (
         Repl("repl", "this project, two copies", replicated=True),
         Repl("repl-interpreted", "this project, not compiled", replicated=True, root=ROOT),
+        Repl("repl-no-spin", "this project, no spin", replicated=True, options=("spin = false",)),
         Repl(
             "repl-tls", "this project, two copies, peers over TLS", replicated=True, tls=Tls.PEERS
         ),

@@ -67,11 +67,13 @@ class Repl(Contender):
         replicated: bool,
         tls: Tls = Tls.NOWHERE,
         root: Path | None = None,
+        options: tuple[str, ...] = (),
     ) -> None:
         self.key = key
         self.title = title
         self.replicated = replicated
         self._tls = tls
+        self._options = options
         self._root = root or product_root()
 
     def missing(self) -> str:
@@ -82,7 +84,7 @@ class Repl(Contender):
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
-        volumes = (VolumeSpec(VOLUME, place.size_bytes),)
+        volumes = (VolumeSpec(VOLUME, place.size_bytes, self._options),)
         names = ("alpha", "beta") if self.replicated else ("alpha",)
         nodes = [Node(name, place.folder / name, volumes, root=self._root) for name in names]
         metrics_port = PORTS.take()
