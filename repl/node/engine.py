@@ -185,8 +185,9 @@ class Engine:
             self._stalled.append((connection, requests))
             return
         self._now()
-        count, size_bytes = connection.requests_in_flight, connection.bytes_in_flight
         self._feed(requests)
+        count = max(connection.requests_in_flight, len(self.volume.writes.in_flight))
+        size_bytes = connection.bytes_in_flight
         self.run()
         self.spin.after_turn(self.volume.now, count, size_bytes)
 

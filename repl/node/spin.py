@@ -2,10 +2,11 @@
 
 To wake a sleeping processor costs more than a small write does, and a client that waits for each
 answer pays for it four times a write. So after such a turn the loop goes on looking at its sockets
-for a moment, and between two looks lets whoever else wants the processor have it.
+for a moment, and between two looks offers the processor to others. The kernel may decline that for
+those of another scheduling group (sched(7)): they share the processor as with any busy process.
 
-Must never delay anything, and never run for a volume that is idle, is sent large or many requests
-at once, waits for a thread, or shares its processor with long work.
+Must never keep the loop from a socket or a timer, and never run for a volume that is idle, has
+large or many writes in flight, or waits for a thread.
 """
 
 from __future__ import annotations
