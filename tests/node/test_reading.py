@@ -221,7 +221,7 @@ def test_buffer_of_a_read_that_nobody_gets_goes_back(
         elif ending == "failed in a thread":
             monkeypatch.setattr(Backing, "preadv", failing)
         else:
-            monkeypatch.setattr(Backing, "preadv", lambda *_: held.wait(10))
+            monkeypatch.setattr(Backing, "preadv", lambda *_: None if held.wait(10) else failing())
         await client.send(read(0, MIB))
         await eventually(lambda: served.connection.requests == 2, "it is read")
         if ending == "gone":
