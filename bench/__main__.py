@@ -103,6 +103,8 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
     found_memory = measured_memory() if with_memory else None
     with tempfile.TemporaryDirectory(prefix="repl-bench-", dir=folder) as inner:
         running = runner.Runner(suite, taking_part, Path(inner), say)
+        if running.not_held:
+            doubts += (f"the volumes were not locked into the page cache: {running.not_held}",)
         contenders = tuple(
             ContenderFacts(
                 key=key,

@@ -121,7 +121,7 @@ def pair_rows(
 ) -> tuple[Row, ...]:
     """Return the rows in which two copies are kept; `wide`, `short` and `pinned` take part."""
     return (
-        _row("write-4k-1", WRITE_1, wide),
+        _row("write-4k-1", WRITE_1, tuple(dict.fromkeys((*wide, *pinned)))),
         replace(_row("write-4k-1-pinned", WRITE_1, pinned, "pinned"), pinned=True),
         _row("write-4k-4", WRITE_4, short),
         _row("write-4k-32", WRITE, wide),

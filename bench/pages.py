@@ -15,9 +15,13 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from bench import machine
+
 PIECE_BYTES = 4096
-#: Linux's number, which the mmap module does not export.
-MAP_LOCKED = 0x2000
+#: What is left for the contenders themselves beside their locked volumes.
+SPARE_BYTES = 2 << 30
+#: Linux's numbers, which the mmap module does not export.
+MAP_LOCKED, PROT_NONE = 0x2000, 0
 
 
 def populate(path: Path) -> None:
@@ -31,17 +35,26 @@ def populate(path: Path) -> None:
         os.close(fd)
 
 
+def cannot_hold(size_bytes: int) -> str:
+    """Return why files of this size in all cannot be `held`, or nothing."""
+    if machine.available_bytes() < size_bytes + SPARE_BYTES:
+        return "too little memory is available"
+    try:
+        # Without access nothing is allocated, but it counts against the limit.
+        mmap.mmap(-1, size_bytes or PIECE_BYTES, mmap.MAP_PRIVATE | MAP_LOCKED, PROT_NONE).close()
+    except (BlockingIOError, PermissionError):
+        return "ulimit -l is too low"
+    return ""
+
+
 @contextlib.contextmanager
-def held(path: Path) -> Iterator[bool]:
-    """Keep a file in the page cache during the block; yield False if so much cannot be locked.
+def held(path: Path) -> Iterator[None]:
+    """Keep a file in the page cache during the block. Raises OSError: ask `cannot_hold` first.
 
     Some machines take cached pages away that were not used for a few seconds, with memory to spare
     (`pgsteal_proactive` in /proc/vmstat). Whoever had waited longest for its sample would then be
     measured reading from the disk, at a tenth of its speed.
     """
-    flags, locked = mmap.MAP_SHARED | MAP_LOCKED, False
-    with path.open("rb") as file, contextlib.ExitStack() as stack:
-        with contextlib.suppress(BlockingIOError, PermissionError):
-            stack.enter_context(mmap.mmap(file.fileno(), 0, flags, mmap.PROT_READ))
-            locked = True
-        yield locked
+    flags = mmap.MAP_SHARED | MAP_LOCKED
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, flags, mmap.PROT_READ):
+        yield

@@ -26,7 +26,7 @@ from bench.cells import FULL, Row, Stage
 from bench.contender import Contender, Place, Served
 from bench.contenders.limit import Limit
 from bench.contenders.ours import Repl
-from bench.pages import held, populate
+from bench.pages import cannot_hold, held, populate
 from bench.processes import ContenderBroke, missing_command, unwind_on_signals
 from tests.daemon import ROOT
 
@@ -301,9 +301,12 @@ def pair(contender: Contender, row: Row, folder: Path) -> Iterator[Served]:
     place = Place(folder / contender.key, runner.SIZES[row.stage])
     place.folder.mkdir()
     with contender.serve(place) as served, contextlib.ExitStack() as stack:
+        if not_held := cannot_hold(len(served.copies) * place.size_bytes):
+            click.echo(f"The volumes are not locked into the page cache: {not_held}.")
         for copy in served.copies:
             populate(copy)
-            stack.enter_context(held(copy))
+            if not not_held:
+                stack.enter_context(held(copy))
         yield served
 
 

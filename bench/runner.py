@@ -29,7 +29,7 @@ from bench.cells import (
 )
 from bench.contender import Contender, Place, Served
 from bench.copies import first_difference
-from bench.pages import held, populate
+from bench.pages import cannot_hold, held, populate
 from bench.polling import Poller
 from bench.processes import ContenderBroke
 from bench.results import Breakage, Cell, CopyCheck, Sample
@@ -100,6 +100,8 @@ class Runner:
         self.checks: list[CopyCheck] = []
         self.breakages: list[Breakage] = []
         self.missing = {key: contender.missing() for key, contender in contenders.items()}
+        #: Why no volume is locked into the page cache; empty if all are.
+        self.not_held = cannot_hold(needed_bytes(suite, contenders, sizes))
         self._rows = [row for row in suite.rows if not cannot_measure(row)]
 
     @property
@@ -156,8 +158,8 @@ class Runner:
         for copy in served.copies if stage is not Stage.COLD else ():
             if stage is not Stage.POURED:
                 populate(copy)
-            if not stack.enter_context(held(copy)):
-                self._say(f"{key}: {copy.name} may leave the page cache (ulimit -l is too low)")
+            if not self.not_held:
+                stack.enter_context(held(copy))
         return served
 
     def _row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
