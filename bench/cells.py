@@ -217,7 +217,7 @@ STANDARD = Suite(
     (
         _row("write-4k-32", WRITE, PAIRS),
         *_only(
-            pair_rows(FLOOR_PAIRS, SHORT_PAIRS, SHORT_PAIRS),
+            pair_rows(FLOOR_PAIRS, SHORT_PAIRS, (*SHORT_PAIRS, "repl-no-spin")),
             "write-4k-1 write-4k-1-pinned read-4k-32 write-128k write-1m mix-4k-32 write-4k-4x32 "
             "flush-32 busy tls-peer tls-client far-write-4k-32 cold resync "
             "resynced",

@@ -159,6 +159,7 @@ _WRITES = "replicated 4 KiB random write, depth 32"
 _INTERPRETED = Over(("write-4k-32", "repl-interpreted"), ("write-4k-32", "limit"))
 _SINGLE = "replicated 4 KiB random write, depth 1, pinned"
 _PINNED = ("write-4k-1-pinned", "repl"), ("write-4k-1-pinned", "limit")
+_ASLEEP = Over(("write-4k-1-pinned", "repl-no-spin"), _PINNED[1], p50_us)
 _READS = "4 KiB random read, depth 32, one copy"
 _READ_CPU = Over(("one-read-4k-32", "repl-single"), ("one-read-4k-32", "nbdkit"), cpu_us)
 #: The same load on the same volume soon after it; `write-4k-32` meets that new, and is quicker.
@@ -169,7 +170,8 @@ _DURING = ("resync", "repl"), ("resynced", "repl")
 TARGETS = (
     *_write(_WRITES, "write-4k-32", (0.65, 0.8), 2.5),
     Target(_WRITES, "IOPS of the limit's, not compiled", 0.5, _INTERPRETED),
-    Target(_SINGLE, "p50 of the limit's", 1.5, Over(*_PINNED, p50_us), aim=1.0, at_most=True),
+    Target(_SINGLE, "p50 of the limit's", 1.5, _ASLEEP, aim=1.0, at_most=True),
+    Target(_SINGLE, "p50 of the limit's, with the spin", 1.25, Over(*_PINNED, p50_us), 1.0, True),
     Target(_SINGLE, "IOPS of the fastest other's", 1.3, OverFastest(_PINNED[0][0], "repl")),
     *_write("replicated 128 KiB sequential write", "write-128k", (0.8, 0.95), 3),
     *_write("replicated 1 MiB sequential write", "write-1m", (0.7, 0.9), 1.8),

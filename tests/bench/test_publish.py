@@ -84,11 +84,12 @@ def test_every_headline_row_is_measured_beside_the_limit() -> None:
     assert all(each.limit for each in shown)
 
 
-def test_committed_table_answers_every_target_as_it_is_now() -> None:
-    """What is wanted cannot change, and no row can go, without another look at the figures."""
-    published = (ROOT / "bench/README.md").read_text().split(publish.BEGIN)[1].split(publish.END)[0]
-    found = [line.split(" | ") for line in published.splitlines() if " | " in line][1:]
+def test_committed_tables_answer_every_target_as_it_is_now() -> None:
+    """What is wanted cannot change, and no row can go, without another look at the figures. Rows
+    that were measured again since the last whole run stand in a table of their own."""
+    lines = (ROOT / "bench/README.md").read_text().splitlines()
+    found = [line.split(" | ") for line in lines if line.endswith(("| yes |", "| **no** |"))]
     wanted = [Answer(target, 0.0) for target in targets.TARGETS]
     expected = [line.split(" | ") for line in targets.markdown(wanted)[2:]]
-    assert [line[:4] for line in found] == [line[:4] for line in expected]
+    assert {tuple(line[:4]) for line in found} == {tuple(line[:4]) for line in expected}
     assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
