@@ -16,6 +16,7 @@ from tests.bench.runs import MACHINE, run_of, scale_run_of
 from tests.daemon import ROOT
 
 README = f"before\n{publish.BEGIN}\nold\n{publish.END}\nafter\n"
+SPIN_RATIO = "p50 of the limit's, with the spin"
 
 
 def full_run() -> Run:
@@ -84,12 +85,17 @@ def test_every_headline_row_is_measured_beside_the_limit() -> None:
     assert all(each.limit for each in shown)
 
 
-def test_committed_tables_answer_every_target_as_it_is_now() -> None:
-    """What is wanted cannot change, and no row can go, without another look at the figures. Rows
-    that were measured again since the last whole run stand in a table of their own."""
-    lines = (ROOT / "bench/README.md").read_text().splitlines()
-    found = [line.split(" | ") for line in lines if line.endswith(("| yes |", "| **no** |"))]
+def test_committed_table_answers_every_target_as_it_is_now() -> None:
+    """What is wanted cannot change, and no row can go, without another look at the figures. Only
+    the spin's target, which is younger than the published run, may be answered below the table."""
+    readme = (ROOT / "bench/README.md").read_text()
+    published, below = readme.split(publish.BEGIN)[1].split(publish.END)
+    found = [line.split(" | ") for line in published.splitlines() if " | " in line][1:]
     wanted = [Answer(target, 0.0) for target in targets.TARGETS]
     expected = [line.split(" | ") for line in targets.markdown(wanted)[2:]]
-    assert {tuple(line[:4]) for line in found} == {tuple(line[:4]) for line in expected}
+    if SPIN_RATIO not in published:
+        (line,) = (line for line in below.splitlines() if SPIN_RATIO in line)
+        assert line in (ROOT / "bench/figures/spin.md").read_text().splitlines()
+        found.insert([each[1] for each in expected].index(SPIN_RATIO), line.split(" | "))
+    assert [line[:4] for line in found] == [line[:4] for line in expected]
     assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
