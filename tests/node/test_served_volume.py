@@ -116,3 +116,18 @@ def test_an_image_that_is_adopted_is_written_out_beside_the_loop(
 
     asyncio.run(adopt())
     assert threads[0] is not threading.main_thread()
+
+
+@pytest.mark.parametrize("spin", [True, False])
+def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) -> None:
+    async def follow() -> None:
+        volume = served(tmp_path)
+        volume._settings["volume"]["spin"] = spin
+        volume.open()
+        assert volume._engine is not None
+        assert volume._engine.spin._enabled is spin
+        volume._engine.spin.spun_s = 1.5
+        assert volume.status()["spun_s"] == 1.5
+        await volume.stop()
+
+    asyncio.run(follow())
