@@ -5,8 +5,8 @@ answer pays for it four times a write. So after such a turn the loop goes on loo
 for a moment, and between two looks offers the processor to others. The kernel may decline that for
 those of another scheduling group (sched(7)): they share the processor as with any busy process.
 
-Must never keep the loop from a socket or a timer, and never run for a volume that is idle, has
-large or many writes in flight, or waits for a thread.
+Must never keep the loop from a socket or a timer, and never run for a volume that is idle or waits
+for a thread, nor after a turn with large or many requests.
 """
 
 from __future__ import annotations
