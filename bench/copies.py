@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 CHUNK_BYTES = 1 << 20
+#: So many chunks are asked of the disk at once.
+CHUNKS_AHEAD = 256
 
 
 def data_ranges(fd: int) -> Iterator[tuple[int, int]]:
@@ -24,6 +27,13 @@ def data_ranges(fd: int) -> Iterator[tuple[int, int]]:
         yield start, offset
 
 
+def chunks(fd: int) -> Iterator[tuple[int, int]]:
+    """Yield (offset, count) of the file's data, in pieces of CHUNK_BYTES at most."""
+    for start, end in data_ranges(fd):
+        for offset in range(start, end, CHUNK_BYTES):
+            yield offset, min(CHUNK_BYTES, end - offset)
+
+
 def first_difference(one: Path, other: Path) -> int | None:
     """Return an offset at which two files differ (of a block of 1 MiB), None if nowhere.
 
@@ -33,11 +43,13 @@ def first_difference(one: Path, other: Path) -> int | None:
         sizes = [os.fstat(file.fileno()).st_size for file in (first, second)]
         if sizes[0] != sizes[1]:
             return min(sizes)
-        for fd in (first.fileno(), second.fileno()):
-            for start, end in data_ranges(fd):
-                for offset in range(start, end, CHUNK_BYTES):
-                    count = min(CHUNK_BYTES, end - offset)
-                    ours = os.pread(first.fileno(), count, offset)
-                    if ours != os.pread(second.fileno(), count, offset):
-                        return offset
+        fds = first.fileno(), second.fileno()
+        remaining = itertools.chain(*map(chunks, fds))
+        while batch := list(itertools.islice(remaining, CHUNKS_AHEAD)):
+            # Scattered blocks that have left the page cache take minutes when read one by one.
+            for fd, (offset, count) in itertools.product(fds, batch):
+                os.posix_fadvise(fd, offset, count, os.POSIX_FADV_WILLNEED)
+            for offset, count in batch:
+                if os.pread(fds[0], count, offset) != os.pread(fds[1], count, offset):
+                    return offset
     return None
