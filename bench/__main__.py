@@ -55,13 +55,16 @@ def say(text: str) -> None:
     click.echo(text, err=True)
 
 
-def chosen(suite: Suite, only: str, repetitions: int | None, runtime_s: int | None) -> Suite:
+def chosen(
+    suite: Suite, only: str, repetitions: int | None, runtime_s: int | None, retakes: int
+) -> Suite:
     """Return the suite with what the options change; `only` is searched in rows' keys."""
     return dataclasses.replace(
         suite,
         rows=tuple(row for row in suite.rows if re.search(only, row.key)),
         repetitions=repetitions or suite.repetitions,
         runtime_s=runtime_s or suite.runtime_s,
+        retakes=retakes,
         # Who asks for so many gets them.
         time_max_s=math.inf if repetitions else suite.time_max_s,
     )
@@ -222,6 +225,13 @@ def publish_command(full: Path, scale: Path) -> None:
     help="Samples of each cell, however long that takes; default: the suite's, within its time.",
 )
 @click.option("--seconds", "runtime_s", type=click.IntRange(1, 300), help="Length of a sample.")
+@click.option(
+    "--retakes",
+    type=click.IntRange(0, 10),
+    default=Suite.retakes,
+    show_default=True,
+    help="How often at most a sample is taken again that the machine's host disturbed.",
+)
 @options.FOLDER
 @options.RESULTS
 def run_command(
@@ -229,11 +239,12 @@ def run_command(
     only: str,
     repetitions: int | None,
     runtime_s: int | None,
+    retakes: int,
     folder: Path,
     output: Path | None,
 ) -> None:
     """Run a suite, and write JSON, a report and plots."""
-    suite = chosen(SUITES[suite_name], only, repetitions, runtime_s)
+    suite = chosen(SUITES[suite_name], only, repetitions, runtime_s, retakes)
     if not suite.rows:
         raise click.UsageError(f"no row's key matches {only!r}")
     prepare()

@@ -76,6 +76,8 @@ class Suite:
     repetitions: int
     runtime_s: int
     time_max_s: float = math.inf
+    #: How often at most a sample that the host disturbed is taken again.
+    retakes: int = 2
 
     @property
     def cells(self) -> int:

@@ -37,10 +37,12 @@ from tests.daemon import process_group_members
 
 CLIENT_CPU, PRIMARY_CPU = 0, 1
 VERIFY_BYTES = 16 << 20
-#: A sample that lost more than this to other guests of its host is taken again, so often at most.
+#: A sample that lost more than this to other guests of its host is taken again, if there is time.
 #: (It loses several times as much speed: what runs again meets cold caches, and others that wait.)
 STOLEN_SHARE_MAX = 0.02
-RETAKES = 2
+#: Retakes may have so much of a repetition's part of the suite's time. A host that disturbs every
+#: sample would else make the run three times as long.
+RETAKES_TIME_SHARE = 1 / 3
 SIZES = {
     Stage.LOCAL: LOCAL_BYTES,
     Stage.POURED: LOCAL_BYTES,
@@ -90,8 +92,11 @@ class Runner:
         folder: Path,
         say: Callable[[str], None],
         sizes: Mapping[Stage, int] = SIZES,
+        now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self._sizes = sizes
+        self._now_s = now_s
+        self._retakes_left_s = 0.0
         self._suite = suite
         self._contenders = contenders
         self._folder = folder
@@ -116,11 +121,12 @@ class Runner:
 
     def run(self) -> None:
         """Measure everything; results are in `cells`, `checks` and `breakages`."""
-        for repetition in repetitions_in_time(self._suite):
+        for repetition in repetitions_in_time(self._suite, self._now_s):
             self.repeat(repetition)
 
     def repeat(self, repetition: int) -> None:
         """Take one sample of each cell."""
+        self._retakes_left_s = RETAKES_TIME_SHARE * self._suite.time_max_s / self._suite.repetitions
         for stage in Stage:
             rows = [row for row in self._rows if row.stage is stage]
             if rows:
@@ -163,12 +169,14 @@ class Runner:
         return served
 
     def _row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
+        # Those who are compared get the same: the time does not run out in the middle of a row.
+        retakes = self._suite.retakes if self._retakes_left_s > 0 else 0
         for key in rotated(row.contenders, repetition + number):
             if key not in up:
                 continue
             sound = False
             with self._noting(key, row.key, repetition):
-                sample = self._least_disturbed(row, up[key], repetition)
+                sample = self._least_disturbed(row, up[key], repetition, retakes)
                 if not alive(up[key]):
                     raise ContenderBroke("a server process is gone")
                 self._samples.setdefault((row.key, key), []).append(sample)
@@ -178,14 +186,16 @@ class Runner:
                 # The other rows of this repetition would only wait for it.
                 del up[key]
 
-    def _least_disturbed(self, row: Row, served: Served, repetition: int) -> Sample:
+    def _least_disturbed(self, row: Row, served: Served, repetition: int, retakes: int) -> Sample:
         """Take a sample again where the host kept processor time back, whoever is measured.
 
         The one that lost least counts, not the fastest.
         """
         samples = [self._sample(row, served, repetition)]
-        while samples[-1].stolen_share > STOLEN_SHARE_MAX and len(samples) <= RETAKES:
+        begun_s = self._now_s()
+        while samples[-1].stolen_share > STOLEN_SHARE_MAX and len(samples) <= retakes:
             samples.append(self._sample(row, served, repetition))
+        self._retakes_left_s -= self._now_s() - begun_s
         return min(samples, key=lambda sample: sample.stolen_share)
 
     def _sample(self, row: Row, served: Served, repetition: int) -> Sample:

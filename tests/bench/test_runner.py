@@ -212,6 +212,30 @@ def test_sample_that_lost_least_to_the_host_counts_not_the_fastest(
     assert (kept.iops, next(taken)) == (200.0, (0.0, 50.0))
 
 
+@pytest.mark.parametrize(("retakes", "of_first_row"), [(2, 6), (0, 2)])
+def test_retakes_end_with_their_time_and_for_a_whole_row(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retakes: int, of_first_row: int
+) -> None:
+    """Every sample takes a second and is disturbed; each repetition has one for retakes."""
+    taken: list[str] = []
+
+    def sample(_: Runner, row: Row, *__: object) -> Sample:
+        taken.append(row.key)
+        return runs.sample(100.0).model_copy(update={"stolen_share": 0.3})
+
+    monkeypatch.setattr(Runner, "_sample", sample)
+    monkeypatch.setattr(Runner, "_start", lambda *_: Served("", ()))
+    monkeypatch.setattr(Runner, "_check", lambda *_: None)
+    (row,) = suite_of("one", "other").rows
+    rows = (replace(row, key="first"), replace(row, key="second"))
+    suite = Suite("short", rows, 2, 1, time_max_s=2 / runner.RETAKES_TIME_SHARE, retakes=retakes)
+    contenders = dict.fromkeys(row.contenders, Broken(starts=True))
+    one = Runner(suite, contenders, tmp_path, print, now_s=lambda: len(taken))
+    one.repeat(0)
+    one.repeat(1)
+    assert taken == (["first"] * of_first_row + ["second"] * 2) * 2
+
+
 @pytest.mark.parametrize(("resync_s", "tried_s"), [(9, [5]), (3, [5, 2]), (0, [5, 2, 1])])
 def test_sample_is_shortened_until_the_resync_outlasts_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resync_s: int, tried_s: list[int]
