@@ -85,17 +85,23 @@ def test_every_headline_row_is_measured_beside_the_limit() -> None:
     assert all(each.limit for each in shown)
 
 
-def test_committed_table_answers_every_target_as_it_is_now() -> None:
-    """What is wanted cannot change, and no row can go, without another look at the figures. Only
-    the spin's target, which is younger than the published run, may be answered below the table."""
+def table_in(text: str) -> list[list[str]]:
+    return [line.split(" | ") for line in text.splitlines() if line.startswith("| ")][1:]
+
+
+def test_committed_tables_answer_every_target_as_it_is_now() -> None:
+    """What is wanted cannot change, and no row can go, without another look at the figures. A
+    published run that is older than the spin needs a whole later table below it."""
     readme = (ROOT / "bench/README.md").read_text()
     published, below = readme.split(publish.BEGIN)[1].split(publish.END)
-    found = [line.split(" | ") for line in published.splitlines() if " | " in line][1:]
-    wanted = [Answer(target, 0.0) for target in targets.TARGETS]
-    expected = [line.split(" | ") for line in targets.markdown(wanted)[2:]]
+    wanted = table_in("\n".join(targets.markdown([Answer(each, 0.0) for each in targets.TARGETS])))
+    tables = [(published, wanted)]
     if SPIN_RATIO not in published:
-        (line,) = (line for line in below.splitlines() if SPIN_RATIO in line)
-        assert line in (ROOT / "bench/figures/spin.md").read_text().splitlines()
-        found.insert([each[1] for each in expected].index(SPIN_RATIO), line.split(" | "))
-    assert [line[:4] for line in found] == [line[:4] for line in expected]
-    assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
+        later = below.split("\n### ")[1]
+        tables = [(published, [row for row in wanted if row[1] != SPIN_RATIO]), (later, wanted)]
+        reports = "".join(each.read_text() for each in ROOT.glob("bench/figures/busy-host*.md"))
+        assert all(" | ".join(row) in reports for row in table_in(later))
+    for text, expected in tables:
+        found = table_in(text)
+        assert [row[:4] for row in found] == [row[:4] for row in expected]
+        assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
