@@ -325,10 +325,11 @@ def show(profiler: Profiler, *, interpreted: bool = False) -> None:
     show_symbols(profiler, costs, click.echo)
 
 
-def show_both(row: Row, folder: Path, seconds: int, interpreted: bool) -> None:
+def show_both(row: Row, folder: Path, seconds: int, *, interpreted: bool, spin: bool) -> None:
     """Print the profile of our pair, then that of what it is compared with."""
     root = ROOT if interpreted else builds.compiled(ROOT)
-    with pair(Repl("repl", "", replicated=True, root=root), row, folder) as served:
+    options = () if spin else ("spin = false",)
+    with pair(Repl("repl", "", replicated=True, root=root, options=options), row, folder) as served:
         workers = {node.name: node.worker_pid() for node in served.nodes}
         click.echo(f"{row.title}:")
         show(Profiler(row, served, workers, folder, seconds), interpreted=interpreted)
@@ -347,7 +348,8 @@ def show_both(row: Row, folder: Path, seconds: int, interpreted: bool) -> None:
 @click.argument("row_key", metavar="ROW")
 @click.option("--seconds", type=click.IntRange(2, 60), default=5, show_default=True)
 @click.option("--interpreted", is_flag=True, help="The sources, not the compiled build.")
-def main(row_key: str, seconds: int, interpreted: bool) -> None:
+@click.option("--no-spin", is_flag=True, help="With `spin = false`: no idle looks are counted.")
+def main(row_key: str, seconds: int, interpreted: bool, no_spin: bool) -> None:
     """Show where the time of one operation of ROW (a key of bench/cells.py) goes."""
     rows = {row.key: row for row in FULL.rows if can_be_profiled(row)}
     if row_key not in rows:
@@ -358,7 +360,9 @@ def main(row_key: str, seconds: int, interpreted: bool) -> None:
     unwind_on_signals()
     try:
         with tempfile.TemporaryDirectory(prefix="repl-profile-") as folder:
-            show_both(rows[row_key], Path(folder), seconds, interpreted)
+            show_both(
+                rows[row_key], Path(folder), seconds, interpreted=interpreted, spin=not no_spin
+            )
     except resync.EndedEarly as error:
         raise click.ClickException(f"{error}: give fewer --seconds") from error
     except ContenderBroke as error:
