@@ -55,6 +55,8 @@ class Row:
     polled: bool = False
     #: The whole volume is being copied to the second node meanwhile.
     resyncing: bool = False
+    #: A ratio is taken across this row and the one before it, so both get the same retakes.
+    tied: bool = False
     #: Why nobody can be measured here, for a row that waits for a feature.
     missing: str = ""
 
@@ -152,8 +154,8 @@ def setting_rows(short: tuple[str, ...]) -> tuple[Row, ...]:
     """Return the rows in which something else is going on, or the link is a long one."""
     return (
         replace(_row("busy", WRITE, ("repl",), "busy control plane"), polled=True),
-        replace(_row("busy-1", WRITE_1, ("repl",), "busy control plane"), polled=True),
-        _row("tls-peer", WRITE, ("repl-tls", "repl"), "peers over TLS"),
+        replace(_row("busy-1", WRITE_1, ("repl",), "busy control plane"), polled=True, tied=True),
+        replace(_row("tls-peer", WRITE, ("repl-tls", "repl"), "peers over TLS"), tied=True),
         _row("tls-peer-128k", WRITE_128K, ("repl-tls", "repl"), "peers over TLS"),
         _row("tls-client", WRITE, ("repl-nbds", "repl-tls"), "client over TLS"),
         _row("tls-client-128k", WRITE_128K, ("repl-nbds", "repl-tls"), "client over TLS"),
@@ -173,7 +175,7 @@ def resync_rows() -> Iterator[Row]:
         during = _row(f"resync{key}", load, ("repl",), "during a resync")
         yield replace(during, stage=Stage.RESYNC, resyncing=True)
         after = _row(f"resynced{key}", load, ("repl",), "after that resync")
-        yield replace(after, stage=Stage.RESYNC)
+        yield replace(after, stage=Stage.RESYNC, tied=True)
 
 
 #: A Unix socket reaches no other machine.

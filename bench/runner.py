@@ -96,7 +96,7 @@ class Runner:
     ) -> None:
         self._sizes = sizes
         self._now_s = now_s
-        self._retakes_left_s = 0.0
+        self._retakes, self._retakes_left_s = 0, 0.0
         self._suite = suite
         self._contenders = contenders
         self._folder = folder
@@ -126,6 +126,7 @@ class Runner:
 
     def repeat(self, repetition: int) -> None:
         """Take one sample of each cell."""
+        self._retakes = self._suite.retakes
         self._retakes_left_s = RETAKES_TIME_SHARE * self._suite.time_max_s / self._suite.repetitions
         for stage in Stage:
             rows = [row for row in self._rows if row.stage is stage]
@@ -169,14 +170,15 @@ class Runner:
         return served
 
     def _row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
-        # Those who are compared get the same: the time does not run out in the middle of a row.
-        retakes = self._suite.retakes if self._retakes_left_s > 0 else 0
+        # Those who are compared get the same: the time does not run out between them.
+        if self._retakes_left_s <= 0 and not row.tied:
+            self._retakes = 0
         for key in rotated(row.contenders, repetition + number):
             if key not in up:
                 continue
             sound = False
             with self._noting(key, row.key, repetition):
-                sample = self._least_disturbed(row, up[key], repetition, retakes)
+                sample = self._least_disturbed(row, up[key], repetition)
                 if not alive(up[key]):
                     raise ContenderBroke("a server process is gone")
                 self._samples.setdefault((row.key, key), []).append(sample)
@@ -186,14 +188,14 @@ class Runner:
                 # The other rows of this repetition would only wait for it.
                 del up[key]
 
-    def _least_disturbed(self, row: Row, served: Served, repetition: int, retakes: int) -> Sample:
+    def _least_disturbed(self, row: Row, served: Served, repetition: int) -> Sample:
         """Take a sample again where the host kept processor time back, whoever is measured.
 
         The one that lost least counts, not the fastest.
         """
         samples = [self._sample(row, served, repetition)]
         begun_s = self._now_s()
-        while samples[-1].stolen_share > STOLEN_SHARE_MAX and len(samples) <= retakes:
+        while samples[-1].stolen_share > STOLEN_SHARE_MAX and len(samples) <= self._retakes:
             samples.append(self._sample(row, served, repetition))
         self._retakes_left_s -= self._now_s() - begun_s
         return min(samples, key=lambda sample: sample.stolen_share)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench import fio, resync, runner
-from bench.cells import QUICK, Row, Stage, Suite
+from bench.cells import FULL, QUICK, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders.limit import Limit
 from bench.copies import first_difference
@@ -18,6 +18,7 @@ from bench.fio import Workload
 from bench.processes import ContenderBroke, running
 from bench.results import Sample
 from bench.runner import Runner
+from bench.targets import TARGETS, Over
 from tests.bench import runs
 
 MIB = 1 << 20
@@ -212,9 +213,9 @@ def test_sample_that_lost_least_to_the_host_counts_not_the_fastest(
     assert (kept.iops, next(taken)) == (200.0, (0.0, 50.0))
 
 
-@pytest.mark.parametrize(("retakes", "of_first_row"), [(2, 6), (0, 2)])
-def test_retakes_end_with_their_time_and_for_a_whole_row(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retakes: int, of_first_row: int
+@pytest.mark.parametrize(("retakes", "of_first_rows"), [(2, 6), (0, 2)])
+def test_retakes_end_with_their_time_and_not_between_those_who_are_compared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retakes: int, of_first_rows: int
 ) -> None:
     """Every sample takes a second and is disturbed; each repetition has one for retakes."""
     taken: list[str] = []
@@ -227,13 +228,29 @@ def test_retakes_end_with_their_time_and_for_a_whole_row(
     monkeypatch.setattr(Runner, "_start", lambda *_: Served("", ()))
     monkeypatch.setattr(Runner, "_check", lambda *_: None)
     (row,) = suite_of("one", "other").rows
-    rows = (replace(row, key="first"), replace(row, key="second"))
+    rows = (
+        replace(row, key="first"),
+        replace(row, key="tied", tied=True),
+        replace(row, key="last"),
+    )
     suite = Suite("short", rows, 2, 1, time_max_s=2 / runner.RETAKES_TIME_SHARE, retakes=retakes)
     contenders = dict.fromkeys(row.contenders, Broken(starts=True))
     one = Runner(suite, contenders, tmp_path, print, now_s=lambda: len(taken))
     one.repeat(0)
     one.repeat(1)
-    assert taken == (["first"] * of_first_row + ["second"] * 2) * 2
+    assert taken == (["first"] * of_first_rows + ["tied"] * of_first_rows + ["last"] * 2) * 2
+
+
+@pytest.mark.parametrize("suite", [STANDARD, FULL], ids=lambda suite: suite.name)
+def test_rows_of_one_target_are_tied_together(suite: Suite) -> None:
+    keys = [row.key for row in suite.rows]
+    across = [
+        sorted(map(keys.index, target.asked.rows))
+        for target in TARGETS
+        if isinstance(target.asked, Over) and len(target.asked.rows) > 1
+    ]
+    assert across
+    assert all(row.tied for first, last in across for row in suite.rows[first + 1 : last + 1])
 
 
 @pytest.mark.parametrize(("resync_s", "tried_s"), [(9, [5]), (3, [5, 2]), (0, [5, 2, 1])])
