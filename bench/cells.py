@@ -55,7 +55,8 @@ class Row:
     polled: bool = False
     #: The whole volume is being copied to the second node meanwhile.
     resyncing: bool = False
-    #: A ratio is taken across this row and the one before it, so both get the same retakes.
+    #: Has the retakes of the row before it: a ratio is taken across this row and an earlier one,
+    #: or this row stands between two such.
     tied: bool = False
     #: Why nobody can be measured here, for a row that waits for a feature.
     missing: str = ""
