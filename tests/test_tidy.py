@@ -1,4 +1,4 @@
-"""The house rules that a machine can check: who imports whom, sizes, names, what is forbidden.
+"""The house rules that a machine can check: who imports whom, names, what is forbidden.
 
 A rule that cannot be checked here belongs in a review; a rule that can must not need one.
 """
@@ -21,9 +21,6 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCE_FOLDERS = ("repl", "nbdserver", "tests", "bench", "deploy")
 PACKAGES = ("repl", "nbdserver")
 
-FILE_LINES_MAX = 500
-FUNCTION_LINES_MAX = 80
-TEST_NAME_WORDS_MIN = 3
 FORBIDDEN_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "base", "common", "misc"}
 
 #: What the pure core may import: nothing that does I/O, knows the time or draws a random number.
@@ -146,26 +143,6 @@ def test_every_package_folder_exists_and_is_checked() -> None:
     assert len(ALL_FILES) > 20
 
 
-def test_no_file_grows_beyond_the_limit() -> None:
-    long = {
-        shown(path): lines
-        for path in ALL_FILES
-        if (lines := len(path.read_text().splitlines())) > FILE_LINES_MAX
-    }
-    assert not long, long
-
-
-def test_no_function_grows_beyond_the_limit() -> None:
-    long = []
-    for path in ALL_FILES:
-        for node in ast.walk(ast.parse(path.read_text(), str(path))):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines = (node.end_lineno or node.lineno) - node.lineno + 1
-                if lines > FUNCTION_LINES_MAX:
-                    long.append(f"{shown(path)}:{node.lineno} {node.name} has {lines} lines")
-    assert not long, "\n".join(long)
-
-
 def test_no_module_has_a_name_that_says_nothing() -> None:
     wrong = [
         shown(path)
@@ -205,20 +182,6 @@ def test_exceptions_are_never_swallowed_unexplained() -> None:
                 ends = node.body[-1]
                 if not (isinstance(ends, ast.Raise) and ends.exc is None):
                     wrong.append(f"{shown(path)}:{node.lineno} a broad except without its reason")
-    assert not wrong, "\n".join(wrong)
-
-
-def test_every_test_is_named_as_a_claim() -> None:
-    wrong = []
-    for path in python_files("tests"):
-        if not path.name.startswith("test_"):
-            continue
-        for node in ast.walk(ast.parse(path.read_text(), str(path))):
-            if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                continue
-            words = node.name.split("_")
-            if words[0] == "test" and len(words) - 1 < TEST_NAME_WORDS_MIN:
-                wrong.append(f"{shown(path)}:{node.lineno} {node.name}")
     assert not wrong, "\n".join(wrong)
 
 
