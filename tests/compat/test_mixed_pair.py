@@ -1,0 +1,75 @@
+"""One node runs the last release and the other today's code, under the ledger."""
+
+import pytest
+
+from tests.daemon import ROOT, VolumeSpec
+from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.ledger import Ledger
+from tests.ledger_client import LedgerClient
+from tests.pair import Pair
+from tests.released import released_tree
+
+SIZE_BYTES = 16 << 20
+
+
+@pytest.fixture
+def pair():
+    with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair:
+        yield pair
+
+
+@pytest.fixture
+def ledger():
+    return Ledger(SIZE_BYTES // 4096, seed=7, block_bytes=4096)
+
+
+def write(node, ledger, seed, meanwhile=lambda: None):
+    with LedgerClient(ledger, node.uri(), seed=seed, flush_every=20) as client:
+        client.wait_acknowledged(200)
+        meanwhile()
+        client.wait_acknowledged(200)
+    assert_no_error_reached(client)
+
+
+def runs_the_release(node):
+    with open(f"/proc/{node.worker_pid()}/environ") as file:
+        return f"PYTHONPATH={released_tree()}" in file.read()
+
+
+@pytest.mark.parametrize("old", ["alpha", pytest.param("beta", marks=pytest.mark.slow)])
+def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old):
+    getattr(pair, old).root = released_tree()
+    pair.start_in_sync(primary=pair.alpha)
+    assert [node.name for node in pair.nodes if runs_the_release(node)] == [old]
+    for seed, (primary, secondary) in enumerate([pair.nodes, pair.nodes[::-1]]):
+        write(primary, ledger, 10 * seed, meanwhile=secondary.kill)
+        secondary.start()
+        assert_promises_kept(pair, primary, ledger)
+
+        client = LedgerClient(ledger, primary.uri(), seed=10 * seed + 1).start()
+        client.wait_acknowledged(200)
+        primary.kill()
+        client.join()
+        secondary.wait_alone()
+        secondary.promote("r0", "--peer-dead", primary.name)
+        write(secondary, ledger, 10 * seed + 2)
+        primary.start()
+        assert_promises_kept(pair, secondary, ledger)
+
+
+@pytest.mark.parametrize("first", ["beta", pytest.param("alpha", marks=pytest.mark.slow)])
+def test_pair_upgrades_one_node_at_a_time(pair, ledger, first):
+    for node in pair.nodes:
+        node.root = released_tree()
+    pair.start_in_sync(primary=pair.alpha)
+    primary, upgraded_first = pair.alpha, getattr(pair, first)
+    write(primary, ledger, 0)
+    for seed, node in enumerate((upgraded_first, pair.other(upgraded_first)), 1):
+        node.stop()
+        primary = pair.other(node)
+        primary.promote()
+        write(primary, ledger, seed)
+        node.root = ROOT
+        node.start()
+        assert_promises_kept(pair, primary, ledger)
+    assert not any(runs_the_release(node) for node in pair.nodes)
