@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core import contact, replacement
 from repl.core.promotion import last_resort
 from repl.core.verdict import granted, refused
 
@@ -25,6 +26,10 @@ def adopt(volume: Volume, number: int) -> None:
         )
         volume.answer(number, verdict)
         return
+    for session in volume.sessions.values():
+        if session.refusal_code == replacement.REFUSAL_CODE:
+            volume.answer(number, refused("ADOPT_NOT_NEEDED", *contact.refusal_and_mend(session)))
+            return
     holder = next((s.name for s in volume.sessions.values() if s.shows_data), "")
     if volume.facts.inconsistent or holder:
         wait = f"replctl wait {volume.name} --for in-sync"

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from repl.core.facts import TOKENS_KEPT, Facts, PeerRecord
-from repl.core.handshake import AWAITED, Action, Decision
+from repl.core.handshake import AWAITED, SOURCE_ACTIONS, Action, Decision
 from repl.core.hello import Hello
 from repl.core.lineage import Origin, Relation, relate, within
 from repl.core.liveness import SYNC_PATIENCE
@@ -38,6 +38,11 @@ _WENT_ON = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELATED})
 #: What helps where the peer refuses the connection, by the refusal's code.
 _MENDS = {
     "DISK_FULL": "make room under {volume}'s backing on {peer}; it comes back by itself",
+    "REPLICA_REPLACED": (
+        "if the former disk of {node} is only not mounted, mount it and restart repld; if it is "
+        "gone for good, accept the loss of those writes on {peer}: replctl promote {volume} "
+        "--lose-data {volume}"
+    ),
     "disconnected": "on {peer}: replctl connect {volume}",
     "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
 }
@@ -74,26 +79,36 @@ def without_bases(facts: Facts, peers: Container[str]) -> tuple[PeerRecord, ...]
     )
 
 
-def removed_members(volume: Volume) -> list[PeerRecord]:
-    """Return the members of the in-sync set that are no peers of the volume any more.
+def possibly_newer(facts: Facts) -> set[int]:
+    """Return the ids of the replicas that may have acknowledged writes without this node.
 
-    They were taken out of the configuration, or another node was put in their place. One of them
-    may be primary, and nobody can ask it: only an operator's word, by its name, makes up for that,
-    or that it gave its right to be promoted to this node. Whom this node left behind without having
-    answered anybody since may be primary as well, unless an operator's word was the reason.
+    These are the other members of the in-sync set. If this node is alone but has acknowledged
+    nothing yet, the members that it left behind count too, unless an operator confirmed that they
+    were down. A promotion grant from the peer rules all of them out.
     """
-    facts = volume.facts
-    if not facts.lineage or facts.holds_release:
-        return []
-    sessions = volume.sessions.values()
-    within_reach = {session.node_id for session in sessions}
-    # Shown, but not agreed on: the same node under another name.
-    within_reach |= {each.their_hello.node_id for each in sessions if each.their_hello is not None}
+    if facts.holds_release:
+        return set()
     members: set[int] = set()
     for entry in facts.lineage:
         members.update(entry.members)
         if entry.answered or entry.origin in _BY_WORD or entry.members != (facts.node_id,):
             break
+    return members - {facts.node_id}
+
+
+def removed_members(volume: Volume) -> list[PeerRecord]:
+    """Return the members of the in-sync set that are no peers of the volume any more.
+
+    They were taken out of the configuration, or another node was put in their place. One of them
+    may be primary, and nobody can ask it: only an operator's word, by its name, makes up for that,
+    or that it gave its right to be promoted to this node.
+    """
+    facts = volume.facts
+    sessions = volume.sessions.values()
+    within_reach = {session.node_id for session in sessions}
+    # Shown, but not agreed on: the same node under another name.
+    within_reach |= {each.their_hello.node_id for each in sessions if each.their_hello is not None}
+    members = possibly_newer(facts)
     return [
         known
         for known in facts.peers
@@ -204,6 +219,8 @@ def record(session: Session, decision: Decision, theirs: Hello) -> int:
         return 0
     known = facts.peer(session.name)
     if known.node_id != theirs.node_id:
+        if decision.action in SOURCE_ACTIONS and not (volume.is_primary or theirs.defers):
+            assert known.node_id not in possibly_newer(facts), "a newer replica would be forgotten"
         known = replace(known, node_id=theirs.node_id, tokens=(), base_from=0, base_to=0)
     shown = 0 if theirs.fresh else theirs.lineage[0].id
     if within(facts.lineage, shown, known.base_from, known.base_to):

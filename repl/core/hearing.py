@@ -68,8 +68,14 @@ class Hearing:
         volume = self._volume
         if volume.facts.generation.id != self._old_id:
             return False
-        in_time = volume.now - self._since_s < volume.timeouts.meeting_s and not self.met
+        in_time = self.expects_contact
         return any(self._may_speak(session, in_time) for session in volume.sessions.values())
+
+    @property
+    def expects_contact(self) -> bool:
+        """Whether a reachable peer may still connect for the first time since a start or pause."""
+        volume = self._volume
+        return volume.now - self._since_s < volume.timeouts.meeting_s and not self.met
 
     def _may_speak(self, session: Session, in_time: bool) -> bool:
         if session.phase is Phase.DOWN:

@@ -49,6 +49,8 @@ class Hello:
     tokens: tuple[int, ...]
     base_from: int
     base_to: int
+    #: This replica is fresh because an operator discarded it in favour of the connected peer's.
+    defers: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -65,6 +67,7 @@ def build(
     block_shift: int,
     primary: bool,
     has_dirt: bool,
+    defers: bool = False,
 ) -> Hello:
     """Describe this side for a connection with `peer`; `primary` is the role in force."""
     record = facts.peer(peer)
@@ -89,6 +92,7 @@ def build(
         tokens=record.tokens,
         base_from=record.base_from,
         base_to=record.base_to,
+        defers=defers and facts.fresh,
     )
 
 
@@ -163,6 +167,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         "base_from": hello.base_from,
         "base_to": hello.base_to,
     }
+    if hello.defers:
+        body["defers"] = True
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -190,6 +196,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         tokens=fields.numbers("tokens", 2),
         base_from=fields.number("base_from"),
         base_to=fields.number("base_to"),
+        defers=fields.has("defers") and fields.flag("defers"),
     )
     if not hello.node_id:
         raise PeerError("HELLO: a node id is never 0")

@@ -86,6 +86,10 @@ class Liveness:
         """Whether any ping of this connection was answered: a hung node's kernel accepts, too."""
         return self._pongs > 0
 
+    def has_answered(self, ping: int) -> bool:
+        """Whether the ping with this number was answered."""
+        return self._pongs >= ping
+
     def excuse(self, away_s: float) -> None:
         """Do not blame the peer for time in which this node could not listen."""
         self.received_s += away_s

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from repl.core import contact
+from repl.core import contact, replacement
 from repl.core.handshake import Decision
 from repl.core.hearing import sole_survivor
 from repl.core.states import Phase
@@ -22,6 +22,12 @@ if TYPE_CHECKING:
 
 #: Rules of the handshake by which two copies with data have nothing in common.
 _NO_RELATION = frozenset({"other-volume", "unrelated"})
+#: Phases that last until an operator acts.
+_STUCK = frozenset({Phase.REFUSED, Phase.SPLIT_BRAIN, Phase.IDLE})
+#: Refusals that a handshake with the peer lifts.
+_LIFTED_BY_PEER = frozenset(
+    {"PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED", "PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST"}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,16 @@ class Evidence:
 
 def judge(volume: Volume, request: PromoteRequest) -> Evidence:
     """Decide whether the copy may be served and whether no other primary can be at work."""
+    evidence = _judge(volume, request)
+    code = evidence.verdict.code
+    for session in volume.sessions.values():
+        if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(session):
+            # The usual advice is to start the peer, but the peer runs.
+            return Evidence(refused(code, *replacement.why_and_next(session)))
+    return evidence
+
+
+def _judge(volume: Volume, request: PromoteRequest) -> Evidence:
     bar = _barred(volume)
     if bar is None:
         bar = _lost_data_bar(volume, request) if request.lose_data else _copy_bar(volume)
@@ -59,6 +75,28 @@ def judge(volume: Volume, request: PromoteRequest) -> Evidence:
     return _evidence(volume)
 
 
+def next_after_refusal(volume: Volume) -> str:
+    """Return what to run after the peer was asked to agree to a promotion and did not."""
+    for session in volume.sessions.values():
+        if session.peer_status.get("role") == "primary":
+            return f"on {session.name}: replctl demote {volume.name}"
+    verdict = judge(volume, PromoteRequest()).verdict
+    return verdict.next_step or f"replctl promote {volume.name}"
+
+
+def awaits_handshake(volume: Volume, code: str) -> bool:
+    """Whether a handshake that is due may lift the refusal with this code.
+
+    That holds for a new volume until its first contact, and for any volume just after its start.
+    """
+    sessions = volume.sessions.values()
+    if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in sessions):
+        return False
+    if code == "PROMOTE_FRESH":
+        return volume.facts.known_zeroes
+    return code in _LIFTED_BY_PEER and bool(sessions) and volume.hearing.expects_contact
+
+
 def _barred(volume: Volume) -> Verdict | None:
     name = volume.name
     if volume.failed:
@@ -68,6 +106,9 @@ def _barred(volume: Volume) -> Verdict | None:
             after_failure(volume),
         )
     if volume.facts.fresh:
+        for session in volume.sessions.values():
+            if session.refusal_code == replacement.REFUSAL_CODE:
+                return refused("PROMOTE_FRESH", *contact.refusal_and_mend(session))
         return refused(
             "PROMOTE_FRESH",
             "the volume is new on this node and holds no data yet",

@@ -13,7 +13,7 @@ from repl.core import chronicle
 from repl.core.barrier import Waiter
 from repl.core.departure import Departure
 from repl.core.lineage import Origin
-from repl.core.promotion import PromoteRequest, judge
+from repl.core.promotion import PromoteRequest, judge, next_after_refusal
 from repl.core.states import Phase, Task
 from repl.core.verdict import granted, refused
 from repl.core.wire import Fields, PeerError, Type
@@ -29,7 +29,7 @@ class Roles:
 
     def __init__(self, volume: Volume, resume_pending: bool) -> None:
         self._volume = volume
-        #: This node was primary when it stopped without a clean stop, and waits to be it again.
+        #: This node was primary when it crashed or was stopped with clients, and waits to resume.
         self.resume_pending = resume_pending
         #: This start is stored, so that a lone survivor resumes when every peer was heard.
         self.hears_peers = False
@@ -41,6 +41,7 @@ class Roles:
         self._reason, self._request = "", PromoteRequest()
         #: A clean stop that waits for the procedure under way.
         self._leave_number = 0
+        self._resume_after_stop = False
         self.departure = Departure(volume)
         self._asked: Session | None = None
         self._ask_number = 0
@@ -76,7 +77,7 @@ class Roles:
         self.departure.poll()
         if self._leave_number and self.task is None:
             number, self._leave_number = self._leave_number, 0
-            self.leave(number)
+            self.leave(number, resume=self._resume_after_stop)
 
     # Promotion.
 
@@ -136,6 +137,7 @@ class Roles:
         volume = self._volume
         if volume.is_primary:
             node = volume.node
+            # Older releases advise nothing but waiting, so the remedy is part of the reason.
             return f"{node} is primary; first, on {node}: replctl demote {volume.name}"
         if session.phase not in (Phase.ESTABLISHED, Phase.TARGET):
             return f"{volume.node} has not finished the handshake"
@@ -172,8 +174,8 @@ class Roles:
     def _refuse_own(self, reason: str) -> None:
         number, self._number = self._number, 0
         self._end()
-        next_step = f"replctl wait {self._volume.name} --for promotable"
         if number:
+            next_step = next_after_refusal(self._volume)
             self._volume.answer(number, refused("PROMOTE_PEER_REFUSED", reason, next_step))
 
     def _go(self, origin: Origin, permit: str, asked: Session | None) -> None:
@@ -328,9 +330,13 @@ class Roles:
 
     # Leaving: a clean stop.
 
-    def leave(self, number: int) -> None:
-        """Hand over what can be handed over, so that the other side needs no vouching."""
+    def leave(self, number: int, *, resume: bool) -> None:
+        """Hand over to the peer, so that it can be promoted without a confirmation.
+
+        With `resume`, a primary asks for its role again at the next start.
+        """
         volume = self._volume
+        self._resume_after_stop = resume
         if self.task is Task.COMPARING:
             self.fail_task(f"{volume.node} is being stopped")
         if self.task is not None:
@@ -342,12 +348,18 @@ class Roles:
             volume.answer(number, granted("left; writes that waited for room were not answered"))
             self._number = 0
         elif volume.is_primary and not volume.failed:
-            self._begin_demotion(Task.LEAVING, True, self._hand_over)
+            self._begin_demotion(Task.LEAVING, True, self._demoted_for_stop)
         elif volume.failed:
             volume.commits.request(self._left)
         else:
             self.task = Task.LEAVING
             volume.syncs.request(self._during(self._hand_over))
+
+    def _demoted_for_stop(self) -> None:
+        # Nothing resumes before the stop, since the task stays LEAVING. Whatever cancels a pending
+        # resume after a start (a newer generation, a failed disk) cancels this one too.
+        self.resume_pending = self._resume_after_stop
+        self._hand_over()
 
     def _hand_over(self) -> None:
         volume = self._volume

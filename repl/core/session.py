@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from repl.core import chronicle, contact, pacing, wire
+from repl.core import chronicle, contact, pacing, replacement, wire
 from repl.core import hello as hellos
 from repl.core.barrier import Barrier, Waiter
 from repl.core.facts import Facts
@@ -28,6 +28,7 @@ from repl.core.receiver import Receiver
 from repl.core.source import Source
 from repl.core.splitbrain import SplitBrain
 from repl.core.states import MIRRORING, RECEIVING, Phase, check_transition
+from repl.core.token_renewal import TokenRenewal
 from repl.core.wire import Fields, PeerError, Type
 from repl.core.writes import Write
 
@@ -62,6 +63,8 @@ class Session:
         self.broken_connections = 0
         #: Why the peer refused the last connection, and its code; empty once it says hello.
         self.refusal = self.refusal_code = ""
+        #: This node refused the peer's last hello, which showed a replica without history.
+        self.shows_replacement = False
         #: Acknowledgements that wait for this member while it is away or being settled.
         self.orphans: list[Write] = []
         self._orphan_barriers: list[Barrier] = []
@@ -97,6 +100,7 @@ class Session:
         #: How the peer wants copies to be held back.
         self.their_wish = Wish()
         self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
+        self.token_renewal = TokenRenewal(self)
 
     # What the rest of the core asks.
 
@@ -170,6 +174,8 @@ class Session:
         volume = self.volume
         if self.phase is not Phase.GREETING or self.my_hello or volume.changes.busy:
             return
+        if self.shows_replacement:
+            return  # its hello comes first: else it would report a handshake at every attempt
         if volume.writes.disk_owes:
             return  # `ClientWrites.disk_done` greets when the disk lets go of the last of them
         if volume.facts is not volume.commits.stored:
@@ -250,6 +256,7 @@ class Session:
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect),
+            defers=volume.defers_to_peer,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:
@@ -260,7 +267,17 @@ class Session:
         self.their_hello = hellos.from_json(body)
         if self.their_hello.volume != self.volume.name:
             raise PeerError(f"HELLO: it is about the volume {self.their_hello.volume!r}")
-        self._try_decide()
+        theirs = self.their_hello
+        # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
+        if not self.volume.changes.busy and replacement.needs_confirmation(
+            self, theirs, decide(self._build_hello(), theirs)
+        ):
+            replacement.refuse(self)
+        elif self.shows_replacement:
+            self.shows_replacement = False
+            self.greet()
+        else:
+            self._try_decide()
 
     def _try_decide(self) -> None:
         if not (self.my_hello and self.their_hello) or self._decided:
@@ -270,6 +287,10 @@ class Session:
             self.drop("this side's facts changed during the handshake")
             return
         decision = decide(mine, theirs)
+        if replacement.needs_confirmation(self, theirs, decision):
+            # This node's role or promotion grant may have ended since the peer's hello arrived.
+            replacement.refuse(self)
+            return
         if contact.retires_member(self, decision):
             return
         self.decision = decision
@@ -377,6 +398,12 @@ class Session:
         """Queue a control frame with a JSON body."""
         self.send(kind, source=wire.encode_body(body))
 
+    def send_status(self, more: dict[str, Any]) -> None:
+        """Queue this node's role, disk state and resync throttle, with `more` fields."""
+        volume = self.volume
+        body = {"role": volume.role_text, "disk_state": volume.disk_state_text}
+        self.send_control(Type.STATUS, body | pacing.wish_to_json(volume.pacing.own) | more)
+
     def send_numbered(
         self, kind: Type, offset: int, length: int, flags: int, source: object
     ) -> int:
@@ -459,6 +486,7 @@ class Session:
             "disk_state": fields.text("disk_state", 40),
         }
         self.their_wish = pacing.wish_from(fields)
+        self.token_renewal.on_status(fields)
         self.volume.outbox.changed = True
 
     # The peer entered or left the set.

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from repl.core import contact, permits
+from repl.core import contact, permits, replacement
 from repl.core.handshake import Action
 from repl.core.hearing import sole_survivor
 from repl.core.liveness import SLOW_PART
@@ -147,7 +147,7 @@ def _promotable(volume: Volume) -> Verdict:
 
 def connection_state(session: Session) -> ConnectionState:
     """The public connection state of a peer."""
-    if session.phase in (Phase.DOWN, Phase.GREETING) and session.refusal:
+    if session.phase in _AWAY and (session.refusal or replacement.awaits_confirmation(session)):
         return ConnectionState.REFUSED
     if session.phase is Phase.DOWN:
         return ConnectionState.DISCONNECTED
@@ -331,6 +331,9 @@ def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tupl
     elif any(session.phase is Phase.GREETING for session in away):
         why = f"{peers} has not answered on a new connection yet"
         next_step = f"if it stays so: see whether repld on {peers} hangs, or look at the network"
+    if volume.facts.fresh and volume.facts.known_zeroes:
+        # Every new pair passes through this state; `volume adopt` would be the wrong advice.
+        return f"waiting for {peers} to connect for the first time: {why}", next_step
     split = [session.name for session in away if _in_split_brain(session)]
     if split:
         why += f"; at the last contact this copy and that on {split[0]} were in a split-brain"
@@ -370,6 +373,8 @@ def _why_and_next(volume: Volume, cut_by: str) -> tuple[str, str]:
         if not bar.ok:
             return bar.reason, bar.next_step
     for session in volume.sessions.values():
+        if replacement.awaits_confirmation(session):
+            return replacement.why_and_next(session)
         if connection_state(session) is ConnectionState.REFUSED and session.refusal:
             why, mend = contact.refusal_and_mend(session)
             return why, mend + (_serve_here(volume) or _serve_instead(session))

@@ -74,6 +74,7 @@ class Upkeep:
         else:
             session.progress.measure(now)
         chronicle.look_at_copy(session)
+        session.token_renewal.tick()
         if session.split is not None:
             session.split.tick()
         if session.receiver.unsynced and now - self.synced_at_s >= WATERMARK_INTERVAL_S:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from repl.core import adopting, chronicle, contact, invariants, pacing, routing, splitbrain
+from repl.core import adopting, chronicle, contact, invariants, routing, splitbrain
 from repl.core.absence import Absence
 from repl.core.blockmap import runs_of
 from repl.core.changes import Changes
@@ -55,6 +55,7 @@ class Volume:
         timeouts: Timeouts | None = None,
         wish: Wish | None = None,
         provider: Provider | None = None,
+        defers_to_peer: bool = False,
     ) -> None:
         self.name = name
         self.node = node
@@ -73,6 +74,8 @@ class Volume:
         #: Who holds the export, as the engine last said; for people, here and on the peer.
         self.client_names: list[str] = []
         self.is_primary = False
+        #: An operator has just discarded this node's former replica in favour of the peer's.
+        self.defers_to_peer = defers_to_peer
         self.hearing = Hearing(self)
         self._freezes: set[str] = set()
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
@@ -345,8 +348,13 @@ class Volume:
         splitbrain.order(self, number, keep)
 
     def leave(self, number: int) -> None:
-        """Prepare a clean stop: hand over, drain, sync. Then `close`."""
-        self.roles.leave(number)
+        """Prepare a clean stop: hand over, drain, sync. Call `close` after the verdict.
+
+        A primary that has clients (`client_names`) will resume its role at the next start, unless
+        the peer is promoted meanwhile. So will a node that is still waiting to resume.
+        """
+        has_clients = self.is_primary and bool(self.client_names)
+        self.roles.leave(number, resume=has_clients or self.roles.resume_pending)
 
     def close(self, then: Callable[[], None]) -> None:
         """End a clean stop: sync, then the last commit, which says that the close was clean."""
@@ -361,7 +369,9 @@ class Volume:
     def _closed(self) -> None:
         then, self._closing = self._closing, None
         if then is not None:
-            self.change_facts(clean=True)
+            # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
+            resume = self.facts.is_primary or self.roles.resume_pending
+            self.change_facts(clean=True, is_primary=resume)
             self.commits.request(then, with_maps=True)
 
     # What the parts ask of the whole.
@@ -461,8 +471,7 @@ class Volume:
         """Tell connected peers this node's role and disk state; shown to people only."""
         for session in self.sessions.values():
             if session.phase is not Phase.DOWN:
-                body = {"role": self.role_text, "disk_state": self.disk_state_text}
-                session.send_control(Type.STATUS, body | pacing.wish_to_json(self.pacing.own))
+                session.send_status({})
 
     @property
     def role_text(self) -> str:

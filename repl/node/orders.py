@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from repl.core.promotion import PromoteRequest
+from repl.core.promotion import PromoteRequest, awaits_handshake
 from repl.core.session import Session
 from repl.core.snapshot import split_brain_snapshot
 from repl.core.splitbrain import not_split
@@ -42,8 +42,6 @@ async def promote(engine: Engine, args: Args) -> Verdict:
         accept_half_copied=bool(args.get("accept_half_copied")),
         by=giver(args),
     )
-    if request.lose_data and not engine.volume.is_primary:
-        _refuse_beside_a_primary(engine)
     # A node that hangs accepts connections: only the end of its time tells that nobody answers.
     timeouts = engine.volume.timeouts
     patience_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, HEARING_S_MAX))
@@ -57,8 +55,45 @@ async def promote(engine: Engine, args: Args) -> Verdict:
             return False
         return not request.peer_dead or engine.volume.hearing.meetings == meetings
 
-    verdict = await insist(lambda answer: engine.promote(request, answer), patience_s, stands)
+    if (request.peer_dead or request.lose_data) and not engine.volume.is_primary:
+        await _probe_peers(engine, stands)
+        if not stands():
+            raise _overtaken(engine)
+    if request.lose_data and not engine.volume.is_primary:
+        _refuse_beside_a_primary(engine)
+
+    def passes(code: str) -> bool:
+        return code in TRANSIENT_CODES or awaits_handshake(engine.volume, code)
+
+    verdict = await insist(
+        lambda answer: engine.promote(request, answer), patience_s, stands, passes
+    )
     return settled(f"Cannot promote {here(engine)}", verdict)
+
+
+async def _probe_peers(engine: Engine, stands: Callable[[], bool]) -> None:
+    """Ping each connected peer, and wait until it answers or its connection times out.
+
+    A peer that lost power still counts as connected for up to `peer_timeout_s`.
+    """
+    for session in engine.volume.sessions.values():
+        if session.phase in (Phase.DOWN, Phase.GREETING):
+            continue  # the promotion itself waits for a handshake
+        live, ping = session.live, session.ping()
+        engine.run()
+        # Each connection has its own `live`.
+        while session.live is live and not live.has_answered(ping) and stands():
+            await asyncio.sleep(TRANSIENT_STEP_S)
+
+
+def _overtaken(engine: Engine) -> Refused:
+    """Return the refusal of a promotion whose premise ended while the peer was probed."""
+    return Refused(
+        f"Cannot promote {here(engine)}.",
+        "the peer was being probed when it connected again, or when a demotion was requested",
+        f"replctl status {engine.volume.name}",
+        code="PEER_IS_CONNECTED",
+    )
 
 
 def _refuse_beside_a_primary(engine: Engine) -> None:
@@ -203,15 +238,17 @@ async def insist(
     question: Callable[[Answer], None],
     patience_s: float = 0.0,
     stands: Callable[[], bool] = lambda: True,
+    passes: Callable[[str], bool] = TRANSIENT_CODES.__contains__,
 ) -> Verdict:
     """Ask again as long as the refusal is one that passes by itself, for `patience_s` at least.
 
     stands: whether the order still does; whoever gave it may have undone it, or gone.
+    passes: whether a refusal with this code passes by itself.
     """
     deadline_s = volume_now_s() + max(TRANSIENT_WAIT_S, patience_s)
     while True:
         verdict = await ask(question)
-        if verdict.ok or verdict.code not in TRANSIENT_CODES:
+        if verdict.ok or not passes(verdict.code):
             return verdict
         await asyncio.sleep(TRANSIENT_STEP_S)
         # Looked at after the pause: this node may have stood still in it, for any time.

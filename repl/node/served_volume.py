@@ -116,7 +116,7 @@ class ServedVolume:
     def _peer_names(self) -> tuple[str, ...]:
         return (self._peer["name"],) if self._peer is not None else ()
 
-    def _serve(self, store: Store) -> None:
+    def _serve(self, store: Store, *, defers_to_peer: bool = False) -> None:
         self._problem, self._store = None, store
         for report in store.reports:
             self._tell("METADATA_DAMAGED", report)
@@ -144,6 +144,7 @@ class ServedVolume:
             ),
             wish=copy_orders.wish_of(self._settings["volume"]),
             provider=AskOperator() if self._settings["volume"].get("alone") == "ask" else Manual(),
+            defers_to_peer=defers_to_peer,
         )
         self._engine = Engine(
             self._loop,
@@ -182,6 +183,8 @@ class ServedVolume:
         if engine is None:
             return
         left: asyncio.Future[Verdict] = self._loop.create_future()
+        # The engine updates this only once a tick, and it decides whether the role is resumed.
+        engine.volume.client_names = engine.client_names
         engine.leave(lambda verdict: _settle(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, LEAVE_TIMEOUT_S)
@@ -350,7 +353,7 @@ class ServedVolume:
         source, by = str(args["source"]), orders.giver(args)
         text = f"the copy on {self._node} becomes a new one, and is compared with {source}'s"
         self._tell("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
-        self._reopen(discard=True)
+        self._reopen(discard=True, defers_to_peer=True)
         return {"reason": text, "volume": self.status()}
 
     def _switch_link(self, engine: Engine, enabled: bool, by: str) -> dict[str, Any]:
@@ -390,10 +393,13 @@ class ServedVolume:
                 f"connect the peer and wait: replctl wait {self.name} --for in-sync",
                 code="ADOPT_LAST_COPY",
             )
+        # While the nodes are in contact, the operator chooses between two replicas that both exist.
+        sessions = engine.volume.sessions.values() if engine is not None else ()
+        defers_to_peer = any(session.their_hello is not None for session in sessions)
         if engine is not None and discard:
             await copy_orders.leave_to_peer(engine, by)
         if discard or engine is None:
-            self._reopen(discard=discard)
+            self._reopen(discard=discard, defers_to_peer=defers_to_peer)
             engine = self._engine
         assert engine is not None
         if not discard:
@@ -402,7 +408,7 @@ class ServedVolume:
         self._tell(code, f"{operator(by)} {did} the copy on {self._node}", by=by)
         return {"volume": self.status()}
 
-    def _reopen(self, *, discard: bool) -> None:
+    def _reopen(self, *, discard: bool, defers_to_peer: bool) -> None:
         self._close_engine()
         volume = self._settings["volume"]
         try:
@@ -419,7 +425,7 @@ class ServedVolume:
             # Go on with whatever is there now: as before, or closed with the problem that it shows.
             self.open()
             raise
-        self._serve(store)
+        self._serve(store, defers_to_peer=defers_to_peer)
 
     def _dump(self) -> dict[str, Any]:
         from repl.store.dump import dump_json, dump_text

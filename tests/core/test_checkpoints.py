@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from repl.core import token_renewal
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
 
 
@@ -31,7 +32,8 @@ def test_extent_in_use_stays_hot_and_one_at_rest_is_cleared_on_both_nodes() -> N
     assert durable_intents(pair.alpha) == durable_intents(pair.beta) == set()
 
 
-def test_extent_in_use_costs_neither_commits_nor_syncs() -> None:
+def test_extent_in_use_costs_neither_commits_nor_syncs(monkeypatch) -> None:
+    monkeypatch.setattr(token_renewal, "RENEWAL_INTERVAL_S", 3600.0)
     pair = established_pair()
     keep_writing(pair, 0, 8)
     pair.alpha.events.clear()

@@ -75,7 +75,7 @@ def test_a_new_copy_of_the_peer_makes_no_whole_one_of_an_outdated_copy() -> None
     pair.advance(30.0)
     assert not beta.session.settled
     assert promote(beta) == "PROMOTE_OUTDATED"
-    assert next_step(beta).endswith("if it is gone for good: replctl promote r0 --lose-data r0")
+    assert next_step(beta).endswith("replctl promote r0 --lose-data r0")
     assert promote(beta, LOSE_DATA) == ""
     pair.connect()
     pair.run()
@@ -94,23 +94,23 @@ def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
     pair.advance(30.0)
     assert not alpha.session.settled and not alpha.volume.is_primary
     assert promote(alpha) == "PROMOTE_CACHE_LOST"
-    assert next_step(alpha).endswith("if it is gone for good: replctl promote r0 --lose-data r0")
+    assert next_step(alpha).endswith("replctl promote r0 --lose-data r0")
     assert promote(alpha, LOSE_DATA) == ""
     pair.connect()
     pair.run()
     assert alpha.session.settled and pair.equal()
 
 
-def with_a_new_disk(pair: Pair, node: Node, node_id: int) -> None:
+def with_a_new_disk(pair: Pair, node: Node, node_id: int, *, defers=False) -> None:
     node.metadata = Metadata(Facts(node_id, SIZE, peers=(PeerRecord(node.peer_name),)))
-    node.boot("boot-2")
+    node.boot("boot-2", defers=defers)
 
 
 def test_a_new_copy_that_lost_its_source_half_way_can_be_made_the_one() -> None:
     pair = established_pair(primary=False)
     beta = pair.beta
     pair.cut()
-    with_a_new_disk(pair, beta, 33)
+    with_a_new_disk(pair, beta, 33, defers=True)
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
@@ -157,7 +157,7 @@ def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None
     for node in pair.nodes:
         assert next_step(node).endswith("older one: replctl volume adopt r0 --discard")
     pair.cut()
-    with_a_new_disk(pair, pair.alpha, 33)
+    with_a_new_disk(pair, pair.alpha, 33, defers=True)
     pair.connect()
     pair.run()
     assert pair.beta.session.settled and pair.equal()

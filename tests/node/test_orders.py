@@ -193,6 +193,7 @@ def test_a_whole_copy_that_is_served_in_reach_is_not_given_up_for_another() -> N
     beta = at("established-secondary")
     engine = EngineWithAnswers(granted("promoted"))
     engine.volume.is_primary, engine.volume.sessions = False, beta.volume.sessions
+    engine.run = beta.pair.run
     with pytest.raises(Refused) as caught:
         carried_out("promote", engine, lose_data=True)
     assert caught.value.code == "PROMOTE_PEER_REFUSED"

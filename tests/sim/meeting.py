@@ -54,7 +54,8 @@ class Meeting:
             plot = self._talk()
             if plot is not None:
                 return plot
-            if not self._broken:
+            refused = any(each.sessions[_peer(each)].shows_replacement for each in self._volumes)
+            if refused or not self._broken:
                 return None
             for volume in self._volumes:
                 volume.peer_down(_peer(volume), "the other side closed it")

@@ -91,6 +91,8 @@ class Node:
         #: It lost power, and was not started since.
         self.without_cache = False
         self.stopping = False
+        #: Its next process follows a discard that an operator ordered while the two were connected.
+        self.defers = False
         #: The promotion that an operator asked for last.
         self.request: PromoteRequest | None = None
         #: Whether what he said of the peer was true when he said it.
@@ -152,6 +154,7 @@ class Node:
             wall_clock_s=world.clock.wall_clock_s,
             timeouts=world.timeouts,
             provider=world.provider(),
+            defers_to_peer=self.defers,
         )
 
     def start(self) -> bool:
@@ -181,6 +184,7 @@ class Node:
         self.client_port = ClientPort(self)
         self.laws = self.last_known = Laws(self.name, loaded.facts, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
+        self.defers = False
         self.work = DiskWork(self, self.volume, loaded.metadata)
         self.turn(lambda: None)
         self._tick()
@@ -272,7 +276,11 @@ class Node:
             self._end(silent=False, died=False)
             then()
 
-        self.admin(lambda number: self.core.leave(number), left)
+        def leave(number: int) -> None:
+            self.core.client_names = ["client"] * len(self.clients)
+            self.core.leave(number)
+
+        self.admin(leave, left)
         self.later(LEAVE_TIMEOUT_S, lambda: left(None))
 
     @property

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core import replacement
 from repl.core.promotion import PromoteRequest, join_bar
 from repl.core.states import Phase
 from tests.sim.node import Node
@@ -80,7 +81,8 @@ class Operators:
             if not node.running:
                 node.say("starts")
                 node.start()
-        if self._world.excuses:
+        nodes = self._world.nodes.values()
+        if self._world.excuses or any(map(_awaits_confirmation, nodes)):
             self._resolve()
 
     def _resolve(self) -> None:
@@ -159,9 +161,18 @@ class Operators:
             node.say("its copy is discarded by an operator")
             node.crash()
             self._world.replace_disk(node, blank=False)
+            node.defers = True
+
+
+def _awaits_confirmation(node: Node) -> bool:
+    """Only a disk that was really replaced excuses the wait for an operator."""
+    if not node.running or node.peer not in node.world.lines.discarded:
+        return False
+    return replacement.awaits_confirmation(node.core.sessions[node.peer])
 
 
 def _takes_nobody_in(node: Node) -> bool:
     core, session = node.core, node.core.sessions[node.peer]
     fills = session.phase is Phase.SOURCE and not session.is_member
-    return fills and not core.is_primary and join_bar(core) is not None
+    barred = fills and not core.is_primary and join_bar(core) is not None
+    return barred or replacement.awaits_confirmation(session)

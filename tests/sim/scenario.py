@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from repl.core.changes import Kind
 from repl.core.states import Role, Task
 from repl.core.verdict import Verdict
-from tests.sim import actions, orders
+from tests.sim import actions, orders, unmounted
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
@@ -24,7 +24,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, orders)
+KINDS = (actions, orders, unmounted)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0

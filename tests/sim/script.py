@@ -1,6 +1,7 @@
 """Scripted conversations: one command or expectation a line, run on the simulated world.
 
-    start alpha beta            the processes start (`fresh NODE unknown` before: not known zeroes)
+    start alpha beta            the processes start (`fresh NODE unknown` before: not known zeroes;
+                                `fresh NODE new-id`: as on another disk)
     stop NODE | crash NODE      a clean stop | SIGKILL
     power [all|some|none] NODE… the machines lose power, and of the unsynced sectors what is said
     freeze NODE | thaw NODE     SIGSTOP | SIGCONT
@@ -9,7 +10,7 @@
                                                     `release NODE`
     full NODE | room NODE       no block can be added to its backing | there is room again
     fail NODE syncs|writes|reads    the disk refuses to, until the process is started again
-    save NODE | restore NODE    take, and put back, an image of both disks of a stopped node
+    save NODE | restore NODE    take an image of both disks | put it back on a stopped node
     NODE write|zero|trim OFFSET LENGTH vN   NODE flush fN       (fua: `write! …`)
     NODE read OFFSET LENGTH rN              answered only with what was promised
     NODE promote [--peer-dead NODE] [--lose-data] [--accept-half-copied]
@@ -72,7 +73,7 @@ class Script:
         self.clients: dict[str, Client] = {}
         self.ops: dict[str, Op] = {}
         self.verdicts: list[Verdict] = []
-        self._saved: dict[str, tuple[DataDisk, SectorDisk]] = {}
+        self._saved: dict[str, tuple[DataDisk, SectorDisk, int]] = {}
         self._made: set[str] = set()
         self._said_from = 0
         self._shakes_from = 0
@@ -150,6 +151,8 @@ class Script:
     def _node_event(self, verb: str, node: Node, words: list[str], loss: Loss) -> None:
         world = self.world
         if verb == "fresh":
+            if "new-id" in words:
+                world.new_identity(node)
             node.make_metadata(known_zeroes="unknown" not in words)
             self._made.add(node.name)
         elif verb == "image":
@@ -193,14 +196,13 @@ class Script:
             network.release(node.name)
             node.release()
         elif verb == "save":
-            assert not node.running
             data, meta = DataDisk(node.data.size_bytes), SectorDisk(node.meta.size_bytes)
             data.image[:], meta.image[:] = node.data.image, node.meta.image
             data.allocated[:] = node.data.allocated
-            self._saved[node.name] = (data, meta)
+            self._saved[node.name] = (data, meta, node.node_id)
         elif verb == "restore":
             assert not node.running
-            node.data, node.meta = self._saved.pop(node.name)
+            node.data, node.meta, node.node_id = self._saved.pop(node.name)
             node.last_known = None
             self.world.copy_lost(node)
         else:

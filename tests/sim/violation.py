@@ -33,6 +33,8 @@ class Rule(enum.Enum):
     PERMIT = "permit"
     #: More of a volume is under write intents than is compared after a crash at most.
     BOUND = "intents-bound"
+    #: A replica that lacks acknowledged writes is served, or in sync, without a confirmation.
+    STALE = "stale-served"
 
 
 class Violation(AssertionError):

@@ -206,8 +206,7 @@ class World:
             # What only this copy had is given up by name: the other one is the truth now.
             other.data.sync()
             self.lines.fork(other, lacks=False, reason="an operator discarded the better copy")
-        node.node_id = 1000 + self.next_version()
-        self._names[node.node_id] = node.name
+        self.new_identity(node)
         if blank:
             node.data.wipe()
             node.data.write(4096, bytes([170]) * 8192)
@@ -215,6 +214,10 @@ class World:
         node.make_metadata(known_zeroes=False)
         self.lines.discarded.add(node.name)
         self.copy_lost(node)
+
+    def new_identity(self, node: Node) -> None:
+        node.node_id = 1000 + self.next_version()
+        self._names[node.node_id] = node.name
 
     def process_ended(self, node: Node) -> None:
         self.say(node.name, "process ended")

@@ -437,6 +437,22 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         near="def poll",
     ),
+    # Who the peer is.
+    _mutant(
+        "a-blank-peer-is-evidence",
+        "repl/core/replacement.py",
+        "return lost_history and overwrites_peer",
+        "return False and overwrites_peer",
+        Rule.STALE,
+        Rule.LEDGER,
+    ),
+    _mutant(
+        "forget-the-old-token-before-the-peer-has-the-new",
+        "repl/core/token_renewal.py",
+        "tokens=(self._offered, *known.tokens)",
+        "tokens=(self._offered,)",
+        Rule.CONVERGENCE,
+    ),
     # The metadata file.
     _mutant(
         "overwrite-the-newest-superblock",
