@@ -24,3 +24,16 @@ def own_environment() -> dict[str, str]:
     package = str(Path(__file__).resolve().parents[1])
     paths = [package, *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+def open_closed_streams() -> None:
+    """Open /dev/null for each standard stream that the caller closed (`2>&-`).
+
+    Otherwise the next file that this process or a child opens gets the stream's number, and
+    messages are written into that file.
+    """
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            descriptor = os.open(os.devnull, os.O_RDWR)
+            os.set_inheritable(descriptor, True)
+            setattr(sys, name, os.fdopen(descriptor, mode))

@@ -33,6 +33,7 @@ from repl.cli.volume import volume
 from repl.cli.wait import wait
 from repl.config import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
 from repl.errors import ReplError, UsageError
+from repl.own_program import open_closed_streams
 
 INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""
@@ -141,17 +142,6 @@ def _global_first(option: str, arguments: list[str]) -> str:
         rest = [word for word in arguments if word != option]
         return " ".join(["replctl", option, *rest])
     return "replctl --socket PATH VERB ..."
-
-
-def open_closed_streams() -> None:
-    """Put /dev/null where the caller has closed a standard stream (`replctl ... 2>&-`).
-
-    What is said there is for nobody, and is no failure of a command that has done its work. Nor may
-    another file get the stream's number.
-    """
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:
-            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode))
 
 
 def entry() -> None:

@@ -13,17 +13,18 @@ import base64
 import contextlib
 import gc
 import os
-import signal
 import socket
 import sys
 import time
 import traceback
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 from nbdserver import terms
 from repl.control.schema import caller_gone
 from repl.errors import Refused, ReplError
-from repl.events import ERROR, Note
+from repl.events import ERROR, INFO, Note
+from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.channel import Channel, MessageTooBig, die_with_parent
 from repl.node.event_loop import new_event_loop
@@ -167,19 +168,29 @@ class Worker:
         event = {"time_s": time.time(), **note._asdict()}
         self._channel.send({"kind": "event", "event": event})
 
+    def log(self, level: str, text: str) -> None:
+        """Send one line to the supervisor's log. Any thread may call this."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
+            self._loop.call_soon_threadsafe(self._event, Note(level, text))
+
     def _leave_witness(self, fd: int) -> None:
         self._channel.send({"kind": "witness"}, fd)
 
     def _fatal(self, reason: str) -> None:
-        print(f"worker: stopping the volume: {reason}", file=sys.stderr, flush=True)
-        os._exit(EXIT_METADATA)
+        _exit(EXIT_METADATA, f"worker: stopping the volume: {reason}")
 
 
-def die_of(error: BaseException) -> None:
+def die_of(error: BaseException) -> NoReturn:
     """Our bug: end the process at once, loudly, before it can acknowledge anything."""
-    traceback.print_exception(error, file=sys.stderr)
-    sys.stderr.flush()
-    os._exit(EXIT_BUG)
+    _exit(EXIT_BUG, "".join(traceback.format_exception(error)).rstrip())
+
+
+def _exit(status: int, message: str) -> NoReturn:
+    """Write `message` to stderr and end the process, also if stderr is a closed terminal."""
+    try:
+        print(message, file=sys.stderr, flush=True)
+    finally:
+        os._exit(status)
 
 
 def _loop_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -197,12 +208,13 @@ def main(argv: list[str] | None = None) -> int:
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)
     # The supervisor decides when to stop; a signal to the whole process group is its alone.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    ignored = signals.IGNORED | signals.STOP
+    signals.block(ignored)
     loop = new_event_loop()
     asyncio.set_event_loop(loop)
     loop.set_exception_handler(_loop_exception)
     worker = Worker(loop, socket.socket(fileno=arguments.channel_fd))
+    signals.report(ignored, partial(worker.log, INFO))
     try:
         return loop.run_until_complete(worker.finished)
     finally:

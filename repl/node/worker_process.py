@@ -27,6 +27,7 @@ from typing import Any, Final
 from repl import errors
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
+from repl.node import signals
 from repl.node.channel import Channel, Message, channel_pair
 from repl.node.clock import volume_now_s
 from repl.node.disk_witness import DiskWitness
@@ -388,12 +389,13 @@ class WorkerProcess:
         """Start the worker. It shares our process group, so that killing that ends it too."""
         environment = own_environment()
         environment.pop("NOTIFY_SOCKET", None)
-        return subprocess.Popen(
-            [*self._command, "--channel-fd", str(channel_fd)],
-            stdin=subprocess.DEVNULL,
-            pass_fds=(channel_fd,),
-            env=environment,
-        )
+        with signals.blocked(signals.IGNORED | signals.STOP):
+            return subprocess.Popen(
+                [*self._command, "--channel-fd", str(channel_fd)],
+                stdin=subprocess.DEVNULL,
+                pass_fds=(channel_fd,),
+                env=environment,
+            )
 
     async def _watch(self, run: _Run) -> str:
         # Always as often as for one that was heard: it may hang just after its first word.
