@@ -9,7 +9,7 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-_WILDCARDS = frozenset({"0.0.0.0", "::"})
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,30 +25,32 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """True when nothing sent there can leave this machine; a name is trusted only if known."""
-        if self.host == "localhost":
-            return True
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return False
+        number = numeric_host(_canonical_host(self.host))
+        return number is not None and number.is_loopback
 
     @property
     def is_wildcard(self) -> bool:
         """True when listening there means listening on every address of the machine."""
-        return self.host in _WILDCARDS
+        return _canonical_host(self.host) in ("0.0.0.0", "::")
+
+    def _covers(self, other: Address) -> bool:
+        """Whether this is a wildcard that includes `other`. Only "::" includes IPv6."""
+        return self.is_wildcard and (
+            _canonical_host(self.host) == "::" or ":" not in _canonical_host(other.host)
+        )
 
     def reaches(self, listener: Address) -> bool:
         """Return whether dialing this address ends, by its text alone, at `listener`."""
         if self.port != listener.port:
             return False
-        if listener.is_wildcard or self.is_wildcard:
-            return self.is_loopback or self.is_wildcard
+        if self.is_wildcard or (self.is_loopback and listener._covers(self)):
+            return True
         return _canonical_host(self.host) == _canonical_host(listener.host)
 
     def collides(self, other: Address) -> bool:
         """Return whether one machine cannot listen on both."""
         same_host = _canonical_host(self.host) == _canonical_host(other.host)
-        return self.port == other.port and (same_host or self.is_wildcard or other.is_wildcard)
+        return self.port == other.port and (same_host or self._covers(other) or other._covers(self))
 
 
 def parse_address(text: str) -> Address:
@@ -63,7 +65,9 @@ def parse_address(text: str) -> Address:
             ipaddress.IPv6Address(host)
         except ValueError as failure:
             raise ValueError(form) from failure
-    elif not re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,252})", host, re.ASCII):
+    elif host == "*":
+        host = "::"
+    elif not re.fullmatch(r"\w[\w.-]{0,253}", host):
         raise ValueError(form)
     elif re.fullmatch(r"[0-9.]+", host):
         try:
@@ -75,8 +79,19 @@ def parse_address(text: str) -> Address:
     return Address(host, int(port))
 
 
-def _canonical_host(host: str) -> str:
+def numeric_host(host: str) -> IpAddress | None:
+    """Return the IP address that `host` spells, an IPv4-mapped one as IPv4; None for a name."""
     try:
-        return str(ipaddress.ip_address("127.0.0.1" if host == "localhost" else host))
+        number = ipaddress.ip_address(host)
     except ValueError:
-        return host.lower()
+        return None
+    mapped = number.ipv4_mapped if isinstance(number, ipaddress.IPv6Address) else None
+    return mapped or number
+
+
+def _canonical_host(host: str) -> str:
+    number = numeric_host(host)
+    if number is not None:
+        return str(number)
+    name = host.lower().removesuffix(".")
+    return "127.0.0.1" if name == "localhost" else name

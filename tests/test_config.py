@@ -477,6 +477,9 @@ def test_timeouts_are_bounded(tmp_path: Path, line: str) -> None:
         ("10.0.0.2:7790", Address("10.0.0.2", 7790)),
         ("[fd00::2]:1", Address("fd00::2", 1)),
         ("beta.example:65535", Address("beta.example", 65535)),
+        ("_db_1.example.:1", Address("_db_1.example.", 1)),
+        ("bücher.example:1", Address("bücher.example", 1)),
+        ("[fe80::2%eth0.7]:1", Address("fe80::2%eth0.7", 1)),
     ],
 )
 def test_addresses_read_back_as_written(text: str, address: Address) -> None:
@@ -492,6 +495,21 @@ def test_addresses_read_back_as_written(text: str, address: Address) -> None:
 def test_unclear_addresses_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not an address|port must be"):
         parse_address(text)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "collide"),
+    [
+        ("[::ffff:127.0.0.1]:1", "LocalHost.:1", True),
+        ("[0:0::0]:1", "10.0.0.1:1", True),
+        ("*:1", "[::1]:1", True),
+        ("0.0.0.0:1", "[::1]:1", False),
+        ("[fe80::1%eth0]:1", "[fe80::1%eth1]:1", False),
+    ],
+)
+def test_listeners_collide_by_meaning_and_not_by_spelling(one, other, collide):
+    assert parse_address(one).collides(parse_address(other)) is collide
+    assert parse_address(other).collides(parse_address(one)) is collide
 
 
 def test_importing_the_settings_does_not_import_pydantic() -> None:

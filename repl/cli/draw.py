@@ -178,6 +178,9 @@ def _peer_state(peer: Peer) -> str:
 
 def _explanations(node: Node) -> Iterator[tuple[str, str]]:
     """Yield the lines below the table: for each volume what is wrong, why, and what to run."""
+    for listener in node.waiting_listeners:
+        yield "Why", one_line(f"{listener.why}.")
+        yield "Next", one_line(listener.next_step)
     for volume in node.volumes:
         prefix = f"{one_line(volume.name)}: " if len(node.volumes) > 1 else ""
         finding, problem = health.judge_volume(volume), volume.problem

@@ -2,7 +2,7 @@
 
 Critical is what needs a person now: a volume that cannot be opened, a split-brain, a primary that
 does not serve or is frozen. Degraded is lost redundancy, a silent worker, a peer that is about to
-be lost. Pure functions of the snapshot.
+be lost, an address that the daemon waits for. Pure functions of the snapshot.
 """
 
 from __future__ import annotations
@@ -128,6 +128,8 @@ def judge_node(node: Node) -> Finding:
     found = [(volume, judge_volume(volume)) for volume in node.volumes]
     total = len(found)
     sick = [pair for pair in found if pair[1].level is not Level.OK]
+    if not sick and node.waiting_listeners:
+        return Finding(Level.DEGRADED, f"{node.waiting_listeners[0].why}.")
     if not sick:
         return Finding(Level.OK, _well(total))
     critical = [pair for pair in sick if pair[1].level is Level.CRITICAL]
@@ -151,11 +153,11 @@ def _well(total: int) -> str:
 
 
 def check_line(node: Node) -> tuple[Level, str]:
-    """Return what `status --check` prints: every volume that is not well, worst first."""
+    """Return what `status --check` prints: each volume that is not well, then each listener."""
     level = judge_node(node).level
     found = [(judge_volume(volume), volume.name) for volume in node.volumes]
     sick = [pair for pair in found if pair[0].level is not Level.OK]
     sick.sort(key=lambda pair: -pair[0].level.value)
-    if not sick:
-        return level, f"OK {_well(len(found))}"
-    return level, f"{level.name} " + "; ".join(f"{name}: {f.sentence}" for f, name in sick)
+    sentences = [f"{name}: {finding.sentence}" for finding, name in sick]
+    sentences += [listener.why for listener in node.waiting_listeners]
+    return level, f"{level.name} {'; '.join(sentences) or _well(len(found))}"

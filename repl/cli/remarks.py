@@ -23,6 +23,8 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
     for peer in volume.peers:
         if peer.connection_state != "connected":
             yield from _contact(peer, now_s)
+            if peer.last_failure and peer.connection_state != "refused":
+                yield f"last failure: {peer.last_failure.rstrip('.')}"
         elif peer.resync is not None:
             yield from _away(peer, now_s)
         if peer.slow is not None and not volume.why.startswith(f"{peer.name} is slow"):

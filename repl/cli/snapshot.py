@@ -101,6 +101,8 @@ class Peer:
     #: Both copies were written apart and none was chosen, whether the peer is still there or not.
     split: bool
     resync: Resync | None
+    #: Why the last connection, or the last attempt to connect, failed.
+    last_failure: str = ""
 
     @property
     def is_in_sync(self) -> bool:
@@ -144,11 +146,20 @@ class Volume:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingListener:
+    """A configured TCP address on which the daemon cannot listen yet."""
+
+    why: str
+    next_step: str
+
+
+@dataclass(frozen=True, slots=True)
 class Node:
     name: str
     volumes: tuple[Volume, ...]
     #: How long the daemon runs.
     uptime_s: float | None = None
+    waiting_listeners: tuple[WaitingListener, ...] = ()
 
 
 def read_node(status: dict[str, Any]) -> Node:
@@ -157,6 +168,11 @@ def read_node(status: dict[str, Any]) -> Node:
         _text(status, "node", UNKNOWN),
         tuple(read_volume(v) for v in _tables(status, "volumes")),
         _amount(status, "uptime_s"),
+        tuple(
+            WaitingListener(_text(listener, "why", "a listener waits"), _text(listener, "next"))
+            for listener in _tables(status, "listeners")
+            if listener.get("waiting") is True
+        ),
     )
 
 
@@ -207,6 +223,7 @@ def _peer(fields: dict[str, Any]) -> Peer:
         split=_text(fields, "connection_state") == "split-brain"
         or fields.get("split_brain") is True,
         resync=_resync(fields),
+        last_failure=_text(fields, "last_failure"),
     )
 
 

@@ -85,6 +85,7 @@ class VolumeCollector(Collector):
             problem.add_metric([volume["name"]], volume.get("problem") is not None)
         yield problem
         yield _spin_family(volumes)
+        yield _listener_family(status.get("listeners", ()))
         yield from _order_families(volumes)
         yield from _peer_families(volumes)
         if "events" in status:
@@ -111,6 +112,17 @@ def _spin_family(volumes: Iterable[JsonObject]) -> Metric:
     for volume in volumes:
         spun.add_metric([volume["name"]], volume.get("spun_s", 0))
     return spun
+
+
+def _listener_family(listeners: Iterable[JsonObject]) -> Metric:
+    waiting = GaugeMetricFamily(
+        "repl_listener_waiting",
+        "1 while the daemon cannot listen on a configured TCP address.",
+        labels=["setting"],
+    )
+    for listener in listeners:
+        waiting.add_metric([listener["setting"]], listener["waiting"])
+    return waiting
 
 
 def _peer_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
@@ -238,29 +250,32 @@ def _event_families(counts: JsonObject) -> Iterator[Metric]:
 
 
 class MetricsServer:
-    """Serves `GET /metrics` on a listening TCP socket, from `start` to `close`."""
+    """Serves `GET /metrics` on each socket that is given to `serve`, from `start` to `close`."""
 
-    def __init__(self, sock: socket.socket, backend: Backend) -> None:
-        self._sock = sock
+    def __init__(self, backend: Backend) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(VolumeCollector(backend))
         application = web.Application()
         application.add_routes([web.get("/metrics", self._metrics)])
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
-        self._server: asyncio.AbstractServer | None = None
         self._page = b""
         self._page_until_s = 0.0
 
     async def start(self) -> None:
         await self._runner.setup()
-        assert self._runner.server is not None, "a runner that is set up has a server"
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept scrapers on a listening socket until cancelled."""
+        assert self._runner.server is not None, "`start` comes first"
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._runner.server, sock=self._sock)
+        server = await loop.create_server(self._runner.server, sock=listening)
+        try:
+            await loop.create_future()
+        finally:
+            server.close()
 
     async def close(self) -> None:
-        """Close the server. Idempotent."""
-        if self._server is not None:
-            self._server.close()
+        """Close the connections. Cancel `serve` first. Idempotent."""
         await self._runner.cleanup()
 
     async def _metrics(self, _request: web.Request) -> web.Response:

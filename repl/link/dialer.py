@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
+from repl.addresses import Address
+from repl.background import spawn
 from repl.link import preamble
 from repl.link.preamble import Preamble
 from repl.link.tls import TlsFailure, TlsSocket
+from repl.resolver import Endpoint, Resolver
 
 #: Shakes hands on a connected socket behind the preamble; raises TlsFailure, OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]
 BACKOFF_S_MIN = 0.05
-#: Of one name, that are called at once.
+#: So many addresses of one name are called at once; further ones in later attempts.
 ADDRESSES_MAX = 8
-#: One result of getaddrinfo(3).
-AddressInfo = tuple[int, int, int, str, Any]
 
 
 class Dialer:
@@ -42,7 +43,7 @@ class Dialer:
     ) -> None:
         self._loop = loop
         self._hello = preamble.encode(hello)
-        self._addresses = addresses
+        self._resolvers = [Resolver(Address(host, port)) for host, port in addresses]
         self._connected = connected
         self._failed = failed
         self._connect_timeout_s = connect_timeout_s
@@ -55,7 +56,7 @@ class Dialer:
     def start(self) -> None:
         """Dial now, unless that goes on already."""
         if self._task is None or self._task.done():
-            self._task = self._loop.create_task(self._dial())
+            self._task = spawn(self._loop, self._dial(), "dial the peer", essential=True)
 
     def stop(self) -> None:
         """Dial no more until `start`."""
@@ -75,22 +76,31 @@ class Dialer:
         while True:
             await asyncio.sleep(self._backoff_s)
             self._backoff_s = min(self._backoff_s * 2, self._backoff_max_s)
-            host, port = self._addresses[self._attempts % len(self._addresses)]
+            turn, index = divmod(self._attempts, len(self._resolvers))
+            resolver = self._resolvers[index]
             self._attempts += 1
             try:
                 async with asyncio.timeout(self._connect_timeout_s):
-                    sock = await self._connect(host, port)
+                    sock = await self._connect(resolver, turn)
             except (OSError, TimeoutError, TlsFailure) as error:
-                reason = str(error) or f"no answer within {self._connect_timeout_s:g} s"
-                self._failed(f"connecting to {host}:{port} failed: {reason}")
+                self._failed(
+                    f"connecting to {resolver.address} failed: {self._reason(error, resolver)}"
+                )
                 continue
             self._task = None
             self._connected(sock)
             return
 
-    async def _connect(self, host: str, port: int) -> socket.socket | TlsSocket:
-        infos = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        sock = await self._first_to_answer(infos[:ADDRESSES_MAX])
+    def _reason(self, error: Exception, resolver: Resolver) -> str:
+        if isinstance(error, OSError) and error.strerror:
+            return error.strerror
+        source = " from the name service" if resolver.is_waiting else ""
+        return str(error) or f"no answer{source} within {self._connect_timeout_s:g} s"
+
+    async def _connect(self, resolver: Resolver, turn: int) -> socket.socket | TlsSocket:
+        endpoints = await resolver.resolve(self._connect_timeout_s / 4)
+        first = turn * ADDRESSES_MAX % len(endpoints)
+        sock = await self._first_to_answer((endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX])
         with contextlib.ExitStack() as undo:
             undo.callback(sock.close)
             await self._loop.sock_sendall(sock, self._hello)
@@ -98,29 +108,43 @@ class Dialer:
             undo.pop_all()
         return ready
 
-    async def _first_to_answer(self, infos: Sequence[AddressInfo]) -> socket.socket:
+    async def _first_to_answer(self, endpoints: Sequence[Endpoint]) -> socket.socket:
         """Call all addresses of a name (::1 and 127.0.0.1) at once: two nodes meet within a time on
         which others rely, and one address that is silent could take all of it."""
-        calls = [self._loop.create_task(self._call(info)) for info in infos]
+        calls = [self._loop.create_task(self._call(endpoint)) for endpoint in endpoints]
         waiting, taken = set(calls), None
         try:
             while taken is None:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 taken = next((call for call in done if call.exception() is None), None)
                 if taken is None and not waiting:
-                    return done.pop().result()  # raises what was wrong
+                    raise _all_failed([call.exception() for call in calls])
             return taken.result()
         finally:
             for call in calls:
                 if call is not taken and not call.cancel() and call.exception() is None:
                     call.result().close()
 
-    async def _call(self, info: AddressInfo) -> socket.socket:
-        family, kind, protocol, _name, address = info
-        sock = socket.socket(family, kind | socket.SOCK_CLOEXEC, protocol)
+    async def _call(self, endpoint: Endpoint) -> socket.socket:
+        if endpoint.lacks_zone:
+            example = f"[{endpoint.host}%eth0]:{endpoint.port}"
+            raise OSError(f"a link-local address needs its network interface, as in {example}")
+        sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
         with contextlib.ExitStack() as undo:
             undo.callback(sock.close)
             sock.setblocking(False)
-            await self._loop.sock_connect(sock, address)
+            await self._loop.sock_connect(sock, endpoint.sockaddr)
             undo.pop_all()
         return sock
+
+
+def _all_failed(errors: Sequence[BaseException | None]) -> BaseException:
+    """Return one error for all addresses of a name. Its text does not depend on their order,
+    because the caller logs each new text."""
+    reasons = set()
+    for error in errors:
+        assert error is not None
+        if not isinstance(error, OSError):
+            return error
+        reasons.add(os.strerror(error.errno) if error.errno else str(error))
+    return OSError(", ".join(sorted(reasons)))

@@ -72,7 +72,9 @@ def die_with_parent() -> None:
 
 def encode(message: Message) -> bytes:
     """Return the datagram of `message`; raise `MessageTooBig` beyond the limit."""
-    data = json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode()
+    text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
+    # A file name that is not UTF-8 holds surrogates; `json.loads` decodes them the same way.
+    data = text.encode(errors="surrogatepass")
     if len(data) > MESSAGE_BYTES_MAX:
         raise MessageTooBig(
             f"a {message.get('kind')!r} message of {len(data)} bytes exceeds {MESSAGE_BYTES_MAX}"

@@ -20,6 +20,7 @@ from repl.config import Config, load_config
 from repl.errors import ReplError, UsageError
 from repl.node import logs, signals, systemd
 from repl.node.event_loop import new_event_loop
+from repl.node.failures import FailureWatch
 from repl.node.supervisor import Supervisor
 from repl.node.worker_process import WORKER_COMMAND
 from repl.own_program import open_closed_streams
@@ -68,11 +69,15 @@ def raise_descriptor_limit() -> None:
 
 
 async def run(config: Config, worker_command: Sequence[str]) -> None:
-    """Run the node until SIGTERM or SIGINT, then stop it cleanly. Raises ReplError on start."""
+    """Run the node until SIGTERM or SIGINT, then stop it cleanly.
+
+    Raises ReplError if it cannot start, or if it was stopped by an internal error.
+    """
     loop = asyncio.get_running_loop()
     stop_asked = asyncio.Event()
     for number in signals.STOP:
         loop.add_signal_handler(number, stop_asked.set)
+    failures = FailureWatch(loop, stop_asked.set)
     supervisor = Supervisor(config, worker_command=worker_command)
     await supervisor.start()
     log = logs.logger("node")
@@ -83,6 +88,8 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
         systemd.notify("STOPPING=1")
     finally:
         await supervisor.stop()
+    if failures.fatal is not None:
+        raise failures.fatal
 
 
 async def _wait_for(stop_asked: asyncio.Event) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import queue
 import threading
@@ -32,6 +33,8 @@ CLOSE_TIMEOUT_S: Final = 2.0
 
 Event = dict[str, Any]
 
+_log = logging.getLogger("repl.events")
+
 
 class EventFile:
     """The events of one state directory. `keep` is called on the loop's thread."""
@@ -43,6 +46,7 @@ class EventFile:
         self._waiting: queue.Queue[Event | None] = queue.Queue(WAITING_MAX)
         #: Events that could not be stored: the disk hangs, is full, or failed.
         self.lost = 0
+        self._failing = False
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
 
     def load(self, events_max: int) -> tuple[list[Event], int]:
@@ -79,23 +83,30 @@ class EventFile:
             with contextlib.suppress(queue.Empty):
                 while (more := self._waiting.get_nowait()) is not None:
                     batch.append(more)
-                self._write(batch)
+                self._store(batch)
                 return
+            self._store(batch)
+
+    def _store(self, batch: list[Event]) -> None:
+        try:
             self._write(batch)
+        except Exception as error:  # Events are not worth stopping the volumes for.
+            self.lost += len(batch)
+            if not self._failing:
+                _log.error("Cannot store events in %s: %r", self._path, error)
+            self._failing = True
+        else:
+            self._failing = False
 
     def _write(self, batch: list[Event]) -> None:
         data = "".join(json.dumps(event) + "\n" for event in batch).encode()
-        try:
-            with self._path.open("ab") as file:
-                if file.tell() and not _ends_a_line(self._path):
-                    data = b"\n" + data
-                file.write(data)
-                full = file.tell() >= self._file_bytes_max
-            if full:
-                os.replace(self._path, self._older)
-        except OSError:
-            # The log has them all the same; a full disk is shown by what needs it.
-            self.lost += len(batch)
+        with self._path.open("ab") as file:
+            if file.tell() and not _ends_a_line(self._path):
+                data = b"\n" + data
+            file.write(data)
+            full = file.tell() >= self._file_bytes_max
+        if full:
+            os.replace(self._path, self._older)
 
 
 def _ends_a_line(path: Path) -> bool:

@@ -15,6 +15,7 @@ import stat
 from dataclasses import dataclass
 
 from repl.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
+from repl.resolver import Endpoint
 
 BACKLOG_CONNECTIONS = 512
 
@@ -42,39 +43,44 @@ class Listener:
         self.sock.close()
 
 
-def listen_tcp(host: str, port: int, setting: str) -> Listener:
-    """Listen on `host` and `port`; `setting` is the configuration key that named them.
-
-    Raises Refused (ADDRESS_IN_USE), PermissionRefused or ConfigInvalid.
-    """
-    text = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+def listen_tcp(endpoint: Endpoint) -> Listener:
+    """Listen on one numeric address; "::" takes IPv4 too. Raises OSError."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
-    except socket.gaierror as error:
-        raise ConfigInvalid(
-            f"cannot listen on {text}",
-            f"{setting} names a host that does not resolve: {error.strerror}",
-            f"write an address of this machine in {setting}",
-        ) from error
-    sock = socket.socket(family, socket.SOCK_STREAM)
+        sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
+    except OSError as error:
+        if error.errno == errno.EAFNOSUPPORT and endpoint.host == "::":
+            return listen_tcp(Endpoint("0.0.0.0", endpoint.port))
+        raise
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(address)
+        if endpoint.host == "::":
+            # The default depends on the sysctl net.ipv6.bindv6only.
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind(endpoint.sockaddr)
         sock.listen(BACKLOG_CONNECTIONS)
-    except OSError as error:
+    except OSError:
         sock.close()
-        raise _failure(error, text, setting, f"ss -ltnp 'sport = :{port}'") from error
+        raise
     sock.setblocking(False)
-    return Listener(sock, text)
+    return Listener(sock, str(endpoint))
+
+
+def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplError:
+    """Return what an error of `listen_tcp` means; `setting` is the configuration key."""
+    if endpoint.lacks_zone:
+        return ConfigInvalid(
+            f"cannot listen on {endpoint}",
+            f"{setting}: a link-local address needs the name of its network interface",
+            f'write it like "[{endpoint.host}%eth0]:{endpoint.port}" in {setting}',
+        )
+    return _failure(error, str(endpoint), setting, f"ss -ltnp 'sport = :{endpoint.port}'")
 
 
 def listen_unix(path: str, mode: int, setting: str) -> Listener:
     """Listen on a Unix socket at `path` with permission bits `mode`, replacing a stale one.
 
-    Its folder is made if absent. The mode is set before anybody can connect. Raises as
-    `listen_tcp` does.
+    Its folder is made if absent. The mode is set before anybody can connect. Raises Refused
+    (ADDRESS_IN_USE), PermissionRefused or ConfigInvalid.
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:

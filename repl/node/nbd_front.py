@@ -31,7 +31,6 @@ from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
 from repl.node.block_status import contexts_of
-from repl.node.listeners import Listener
 from repl.node.logs import logger
 from repl.node.volume_status import VolumeObject
 from repl.node.worker_process import WorkerProcess
@@ -45,7 +44,7 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 
 
 class NbdFront:
-    """Negotiates on the listeners given to `start` until `close`."""
+    """Negotiates on the sockets given to `serve` until `close`."""
 
     def __init__(
         self,
@@ -77,10 +76,14 @@ class NbdFront:
         )
         self._log = logger("nbd")
 
-    def start(self, listeners: Sequence[Listener]) -> None:
-        """Accept clients."""
-        for listener in listeners:
-            self._server.adopt(listener.sock)
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept clients on a listening socket until cancelled, then close it."""
+        try:
+            await self._server.adopt(listening)
+        finally:
+            if listening in self._server.sockets:
+                self._server.sockets.remove(listening)
+            listening.close()
 
     async def close(self) -> None:
         """Stop accepting, disconnect whoever still negotiates. Clients of workers live on."""

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import socket
 import time
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any, Final
 
+from repl.addresses import Address
+from repl.background import spawn
 from repl.link import preamble
 from repl.link.preamble import Preamble, PreambleError
-from repl.node.listeners import Listener
 from repl.node.logs import RepeatLimit, logger
 from repl.node.worker_process import WorkerProcess
 
@@ -43,11 +43,10 @@ CUT_OFF: Final = "disconnected"
 
 
 class PeerFront:
-    """Accepts on one listener, from `start` to `close`."""
+    """Takes peer connections on each socket that is given to `serve`."""
 
     def __init__(
         self,
-        listener: Listener,
         node_name: str,
         insecure: bool,
         tls: bool,
@@ -55,13 +54,11 @@ class PeerFront:
         workers: Mapping[str, WorkerProcess],
     ) -> None:
         """`peers_of` maps each volume of this node to the names of its peers."""
-        self._listener = listener
         self._node_name = node_name
         self._insecure = insecure
         self._tls = tls
         self._peers_of = peers_of
         self._workers = workers
-        self._accepting: asyncio.Task[None] | None = None
         #: Oldest first.
         self._unverified: dict[asyncio.Task[None], None] = {}
         self._log = logger("peers")
@@ -87,23 +84,19 @@ class PeerFront:
             "next": f"{mend}; otherwise: {otherwise}" if otherwise else mend,
         }
 
-    def start(self) -> None:
-        self._accepting = asyncio.create_task(self._accept(), name="accept peers")
-
     async def close(self) -> None:
-        """Stop accepting and drop what is not verified. The listener itself is the owner's."""
+        """Drop the connections that are not verified. Cancel `serve` first."""
         tasks = [*self._unverified]
-        if self._accepting is not None:
-            tasks.append(self._accepting)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _accept(self) -> None:
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept peers on a listening socket until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             try:
-                sock, remote = await loop.sock_accept(self._listener.sock)
+                sock, remote = await loop.sock_accept(listening)
             except OSError as error:
                 self._limit.write(
                     self._log.error, "accept", f"Cannot accept a peer: {error.strerror}."
@@ -111,7 +104,7 @@ class PeerFront:
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             sock.setblocking(False)
-            task = asyncio.create_task(self._admit(sock, remote), name="peer preamble")
+            task = spawn(loop, self._admit(sock, remote), "peer preamble")
             self._unverified[task] = None
             task.add_done_callback(partial(self._ended, sock=sock))
             if len(self._unverified) > UNVERIFIED_CONNECTIONS_MAX:
@@ -158,8 +151,7 @@ class PeerFront:
         worker = self._workers[asked.volume]
         while not worker.answers:
             await worker.changed(PREAMBLE_TIMEOUT_S)
-        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        message = {"kind": "peer", "from": asked.sender, "address": address}
+        message = {"kind": "peer", "from": asked.sender, "address": str(Address(host, port))}
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} takes no connection at the moment")
 
@@ -206,9 +198,7 @@ class PeerFront:
 
 def is_loopback(host: str) -> bool:
     """Whether a numeric address, an IPv4 one in IPv6 form included, is of this machine only."""
-    address = ipaddress.ip_address(host.partition("%")[0])
-    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-    return (mapped or address).is_loopback
+    return Address(host.partition("%")[0], 0).is_loopback
 
 
 async def _read_exactly(sock: socket.socket, size_bytes: int) -> bytes:

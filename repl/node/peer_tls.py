@@ -13,6 +13,7 @@ from typing import Any
 
 from nbdserver.crowd import Crowd
 from nbdserver.listening import client_origin
+from repl.background import spawn
 from repl.link.tls import TlsFailure, TlsRefusal, TlsSocket, secure
 from repl.tls_files import TlsFiles
 
@@ -56,7 +57,7 @@ class PeerTls:
 
     def take(self, sock: socket.socket) -> None:
         """Shake hands on an accepted socket, then hand it to `accepted`."""
-        task = self._loop.create_task(self._shake_hands(sock))
+        task = spawn(self._loop, self._shake_hands(sock), "TLS handshake with the peer")
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
         task.add_done_callback(self._crowd.leave)

@@ -5,7 +5,8 @@ and is the control API's backend. It must never wait for one volume on behalf of
 holds no state of a volume: whatever a worker knows is asked of the worker.
 
 Start: lock, listeners (so that a busy address stops the daemon before anything runs), workers,
-control, fronts. Stop: fronts, all workers in parallel, control, listeners, lock.
+control, fronts. A TCP address that the machine lacks is waited for in the background.
+Stop: fronts, all workers in parallel, control, listeners, lock.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from nbdserver.admission import TlsMode
 from nbdserver.tls import TlsServerFiles
 from repl import build
 from repl.addresses import Address
+from repl.background import spawn
 from repl.config import Config, VolumeSettings
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
@@ -31,11 +33,12 @@ from repl.events import SEVERITIES, event
 from repl.node.channel import Message
 from repl.node.event_file import EventFile
 from repl.node.event_ring import EVENTS_MAX, EventRing
-from repl.node.listeners import Listener, listen_tcp, listen_unix
+from repl.node.listeners import Listener, listen_unix
 from repl.node.logs import log_event, logger
 from repl.node.nbd_front import NbdFront
 from repl.node.peer_front import PeerFront
 from repl.node.state_dir import StateDirLock
+from repl.node.tcp_listener import Serve, TcpListener
 from repl.node.volume_status import unknown_volume
 from repl.node.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 
@@ -71,6 +74,7 @@ class Supervisor:
         self._nbd_front: NbdFront | None = None
         self._peer_front: PeerFront | None = None
         self._streams: EventStreams | None = None
+        self._tcp_listeners: list[TcpListener] = []
         self._event_file = EventFile(config.node.state_dir)
         self.events = EventRing(keep=self._event_file.keep)
         self._up = False
@@ -106,15 +110,12 @@ class Supervisor:
         self._stack.callback(self._event_file.close)
         self._stack.callback(self._tell_end)
         control = self._own(listen_unix(node.control, CONTROL_MODE, "[node] control"))
-        nbd_listeners = []
+        nbd_unix = None
         if nbd.socket is not None:
-            nbd_listeners.append(self._own(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket")))
-        if nbd.listen is not None:
-            nbd_listeners.append(self._listen_tcp(nbd.listen, "[nbd] listen"))
-        peers = self._listen_tcp(node.listen, "[node] listen") if node.listen is not None else None
-        metrics = (
-            self._listen_tcp(node.metrics, "[node] metrics") if node.metrics is not None else None
-        )
+            nbd_unix = self._own(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket"))
+        nbd_tcp = await self._open_tcp(nbd.listen, "[nbd] listen")
+        peers = await self._open_tcp(node.listen, "[node] listen")
+        metrics = await self._open_tcp(node.metrics, "[node] metrics")
 
         control_server = ControlServer(control.sock, self, self.events)
         self._streams = control_server.streams
@@ -130,8 +131,14 @@ class Supervisor:
             worker.start()
         if peers is not None:
             self._accept_peers(peers)
-        self._nbd_front.start(nbd_listeners)
         self._stack.push_async_callback(self._nbd_front.close)
+        if nbd_tcp is not None:
+            self._serve_tcp(nbd_tcp, self._nbd_front.serve)
+        if nbd_unix is not None:
+            serving = self._nbd_front.serve(nbd_unix.sock)
+            name = f"accept on {nbd_unix.text}"
+            task = spawn(asyncio.get_running_loop(), serving, name, essential=True)
+            self._stack.callback(task.cancel)
 
     def _make_nbd_front(self) -> NbdFront:
         config = self._config
@@ -156,12 +163,22 @@ class Supervisor:
         self._stack.callback(listener.close)
         return listener
 
-    def _listen_tcp(self, address: Address, setting: str) -> Listener:
-        return self._own(listen_tcp(address.host, address.port, setting))
+    async def _open_tcp(self, address: Address | None, setting: str) -> TcpListener | None:
+        if address is None:
+            return None
+        listener = TcpListener(address, setting, self._tell)
+        self._stack.push_async_callback(listener.close)
+        await listener.open()
+        self._tcp_listeners.append(listener)
+        return listener
 
-    def _accept_peers(self, listener: Listener) -> None:
+    def _serve_tcp(self, listener: TcpListener, serve: Serve) -> None:
+        # Closed here too, so that it stops accepting before its server is closed.
+        self._stack.push_async_callback(listener.close)
+        listener.start(serve)
+
+    def _accept_peers(self, listener: TcpListener) -> None:
         self._peer_front = front = PeerFront(
-            listener,
             self._config.node.name,
             self._config.node.insecure,
             self._config.tls is not None,
@@ -169,15 +186,16 @@ class Supervisor:
             self.workers,
         )
         self._stack.push_async_callback(front.close)
-        front.start()
+        self._serve_tcp(listener, front.serve)
 
-    async def _serve_metrics(self, listener: Listener) -> None:
+    async def _serve_metrics(self, listener: TcpListener) -> None:
         # Loaded only where it is used: it costs a tenth of a second.
         from repl.control.metrics import MetricsServer
 
-        server = MetricsServer(listener.sock, self)
+        server = MetricsServer(self)
         self._stack.push_async_callback(server.close)
         await server.start()
+        self._serve_tcp(listener, server.serve)
 
     async def _stop_workers(self) -> None:
         await asyncio.gather(*(worker.stop() for worker in self.workers.values()))
@@ -260,6 +278,7 @@ class Supervisor:
                 "tls": self._config.nbd.tls.value,
             }
             | (self._nbd_front.totals() if self._nbd_front is not None else {}),
+            "listeners": [listener.status() for listener in self._tcp_listeners],
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
             "volumes": [self._shown(volume) for volume in volumes],

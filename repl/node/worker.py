@@ -15,6 +15,7 @@ import gc
 import os
 import socket
 import sys
+import threading
 import time
 import traceback
 from functools import partial
@@ -213,6 +214,7 @@ def main(argv: list[str] | None = None) -> int:
     loop = new_event_loop()
     asyncio.set_event_loop(loop)
     loop.set_exception_handler(_loop_exception)
+    threading.excepthook = lambda failure: die_of(failure.exc_value or failure.exc_type())
     worker = Worker(loop, socket.socket(fileno=arguments.channel_fd))
     signals.report(ignored, partial(worker.log, INFO))
     try:

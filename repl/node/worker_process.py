@@ -3,8 +3,8 @@
 Owns the process, its channel, the requests in flight and the last status it pushed. A worker that
 exits is started again with a growing delay; one that sends nothing for `silent_s` is killed first.
 The supervisor's own thread must never wait for a worker: requests have deadlines, messages are
-queued without blocking, the end of the process is an event (pidfd), and SIGKILL works on a stopped
-process too. What the volume's state means is the worker's business; nothing of it is decided here.
+queued without blocking, the end of the process is awaited in a thread, and SIGKILL works on a
+stopped process too. What the volume's state means is for the worker to decide.
 
 The messages are listed in `repl/node/README.md`.
 """
@@ -25,6 +25,7 @@ from itertools import count
 from typing import Any, Final
 
 from repl import errors
+from repl.background import in_thread, spawn
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
 from repl.node import signals
@@ -153,7 +154,8 @@ class WorkerProcess:
     def start(self) -> None:
         """Start the worker and keep one running until `stop`."""
         assert self._task is None, "a worker is started once"
-        self._task = asyncio.create_task(self._keep_running(), name=f"worker {self.name}")
+        loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
+        self._task = spawn(loop, self._keep_running(), name, essential=True)
 
     async def stop(self) -> None:
         """Ask the worker to stop cleanly; kill it when that takes longer than `stop_s`."""
@@ -162,7 +164,8 @@ class WorkerProcess:
         self._stop_asked.set()
         if self._run is not None:
             self._run.attention.set()
-        await self._task
+        # If the task has failed, that was reported; the other workers must still be stopped.
+        await asyncio.wait([self._task])
 
     @property
     def pid(self) -> int | None:
@@ -353,24 +356,19 @@ class WorkerProcess:
     async def _run_once(self) -> str:
         """Start a process, watch it to its end and return how it ended, as a verb phrase."""
         loop = asyncio.get_running_loop()
-        ours, theirs = channel_pair()
         try:
-            with theirs:
-                process = self._spawn(theirs.fileno())
+            process, ours, exit_seen = self._start_process()
         except OSError as error:
-            ours.close()
             return f"could not be started: {error.strerror}"
         run = _Run(process, Channel(ours, loop), loop.time())
         run.channel.on_message = lambda message, fds: self._received(run, message, fds)
         run.channel.on_close = lambda _reason: run.attention.set()
-        pidfd = os.pidfd_open(process.pid)
 
-        def ended() -> None:
-            loop.remove_reader(pidfd)
+        def ended(_exit_seen: object) -> None:
             run.exited.set()
             run.attention.set()
 
-        loop.add_reader(pidfd, ended)
+        exit_seen.add_done_callback(ended)
         self._run = run
         self.starts += 1
         try:
@@ -378,12 +376,26 @@ class WorkerProcess:
             return await self._watch(run)
         finally:
             self._run = None
-            loop.remove_reader(pidfd)
-            os.close(pidfd)
             run.channel.close()
             if process.poll() is None:
                 process.kill()
             self._fail_requests()
+
+    def _start_process(self) -> tuple[subprocess.Popen[bytes], socket.socket, asyncio.Future[None]]:
+        """Return a new worker, our end of its channel, and a future of its exit.
+
+        Raises OSError, with nothing left behind.
+        """
+        with contextlib.ExitStack() as undo:
+            ours, theirs = channel_pair()
+            undo.callback(ours.close)
+            with theirs:
+                process = self._spawn(theirs.fileno())
+            undo.callback(process.wait)
+            undo.callback(process.kill)
+            exit_seen = in_thread(partial(_await_exit, process.pid), f"wait for {self.name}")
+            undo.pop_all()
+        return process, ours, exit_seen
 
     def _spawn(self, channel_fd: int) -> subprocess.Popen[bytes]:
         """Start the worker. It shares our process group, so that killing that ends it too."""
@@ -484,6 +496,15 @@ async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:
         async with asyncio.timeout(timeout_s):
             await event.wait()
     return event.is_set()
+
+
+def _await_exit(pid: int) -> None:
+    """Block until the child has ended, and leave it to `Popen` to reap it.
+
+    A pidfd would need no thread, but some Python builds, kernels and sandboxes lack pidfd_open.
+    """
+    with contextlib.suppress(ChildProcessError):  # already reaped
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
 def _how_ended(status: int) -> str:

@@ -26,6 +26,7 @@ from repl.control.nbd_metrics import CONNECTION_ENDS, HANDSHAKE_OUTCOMES
 from repl.control.schema import JsonObject
 from repl.node.listeners import listen_tcp
 from repl.node.volume_status import unknown_volume
+from repl.resolver import Endpoint
 from tests.control.test_server import RecordingBackend, run
 from tests.daemon import PORTS
 
@@ -84,6 +85,7 @@ class StatusBackend(RecordingBackend):
             "nbd": dataclasses.asdict(HandshakeCounters(accepted=9, timed_out=4))
             | {"handshakes": 1, "held": 0, "tls_proxies": 2},
             "events": EVENTS,
+            "listeners": [{"setting": "[node] listen", "waiting": True}],
             "volumes": [
                 R0,
                 unknown_volume("r1", 4096, ()) | {"problem": {"code": "UNEXPECTED"}},
@@ -95,9 +97,10 @@ class StatusBackend(RecordingBackend):
 async def scraped() -> dict[tuple[str, ...], float]:
     """Return (name, sorted label values…) -> value, as a scrape of a running server gives them."""
     port = PORTS.take()
-    listener = listen_tcp("127.0.0.1", port, "[node] metrics")
-    server = MetricsServer(listener.sock, StatusBackend())
+    listener = listen_tcp(Endpoint("127.0.0.1", port))
+    server = MetricsServer(StatusBackend())
     await server.start()
+    serving = asyncio.create_task(server.serve(listener.sock))
     try:
         async with (
             aiohttp.ClientSession() as session,
@@ -107,6 +110,8 @@ async def scraped() -> dict[tuple[str, ...], float]:
             assert answer.headers["Content-Type"].startswith("text/plain")
             text = await answer.text()
     finally:
+        serving.cancel()
+        await asyncio.wait([serving])
         await server.close()
         listener.close()
     return {
@@ -154,15 +159,18 @@ def test_scrapes_in_quick_succession_share_a_page(
 
     async def scenario() -> None:
         port = PORTS.take()
-        listener = listen_tcp("127.0.0.1", port, "[node] metrics")
-        server = MetricsServer(listener.sock, backend)
+        listener = listen_tcp(Endpoint("127.0.0.1", port))
+        server = MetricsServer(backend)
         await server.start()
+        serving = asyncio.create_task(server.serve(listener.sock))
         async with aiohttp.ClientSession() as session:
             texts = set()
             for _ in range(3):
                 async with session.get(f"http://127.0.0.1:{port}/metrics") as answer:
                     texts.add(await answer.text())
         assert len(texts) == 1 and len(looks) == pages
+        serving.cancel()
+        await asyncio.wait([serving])
         await server.close()
         listener.close()
 
@@ -191,6 +199,7 @@ def test_scrape_shows_what_nbd_clients_did() -> None:
     async def scenario() -> None:
         found = await scraped()
         assert found[("repl_nbd_accepted_total",)] == 9
+        assert found[("repl_listener_waiting", "[node] listen")] == 1
         assert found[("repl_nbd_handshakes_total", "timed_out")] == 4
         assert found[("repl_nbd_handshakes_in_progress",)] == 1
         assert found[("repl_nbd_tls_proxies",)] == 2

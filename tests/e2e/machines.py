@@ -54,6 +54,8 @@ class Machine:
 
     name: str
     pid: int
+    #: The folder that is /etc inside.
+    etc: Path
 
     def run(self, script: str, output: Path) -> subprocess.CompletedProcess[bytes]:
         """Run a shell script inside, with this installation's commands on PATH.
@@ -77,6 +79,12 @@ class Machine:
         command = ["nsenter", "-t", str(self.pid), "-m", "sh", "-c"]
         script = 'mkdir -p "$(dirname "$1")" && cat > "$1"'
         subprocess.run([*command, script, "sh", path], input=text.encode(), check=True)
+
+    def with_its_host_names(self, command: list[str]) -> list[str]:
+        """Return `command` wrapped so that it sees this machine's /etc, and all other files as
+        they are outside."""
+        script = 'mount --bind "$0" /etc && exec "$@"'
+        return ["unshare", "--mount", "sh", "-c", script, str(self.etc), *command]
 
     def drop_what_arrives(self) -> None:
         """From now on no packet from the other machine gets in; what leaves is not touched."""
@@ -109,7 +117,7 @@ def two_machines() -> Iterator[dict[str, Machine]]:
             (folder / name).mkdir()
             holder = _boot(name, folder / name)
             holders.append(holder)
-            machines[name] = Machine(name, _first_process(holder.pid))
+            machines[name] = Machine(name, _first_process(holder.pid), folder / name / "etc")
         _connect(machines["alpha"], machines["beta"])
         yield machines
     finally:

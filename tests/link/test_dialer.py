@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
@@ -155,16 +156,15 @@ def test_a_name_with_several_addresses_is_reached_at_any_of_them(
 
     async def script() -> None:
         with listener() as server:
-            loop = asyncio.get_running_loop()
             infos = [
                 (socket.AF_INET, socket.SOCK_STREAM, 6, "", place)
                 for place in (closed_address(), address(server))
             ]
 
-            async def resolve(*_args: object, **_kinds: object) -> list[Any]:
+            def resolve(*_args: object, **_kinds: object) -> list[Any]:
                 return infos
 
-            monkeypatch.setattr(loop, "getaddrinfo", resolve)
+            monkeypatch.setattr(socket, "getaddrinfo", resolve)
             caller = Caller(("beta.example", 7790))
             caller.dialer.start()
             await until(lambda: caller.sockets or len(caller.failures) >= 5)
@@ -186,7 +186,7 @@ def test_a_silent_address_of_a_name_costs_no_time(monkeypatch: pytest.MonkeyPatc
                 for place in (silent, address(server))
             ]
 
-            async def resolve(*_args: object, **_kinds: object) -> list[Any]:
+            def resolve(*_args: object, **_kinds: object) -> list[Any]:
                 return infos
 
             async def connect(sock: socket.socket, place: Any) -> None:
@@ -194,7 +194,7 @@ def test_a_silent_address_of_a_name_costs_no_time(monkeypatch: pytest.MonkeyPatc
                     await asyncio.Event().wait()
                 await real(sock, place)
 
-            monkeypatch.setattr(loop, "getaddrinfo", resolve)
+            monkeypatch.setattr(socket, "getaddrinfo", resolve)
             monkeypatch.setattr(loop, "sock_connect", connect)
             caller = Caller(("beta.example", 7790))
             caller.dialer.start()
@@ -209,10 +209,10 @@ def test_a_name_that_does_not_resolve_is_a_failure_like_any(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def script() -> None:
-        async def resolve(*_args: object, **_kinds: object) -> list[Any]:
+        def resolve(*_args: object, **_kinds: object) -> list[Any]:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
         caller = Caller(("nobody.invalid", 7790))
         caller.dialer.start()
         await until(lambda: len(caller.failures) >= 2)
@@ -293,5 +293,45 @@ def test_a_lost_connection_is_dialled_again_and_a_good_one_resets_the_pause() ->
             await accept(server)
             await until(lambda: len(caller.sockets) == 4)
             caller.close()
+
+    play(script)
+
+
+def test_slow_or_failing_name_service_does_not_keep_the_peers_apart(monkeypatch):
+    async def script():
+        with listener() as server:
+            may_answer, real = threading.Event(), socket.getaddrinfo
+
+            def slow(*_args, **kinds):
+                may_answer.wait(DEADLINE_S)
+                return real(*address(server), **kinds)
+
+            def failing(*_args, **_kinds):
+                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+            monkeypatch.setattr(socket, "getaddrinfo", slow)
+            caller = Caller(("beta.example", 7790), timeout_s=0.2)
+            caller.dialer.start()
+            await until(lambda: caller.failures)
+            assert "name service" in caller.failures[0]
+            # Only the lookup that outlived its attempt ever succeeds.
+            monkeypatch.setattr(socket, "getaddrinfo", failing)
+            may_answer.set()
+            await until(lambda: caller.sockets)
+            caller.dialer.lost()
+            await until(lambda: len(caller.sockets) == 2)
+            caller.close()
+
+    play(script)
+
+
+@pytest.mark.parametrize(("host", "hint"), [("a..b", "host name"), ("fe80::1", "%eth0")])
+def test_address_that_can_never_work_is_reported(host, hint):
+    async def script():
+        caller = Caller((host, 7790))
+        caller.dialer.start()
+        await until(lambda: len(caller.failures) >= 2)
+        caller.close()
+        assert hint in caller.failures[0]
 
     play(script)

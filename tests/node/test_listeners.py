@@ -12,6 +12,7 @@ import pytest
 from repl.errors import ConfigInvalid, PermissionRefused, Refused
 from repl.node.listeners import listen_tcp, listen_unix
 from repl.node.state_dir import LOCK_NAME, StateDirLock
+from repl.resolver import Endpoint
 from tests.daemon import PORTS
 
 SETTING = "[node] control"
@@ -73,7 +74,7 @@ def test_link_to_a_socket_is_not_followed(tmp_path: Path) -> None:
 def test_tcp_port_is_free_again_at_once_after_close() -> None:
     port = PORTS.take()
     for _ in range(3):
-        listener = listen_tcp("127.0.0.1", port, "[nbd] listen")
+        listener = listen_tcp(Endpoint("127.0.0.1", port))
         with socket.create_connection(("127.0.0.1", port)):
             accepted, _ = listener.sock.accept()
             listener.close()
@@ -82,19 +83,11 @@ def test_tcp_port_is_free_again_at_once_after_close() -> None:
 
 def test_ipv6_address_is_listened_on_and_written_in_brackets() -> None:
     port = PORTS.take()
-    listener = listen_tcp("::1", port, "[node] listen")
+    listener = listen_tcp(Endpoint("::1", port))
     assert listener.text == f"[::1]:{port}"
     with socket.create_connection(("::1", port)):
         pass
     listener.close()
-
-
-@pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
-def test_address_that_is_not_of_this_machine_is_a_configuration_error(host: str) -> None:
-    with pytest.raises(ConfigInvalid) as failure:
-        listen_tcp(host, 10809, "[nbd] listen")
-    assert host in failure.value.what
-    assert "[nbd] listen" in failure.value.why
 
 
 def test_folder_that_cannot_be_written_is_a_permission_error() -> None:

@@ -217,7 +217,6 @@ def test_plaintext_from_beyond_loopback_needs_insecure(tmp_path: Path) -> None:
             for insecure, code in ((False, "plaintext"), (True, None)):
                 # The decision itself: no test may open a listener to the outside.
                 front = PeerFront(
-                    None,  # type: ignore[arg-type]
                     "alpha",
                     insecure,
                     False,

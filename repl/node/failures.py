@@ -1,0 +1,51 @@
+"""What the supervisor does when a task, a callback or a thread raises an exception: a bug.
+
+Each failure is logged at once. A failed callback or connection task costs that one call or
+connection, and the daemon goes on. After a failed thread or essential task it would look healthy
+without working, so it stops its volumes cleanly and exits with status 1.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from repl.background import ESSENTIAL
+from repl.errors import ReplError
+from repl.node.logs import RepeatLimit, logger
+
+
+class FailureWatch:
+    """Installs itself as the exception handler of the loop and of all threads."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:
+        """`stop` is called on the loop when the daemon must stop."""
+        #: The first failure that the daemon cannot run with.
+        self.fatal: ReplError | None = None
+        self._loop = loop
+        self._stop = stop
+        self._limit = RepeatLimit()
+        loop.set_exception_handler(self._on_loop_failure)
+        threading.excepthook = self._on_thread_failure
+
+    def _on_loop_failure(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self._report(context["message"], context.get("exception"), context.get(ESSENTIAL, False))
+
+    def _on_thread_failure(self, failure: threading.ExceptHookArgs) -> None:
+        message = f"The thread '{failure.thread.name if failure.thread else 'unknown'}' failed"
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
+            self._loop.call_soon_threadsafe(self._report, message, failure.exc_value, True)
+
+    def _report(self, message: str, error: BaseException | None, is_fatal: bool) -> None:
+        text = message if error is None else f"{message}: {type(error).__name__}: {error}"
+        self._limit.write(logger("node").error, text, text, exc_info=error)
+        if is_fatal and self.fatal is None:
+            self.fatal = ReplError(
+                "repld has stopped because of an internal error.",
+                text,
+                "start it again, and report the traceback in its log:  journalctl --unit repld",
+            )
+            self._stop()
