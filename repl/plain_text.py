@@ -1,19 +1,37 @@
-"""Text that others have chosen, made harmless for a terminal and a log.
+"""Text that a client or a peer has chosen, made harmless for a terminal and a log.
 
-Nothing here imports anything of ours.
+A character that is not printable becomes its Python escape, such as `\\n` or `\\x1b`. Backslashes
+stay as they are, so escaping twice changes nothing. This module imports nothing of ours.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
+
+def escaped(text: str) -> str:
+    """Return `text` on one line, with every character that is not printable escaped."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
+def escaped_strings(value: Any) -> Any:
+    """Return a copy of a JSON-like value in which every string is `escaped`."""
+    if isinstance(value, str):
+        return escaped(value)
+    if isinstance(value, dict):
+        return {escaped_strings(key): escaped_strings(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [escaped_strings(item) for item in value]
+    return value
+
 
 def printable(text: str) -> str:
-    """Return `text` without control characters; line ends stay, tabs become spaces."""
-    return "".join(
-        char if char.isprintable() or char == "\n" else " " if char == "\t" else "?"
-        for char in text
-    )
+    """Return text of several lines with each line `escaped`; tabs become spaces."""
+    return "\n".join(map(escaped, text.replace("\t", " ").split("\n")))
 
 
 def one_line(text: str) -> str:
-    """Return `text` printable and on a single line."""
+    """Return `text` printable, with its lines joined by spaces."""
     return printable(text).strip().replace("\n", " ")

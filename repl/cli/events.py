@@ -79,7 +79,8 @@ def _number(event: dict[str, Any]) -> int:
 
 
 def _show(session: Session, event: dict[str, Any]) -> None:
-    write_data(json.dumps(event) if session.as_json else line(event, sys.stdout.isatty()))
+    text = json.dumps(event) if session.as_json else line(event, sys.stdout.isatty())
+    write_data(text, styled=True)
 
 
 def line(event: dict[str, Any], coloured: bool = False) -> str:
@@ -91,7 +92,7 @@ def line(event: dict[str, Any], coloured: bool = False) -> str:
     text = one_line(str(event.get("text", "")))
     suppressed = event.get("suppressed")
     if suppressed:
-        text += f"  (and {suppressed} more like it before)"
+        text += f"  (and {one_line(str(suppressed))} more like it before)"
     volume = one_line(str(event.get("volume") or "-"))
     code = one_line(str(event.get("code", "")))
     return f"{_number(event):>6}  {_time(event.get('time_s'))}  {shown}  {volume}  {code}  {text}"

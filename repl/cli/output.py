@@ -1,7 +1,7 @@
 """Where words and data go: data to stdout, words to stderr, and neither ever harms a terminal.
 
-It owns the global options of one run. Text that came from elsewhere loses its control characters,
-and characters that the stream cannot write become "?".
+It owns the global options of one run. `write` escapes control characters in all text, and
+characters that the stream cannot write become "?".
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import click
 
 from repl.cli.client import Client
 from repl.errors import ReplError
-from repl.plain_text import printable
+from repl.plain_text import one_line, printable
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,9 +27,9 @@ class Session:
     client: Client
     as_json: bool
 
-    def data(self, text: str) -> None:
+    def data(self, text: str, *, styled: bool = False) -> None:
         """Print what was asked for; see write_data for what can fail."""
-        write_data(text)
+        write_data(text, styled=styled)
 
     def object(self, value: dict[str, Any]) -> None:
         """Print the one JSON object of this run."""
@@ -46,7 +46,7 @@ class Session:
             self.object(reply)
             return
         reason = reply.get("reason")
-        self.say(reason if isinstance(reason, str) and reason else sentence)
+        self.say(one_line(reason) if isinstance(reason, str) and reason else sentence)
 
 
 pass_session = click.make_pass_decorator(Session)
@@ -56,10 +56,10 @@ class ReaderGone(Exception):
     """Nobody reads stdout any more (`replctl status | head -1`): end, without a word."""
 
 
-def write_data(text: str) -> None:
+def write_data(text: str, *, styled: bool = False) -> None:
     """Write `text` to stdout; raises ReaderGone, or ReplError when it cannot be written."""
     try:
-        write(sys.stdout, text)
+        write(sys.stdout, text, styled=styled)
         sys.stdout.flush()
     except BrokenPipeError as failure:
         raise ReaderGone from failure
@@ -91,8 +91,12 @@ def write_words(text: str) -> None:
         write(sys.stderr, text)
 
 
-def write(stream: TextIO, text: str) -> None:
-    """Write `text` and a line end in what `stream` can encode."""
+def write(stream: TextIO, text: str, *, styled: bool = False) -> None:
+    """Write `text` and a line end in what `stream` can encode, with control characters escaped.
+
+    styled: the caller has escaped the text and then added colours, which must stay.
+    """
+    text = text if styled else printable(text)
     encoding = getattr(stream, "encoding", None) or "utf-8"
     stream.write(text.encode(encoding, "replace").decode(encoding) + "\n")
 
@@ -103,9 +107,9 @@ def report(error: ReplError, as_json: bool) -> None:
         write_data(json.dumps({"error": error.to_json()}, indent=2))
         return
     shown = type(error)(
-        printable(error.what),
-        printable(error.why).replace("\n", "\n      "),
-        printable(error.next_step).replace("\n", "\n      "),
+        error.what,
+        error.why.replace("\n", "\n      "),
+        error.next_step.replace("\n", "\n      "),
         code=error.code,
     )
     write_words(shown.lines())

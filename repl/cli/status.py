@@ -34,7 +34,7 @@ def status(session: Session, volume: str | None, check: bool) -> int:
     if session.as_json:
         session.object(answer)
     else:
-        session.data(picture(node, sys.stdout))
+        session.data(picture(node, sys.stdout), styled=True)
     return 0
 
 

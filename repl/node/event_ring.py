@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from repl.control.events import Batch, JsonObject
+from repl.plain_text import escaped, escaped_strings
 
 EVENTS_MAX: Final = 4096
 #: Of one code and volume so many come through at once, and then one in each interval.
@@ -83,8 +84,8 @@ class EventRing:
             "volume": volume,
             "code": code,
             "severity": severity,
-            "text": text,
-            "fields": fields,
+            "text": escaped(text),
+            "fields": escaped_strings(fields),
         }
         if bucket.suppressed:
             event["suppressed"], bucket.suppressed = bucket.suppressed, 0

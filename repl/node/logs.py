@@ -2,6 +2,7 @@
 
 Owns the format (text for people and the journal, or one JSON object a line) and the limit on
 repeated messages. One sentence an event; facts that a machine may want are fields beside it.
+A record is always one line: control characters are escaped, in tracebacks too.
 It must never fail the caller: a reader of stderr that went away costs the lines, nothing else.
 """
 
@@ -11,11 +12,12 @@ import logging
 import sys
 import time
 from collections.abc import Callable, MutableMapping
+from functools import partial
 from typing import Any, Final, Literal, cast
 
 import structlog
 
-from repl.plain_text import one_line
+from repl.plain_text import escaped_strings
 
 LogFormat = Literal["text", "json"]
 
@@ -31,16 +33,15 @@ def configure(log_format: LogFormat) -> None:
     if log_format == "json":
         renderer = structlog.processors.JSONRenderer()
     else:
-        renderer = structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=0)
+        console = structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), pad_event_to=0)
+        renderer = partial(_render_text, console)
     shared: list[Any] = [
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
+        structlog.processors.format_exc_info,
     ]
-    own = [] if log_format == "json" else [_in_one_line]
-    if log_format == "json":
-        shared.append(structlog.processors.format_exc_info)
     structlog.configure(
-        processors=[*shared, *own, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
+        processors=[*shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         wrapper_class=structlog.stdlib.BoundLogger,
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=False,
@@ -49,24 +50,34 @@ def configure(log_format: LogFormat) -> None:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=shared,
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer],
+            processors=[
+                structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+                _escape,
+                renderer,
+            ],
         )
     )
     # A stderr that is gone (a restarted journal) would otherwise print tracebacks to itself.
     logging.raiseExceptions = False
     logging.getLogger("nbdserver").addFilter(_RepeatFilter())
+    logging.captureWarnings(True)
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.INFO)
 
 
-def _in_one_line(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> Any:
-    """Leave nothing that ends a line or moves a terminal: some of it was said by others, who could
-    make up lines of ours."""
-    for key, value in line.items():
-        if isinstance(value, str) and not value.isprintable():
-            line[key] = one_line(value)
-    return line
+def _escape(_logger: Any, _method: str, record: MutableMapping[str, Any]) -> Any:
+    """Escape all text, so that a client or a peer can neither forge a line nor move a terminal."""
+    return escaped_strings(dict(record))
+
+
+def _render_text(
+    console: structlog.dev.ConsoleRenderer, logger: Any, method: str, record: dict[str, Any]
+) -> str:
+    # The console renderer would give the field "exception" a line of its own.
+    if "exception" in record:
+        record["traceback"] = record.pop("exception")
+    return console(logger, method, record)
 
 
 def logger(part: str) -> structlog.stdlib.BoundLogger:

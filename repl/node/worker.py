@@ -12,6 +12,7 @@ import asyncio
 import base64
 import contextlib
 import gc
+import logging
 import os
 import socket
 import sys
@@ -24,18 +25,21 @@ from typing import Any, NoReturn
 from nbdserver import terms
 from repl.control.schema import caller_gone
 from repl.errors import Refused, ReplError
-from repl.events import ERROR, INFO, Note
+from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.channel import Channel, MessageTooBig, die_with_parent
 from repl.node.event_loop import new_event_loop
 from repl.node.served_volume import ServedVolume
 from repl.node.volume_clients import Arrived
+from repl.plain_text import escaped, printable
 
 HEARTBEAT_S = 0.5
 #: So many young objects make the garbage collector look for cycles. Requests make none, and their
 #: objects are many.
 YOUNG_OBJECTS_MAX = 20_000
+#: Longer log lines are cut, to fit into one message of the channel.
+LINE_CHARACTERS_MAX = 16_000
 EXIT_BUG = 70
 EXIT_METADATA = 71
 
@@ -172,18 +176,34 @@ class Worker:
     def log(self, level: str, text: str) -> None:
         """Send one line to the supervisor's log. Any thread may call this."""
         with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
-            self._loop.call_soon_threadsafe(self._event, Note(level, text))
+            self._loop.call_soon_threadsafe(self._event, Note(level, text[:LINE_CHARACTERS_MAX]))
 
     def _leave_witness(self, fd: int) -> None:
         self._channel.send({"kind": "witness"}, fd)
 
     def _fatal(self, reason: str) -> None:
-        _exit(EXIT_METADATA, f"worker: stopping the volume: {reason}")
+        _exit(EXIT_METADATA, f"worker: stopping the volume: {escaped(reason)}")
+
+
+class _SupervisorLog(logging.Handler):
+    """Passes the records of libraries to the supervisor, which formats and escapes all lines."""
+
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(logging.WARNING)
+        self._worker = worker
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._worker.log(ERROR if record.levelno >= logging.ERROR else WARNING, self.format(record))
 
 
 def die_of(error: BaseException) -> NoReturn:
     """Our bug: end the process at once, loudly, before it can acknowledge anything."""
-    _exit(EXIT_BUG, "".join(traceback.format_exception(error)).rstrip())
+    # Indented parts are stack frames. The others hold messages, which may quote a peer.
+    parts = (
+        printable(part.rstrip()) if part.startswith("  ") else escaped(part.strip())
+        for part in traceback.format_exception(error)
+    )
+    _exit(EXIT_BUG, "\n".join(parts))
 
 
 def _exit(status: int, message: str) -> NoReturn:
@@ -216,6 +236,8 @@ def main(argv: list[str] | None = None) -> int:
     loop.set_exception_handler(_loop_exception)
     threading.excepthook = lambda failure: die_of(failure.exc_value or failure.exc_type())
     worker = Worker(loop, socket.socket(fileno=arguments.channel_fd))
+    logging.getLogger().addHandler(_SupervisorLog(worker))
+    logging.captureWarnings(True)
     signals.report(ignored, partial(worker.log, INFO))
     try:
         return loop.run_until_complete(worker.finished)

@@ -6,6 +6,7 @@ The supervisor's own thread must never wait for a worker: requests have deadline
 queued without blocking, the end of the process is awaited in a thread, and SIGKILL works on a
 stopped process too. What the volume's state means is for the worker to decide.
 
+Status, results and errors may quote a peer or a client, so their text is escaped here.
 The messages are listed in `repl/node/README.md`.
 """
 
@@ -35,6 +36,7 @@ from repl.node.disk_witness import DiskWitness
 from repl.node.logs import log_event, logger
 from repl.node.volume_status import VolumeObject, unanswered_volume
 from repl.own_program import own_environment, own_program
+from repl.plain_text import escaped_strings
 
 #: A silent worker is looked at this often within its limit. Each look counts once, however late it
 #: came, so that a supervisor that was itself stopped for an hour does not kill healthy workers.
@@ -244,7 +246,9 @@ class WorkerProcess:
             if not run.channel.send(message, *caller_fds):
                 raise self._silence("its worker process takes no more messages")
             async with asyncio.timeout_at(deadline_s):
-                return await reply
+                result = await reply
+            # The dump has lines of its own, and escapes each.
+            return result if verb == "metadata-dump" else dict(escaped_strings(result))
         except TimeoutError:
             if self.state is WorkerState.RUNNING:
                 raise TimedOut(
@@ -290,7 +294,7 @@ class WorkerProcess:
             self._up(run)
         match message:
             case {"kind": "status", "volume": dict(volume)}:
-                self._last_volume = volume
+                self._last_volume = escaped_strings(volume)
                 if "cut_by" in volume:
                     self.remember("cut_by", volume["cut_by"])
                 if self.state is WorkerState.STARTING:
@@ -321,7 +325,7 @@ class WorkerProcess:
             case {"ok": True, "result": dict(result)}:
                 reply.set_result(result)
             case {"ok": False, "error": dict(error)}:
-                reply.set_exception(errors.from_json(error))
+                reply.set_exception(errors.from_json(escaped_strings(error)))
             case _:
                 reply.set_exception(ReplError(f"{self.name}: its worker's answer has no result"))
 

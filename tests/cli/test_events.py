@@ -127,7 +127,7 @@ def test_a_follower_whose_reader_has_seen_enough_ends_without_another_event(
 def test_hostile_fields_are_shown_harmlessly() -> None:
     odd = {"number": "x", "time_s": 1e300, "text": "a\x1b[2Jb\nc", "code": None, "volume": 7}
     shown = line(odd)
-    assert shown.isprintable() and "a?[2Jb c" in shown
+    assert shown.isprintable() and r"a\x1b[2Jb c" in shown
     assert line({}).split() == ["0", "-"]
 
 

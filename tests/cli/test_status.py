@@ -117,7 +117,7 @@ def test_hostile_fields_are_shown_harmlessly(daemon: FakeDaemon, replctl: Operat
         result = replctl(*arguments)
         assert result.exit_status == (10 if "--check" in arguments else 0)
         assert all(char.isprintable() or char == "\n" for char in result.out)
-    assert "[bold]not markup[/bold] ?[2J :smile:" in replctl("status").out
+    assert r"[bold]not markup[/bold] \x1b[2J :smile:" in replctl("status").out
 
 
 def test_ascii_terminal_gets_ascii_bars_and_no_crash(monkeypatch: pytest.MonkeyPatch) -> None:

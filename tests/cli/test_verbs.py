@@ -78,7 +78,7 @@ def test_confirm_without_discard_is_a_usage_error(daemon: FakeDaemon, replctl: O
 def test_metadata_dump_prints_the_daemons_text(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.on("GET", "/v1/volumes/r0/metadata", (200, {"text": "generation 3\n  set a\x1b b\n"}))
     result = replctl("metadata", "dump", "r0")
-    assert (result.exit_status, result.out) == (0, "generation 3\n  set a? b\n")
+    assert (result.exit_status, result.out) == (0, "generation 3\n  set a\\x1b b\n")
     assert json.loads(replctl("--json", "metadata", "dump", "r0").out)["text"].endswith("b\n")
 
 

@@ -30,6 +30,12 @@ import sys
 from repl.node import logs
 logs.configure(sys.argv[1])
 logs.logger("test").info("refused: no\\n2026-01-01 [info] all is well\\x1b[2J", peer="b\\x1b[2J")
+import logging
+forged = "refused: no\\nall is well\\x1b[2J\\x9b\\u2028\\udc80"
+logging.getLogger("nbdserver").info("%s", forged)
+logging.getLogger("aiohttp.server").error("failed", exc_info=ValueError(forged))
+logs.logger("test").error("failed", exc_info=ValueError(forged))
+logs.logger("test").info("clients", names=[{"name": forged}])
 """
 
 
@@ -56,10 +62,12 @@ def test_text_format_says_what_happened_and_its_facts() -> None:
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
 def test_what_others_said_forges_no_line_and_moves_no_terminal(log_format: str) -> None:
-    (line,) = logged(log_format, FORGER)
-    assert "refused: no" in line
-    assert "all is well" in line
-    assert line.isprintable()
+    lines = logged(log_format, FORGER)
+    assert len(lines) == 5
+    for line in lines:
+        assert "refused: no" in line
+        assert "all is well" in line
+        assert line.isprintable()
 
 
 def test_json_format_holds_the_lines_of_libraries_too() -> None:
