@@ -1,8 +1,9 @@
 """From a snapshot to a verdict: OK, DEGRADED or CRITICAL, with the sentence that says why.
 
 Critical is what needs a person now: a volume that cannot be opened, a split-brain, a primary that
-does not serve or is frozen. Degraded is lost redundancy, a silent worker, a peer that is about to
-be lost, an address that the daemon waits for. Pure functions of the snapshot.
+does not serve or is frozen, clients that wait for a volume without a primary. Degraded is lost
+redundancy, a silent worker, a peer that is about to be lost, any other client that waits, or an
+address that the daemon waits for. Pure functions of the snapshot.
 """
 
 from __future__ import annotations
@@ -62,6 +63,9 @@ def _critical(volume: Volume) -> Finding | None:
             "its worker process does not answer" if volume.worker_silent else "it does not serve"
         )
         return Finding(Level.CRITICAL, f"primary, but {reason}")
+    clients = volume.waiting_clients
+    if clients is not None and (clients.no_primary or (clients.device and not volume.serving)):
+        return Finding(Level.CRITICAL, clients.why)
     return None
 
 
@@ -87,6 +91,10 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, f"the copy on this node is {volume.disk_state}")
     if not volume.peers and volume.disk_state in ("failed", "diskless", "inconsistent"):
         return Finding(Level.DEGRADED, f"its only copy is {volume.disk_state}")
+    if volume.waiting_clients is not None:
+        return Finding(Level.DEGRADED, volume.waiting_clients.why)
+    if volume.frozen:
+        return Finding(Level.DEGRADED, "frozen: its requests wait")
     if volume.space_low_bytes is not None:
         free = units.format_size(volume.space_low_bytes)
         return Finding(

@@ -30,7 +30,8 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
         if peer.slow is not None and not volume.why.startswith(f"{peer.name} is slow"):
             yield describe_slow(peer, peer.slow)
     yield from _held_back(volume, now_s)
-    yield from _served_nowhere(volume)
+    if volume.waiting_clients is None:
+        yield from _served_nowhere(volume)
 
 
 def permits(volume: Volume, now_s: float | None = None) -> Iterator[str]:
@@ -67,7 +68,7 @@ def _away(peer: Peer, now_s: float | None) -> Iterator[str]:
 
 
 def _served_nowhere(volume: Volume) -> Iterator[str]:
-    """A pair that is well and serves nobody: its clients wait for somebody to promote."""
+    """Point out a healthy pair without a primary, although no client waits for it."""
     roles = {volume.role, *(peer.role for peer in volume.peers)}
     promotable = volume.promotable is not None and volume.promotable.ok
     # A peer that is away may be primary; what there is to run then stands in the Next.

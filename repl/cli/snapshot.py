@@ -112,6 +112,16 @@ class Peer:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingClients:
+    """Clients on this node that get no replies; `why` names them and the cause."""
+
+    why: str
+    no_primary: bool
+    #: The local block device, if it is one of them.
+    device: str
+
+
+@dataclass(frozen=True, slots=True)
 class Volume:
     name: str
     size_bytes: int | None
@@ -138,6 +148,7 @@ class Volume:
     order: Order
     why: str
     next_step: str
+    waiting_clients: WaitingClients | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -203,6 +214,7 @@ def read_volume(fields: dict[str, Any]) -> Volume:
         order=_order(fields),
         why=_text(fields, "why", ""),
         next_step=_text(fields, "next", ""),
+        waiting_clients=_waiting_clients(fields),
     )
 
 
@@ -261,6 +273,14 @@ def _waiting(fields: dict[str, Any]) -> Waiting | None:
         return None
     for_s, since_s = _amount(table, "for_s") or 0.0, _amount(table, "since_s")
     return Waiting(_text(table, "peer", "its peer"), for_s, since_s)
+
+
+def _waiting_clients(fields: dict[str, Any]) -> WaitingClients | None:
+    table = _table(fields, "waiting_clients")
+    if table is None:
+        return None
+    why = _text(table, "why", "clients wait")
+    return WaitingClients(why, table.get("no_primary") is True, _text(table, "device"))
 
 
 def _permit(fields: dict[str, Any]) -> Permit:

@@ -85,6 +85,7 @@ class VolumeCollector(Collector):
             problem.add_metric([volume["name"]], volume.get("problem") is not None)
         yield problem
         yield _spin_family(volumes)
+        yield _waiting_family(volumes)
         yield _listener_family(status.get("listeners", ()))
         yield from _order_families(volumes)
         yield from _peer_families(volumes)
@@ -112,6 +113,20 @@ def _spin_family(volumes: Iterable[JsonObject]) -> Metric:
     for volume in volumes:
         spun.add_metric([volume["name"]], volume.get("spun_s", 0))
     return spun
+
+
+def _waiting_family(volumes: Iterable[JsonObject]) -> Metric:
+    waiting = GaugeMetricFamily(
+        "repl_volume_waiting_clients",
+        "Clients on this node that get no replies: `device`, `held`, `retrying` or `stalled`.",
+        labels=["volume", "kind"],
+    )
+    for volume in volumes:
+        clients = volume.get("waiting_clients") or {}
+        waiting.add_metric([volume["name"], "device"], bool(clients.get("device")))
+        for kind in ("held", "retrying", "stalled"):
+            waiting.add_metric([volume["name"], kind], clients.get(kind, 0))
+    return waiting
 
 
 def _listener_family(listeners: Iterable[JsonObject]) -> Metric:

@@ -19,6 +19,7 @@ import base64
 import contextlib
 import dataclasses
 import socket
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -33,6 +34,7 @@ from nbdserver.tls import TlsServerFiles
 from repl.node.block_status import contexts_of
 from repl.node.logs import logger
 from repl.node.volume_status import VolumeObject
+from repl.node.waiting_clients import Refusals
 from repl.node.worker_process import WorkerProcess
 
 #: For a worker that is not running to come back, before its client is disconnected.
@@ -75,6 +77,9 @@ class NbdFront:
             proxy_lost,
         )
         self._log = logger("nbd")
+        #: By volume.
+        self._held: Counter[str] = Counter()
+        self._refusals: defaultdict[str, Refusals] = defaultdict(Refusals)
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept clients on a listening socket until cancelled, then close it."""
@@ -101,6 +106,15 @@ class NbdFront:
             "tls_proxies": len(self._server.tls_proxy_pids),
         }
 
+    def held(self, volume: str) -> int:
+        """Return how many clients are held until the volume is served."""
+        return self._held[volume]
+
+    def is_retried(self, volume: VolumeObject) -> bool:
+        """Whether a client keeps asking for the volume, and would still be refused."""
+        refuses = not volume["serving"] or volume["clients"] >= self._limits.clients
+        return refuses and self._refusals[volume["name"]].is_retrying
+
     # What `nbdserver.server.Lookup` asks.
 
     async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
@@ -113,11 +127,24 @@ class NbdFront:
         refused = refusal(client, self._clients.get(worker.name, ()))
         if refused is not None:
             return refused
+        begins = option in (Option.GO, Option.EXPORT_NAME)
+        self._held[worker.name] += 1
+        try:
+            answer = await self._await_answer(worker, begins=begins)
+        finally:
+            self._held[worker.name] -= 1
+        if begins and isinstance(answer, Refusal):
+            self._refusals[worker.name].add()
+        elif begins:
+            self._refusals[worker.name].clear()
+        return answer
+
+    async def _await_answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal:
         waits_left_s = WORKER_WAIT_S
         while True:
             if worker.answers:
                 waits_left_s = WORKER_WAIT_S
-                answer = self._answer(worker, begins=option in (Option.GO, Option.EXPORT_NAME))
+                answer = self._answer(worker, begins=begins)
                 if answer is not None:
                     return answer
                 await worker.changed(HOLD_LOOK_S)

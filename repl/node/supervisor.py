@@ -17,6 +17,7 @@ import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import repl
@@ -40,6 +41,7 @@ from repl.node.peer_front import PeerFront
 from repl.node.state_dir import StateDirLock
 from repl.node.tcp_listener import Serve, TcpListener
 from repl.node.volume_status import unknown_volume
+from repl.node.waiting_clients import with_waiting_clients
 from repl.node.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 
 CONTROL_MODE: Final = 0o600
@@ -285,7 +287,15 @@ class Supervisor:
         }
 
     def _shown(self, volume: Message) -> Message:
-        return volume if self._peer_front is None else self._peer_front.with_misfit(volume)
+        """Add to a worker's status what only the supervisor knows."""
+        if self._peer_front is not None:
+            volume = self._peer_front.with_misfit(volume)
+        if (front := self._nbd_front) is None:
+            return volume
+        run = Path(self._config.node.control).parent
+        return with_waiting_clients(
+            volume, run, front.held(volume["name"]), front.is_retried(volume)
+        )
 
     def _event_counts(self) -> Message:
         by_severity = dict.fromkeys(SEVERITIES, 0)

@@ -31,6 +31,7 @@ from tests.cli import recorded
         (recorded.volume(worker_pid=None, serving=False), Level.CRITICAL, "does not answer"),
         (recorded.volume(peers=[], disk_state="failed"), Level.DEGRADED, "failed"),
         (recorded.secondary(disk_state="outdated"), Level.DEGRADED, "outdated"),
+        (recorded.volume(frozen=True), Level.DEGRADED, "frozen"),
         (recorded.hostile(), Level.DEGRADED, "not connected"),
     ],
 )

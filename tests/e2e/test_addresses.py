@@ -128,6 +128,7 @@ def test_name_is_followed_when_it_resolves_late_and_when_it_changes():
         ("[::ffff:10.0.0.7]", "[::ffff:10.0.0.7]", ["10.0.0.7"]),
         ("[fe80::2%eth1]", "[fe80::2%eth1]", ["fe80::2%eth1"]),
     ],
+    ids=["ipv4", "ipv6", "dual-stack", "mapped", "late-interface"],
 )
 def test_numeric_address_works_once_it_is_configured(listen, peer, reached_at):
     with site() as (pair, machines):

@@ -43,7 +43,11 @@ def broken(program, module, name):
     return BREAK.format(program=program, module=module, name=name)
 
 
-@pytest.mark.parametrize("fault", [NO_PIDFD, pytest.param(PIDFD_REFUSED, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "fault",
+    [NO_PIDFD, pytest.param(PIDFD_REFUSED, marks=pytest.mark.slow)],
+    ids=["absent", "refused"],
+)
 def test_workers_are_started_and_replaced_without_pidfd_open(start_with, fault):
     node = start_with(fault)
     node.wait_open()

@@ -31,6 +31,7 @@ def test_signals_to_the_process_group_are_logged_and_clients_notice_nothing(pair
 
     wait_for(signal_until_open)
     assert node.process.poll() is None
+    node.wait_volume(lambda v: v["promotable"]["ok"], "can be promoted")
     node.promote()
     with LedgerClient(ledger, node.uri()) as client:
         for number in HABITUAL:
@@ -67,6 +68,7 @@ def test_daemon_outlives_its_terminal_and_still_stops_cleanly(pair):
         node.wait_open()
     finally:
         os.close(terminal)
+    node.wait_volume(lambda v: v["promotable"]["ok"], "can be promoted")
     node.promote()
     node.wait_primary()
     assert node.stop() == 0
