@@ -1,8 +1,9 @@
 """From a snapshot to a verdict: OK, DEGRADED or CRITICAL, with the sentence that says why.
 
 Critical is what needs a person now: a volume that cannot be opened, a split-brain, a primary that
-does not serve or is frozen. Degraded is lost redundancy, a silent worker, a peer that is about to
-be lost. Pure functions of the snapshot.
+does not serve or is frozen, clients that wait for a volume without a primary. Degraded is lost
+redundancy, a silent worker, a peer that is about to be lost, any other client that waits, or an
+address that the daemon waits for. Pure functions of the snapshot.
 """
 
 from __future__ import annotations
@@ -62,6 +63,9 @@ def _critical(volume: Volume) -> Finding | None:
             "its worker process does not answer" if volume.worker_silent else "it does not serve"
         )
         return Finding(Level.CRITICAL, f"primary, but {reason}")
+    clients = volume.waiting_clients
+    if clients is not None and (clients.no_primary or (clients.device and not volume.serving)):
+        return Finding(Level.CRITICAL, clients.why)
     return None
 
 
@@ -87,6 +91,10 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, f"the copy on this node is {volume.disk_state}")
     if not volume.peers and volume.disk_state in ("failed", "diskless", "inconsistent"):
         return Finding(Level.DEGRADED, f"its only copy is {volume.disk_state}")
+    if volume.waiting_clients is not None:
+        return Finding(Level.DEGRADED, volume.waiting_clients.why)
+    if volume.frozen:
+        return Finding(Level.DEGRADED, "frozen: its requests wait")
     if volume.space_low_bytes is not None:
         free = units.format_size(volume.space_low_bytes)
         return Finding(
@@ -128,6 +136,8 @@ def judge_node(node: Node) -> Finding:
     found = [(volume, judge_volume(volume)) for volume in node.volumes]
     total = len(found)
     sick = [pair for pair in found if pair[1].level is not Level.OK]
+    if not sick and node.waiting_listeners:
+        return Finding(Level.DEGRADED, f"{node.waiting_listeners[0].why}.")
     if not sick:
         return Finding(Level.OK, _well(total))
     critical = [pair for pair in sick if pair[1].level is Level.CRITICAL]
@@ -151,11 +161,11 @@ def _well(total: int) -> str:
 
 
 def check_line(node: Node) -> tuple[Level, str]:
-    """Return what `status --check` prints: every volume that is not well, worst first."""
+    """Return what `status --check` prints: each volume that is not well, then each listener."""
     level = judge_node(node).level
     found = [(judge_volume(volume), volume.name) for volume in node.volumes]
     sick = [pair for pair in found if pair[0].level is not Level.OK]
     sick.sort(key=lambda pair: -pair[0].level.value)
-    if not sick:
-        return level, f"OK {_well(len(found))}"
-    return level, f"{level.name} " + "; ".join(f"{name}: {f.sentence}" for f, name in sick)
+    sentences = [f"{name}: {finding.sentence}" for finding, name in sick]
+    sentences += [listener.why for listener in node.waiting_listeners]
+    return level, f"{level.name} {'; '.join(sentences) or _well(len(found))}"

@@ -101,12 +101,24 @@ class Peer:
     #: Both copies were written apart and none was chosen, whether the peer is still there or not.
     split: bool
     resync: Resync | None
+    #: Why the last connection, or the last attempt to connect, failed.
+    last_failure: str = ""
 
     @property
     def is_in_sync(self) -> bool:
         """True when every write reaches this peer and it has all earlier ones."""
         states = (self.connection_state, self.replication_state, self.disk_state)
         return states == ("connected", "established", "up-to-date")
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingClients:
+    """Clients on this node that get no replies; `why` names them and the cause."""
+
+    why: str
+    no_primary: bool
+    #: The local block device, if it is one of them.
+    device: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +148,7 @@ class Volume:
     order: Order
     why: str
     next_step: str
+    waiting_clients: WaitingClients | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -144,11 +157,20 @@ class Volume:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingListener:
+    """A configured TCP address on which the daemon cannot listen yet."""
+
+    why: str
+    next_step: str
+
+
+@dataclass(frozen=True, slots=True)
 class Node:
     name: str
     volumes: tuple[Volume, ...]
     #: How long the daemon runs.
     uptime_s: float | None = None
+    waiting_listeners: tuple[WaitingListener, ...] = ()
 
 
 def read_node(status: dict[str, Any]) -> Node:
@@ -157,6 +179,11 @@ def read_node(status: dict[str, Any]) -> Node:
         _text(status, "node", UNKNOWN),
         tuple(read_volume(v) for v in _tables(status, "volumes")),
         _amount(status, "uptime_s"),
+        tuple(
+            WaitingListener(_text(listener, "why", "a listener waits"), _text(listener, "next"))
+            for listener in _tables(status, "listeners")
+            if listener.get("waiting") is True
+        ),
     )
 
 
@@ -187,6 +214,7 @@ def read_volume(fields: dict[str, Any]) -> Volume:
         order=_order(fields),
         why=_text(fields, "why", ""),
         next_step=_text(fields, "next", ""),
+        waiting_clients=_waiting_clients(fields),
     )
 
 
@@ -207,6 +235,7 @@ def _peer(fields: dict[str, Any]) -> Peer:
         split=_text(fields, "connection_state") == "split-brain"
         or fields.get("split_brain") is True,
         resync=_resync(fields),
+        last_failure=_text(fields, "last_failure"),
     )
 
 
@@ -244,6 +273,14 @@ def _waiting(fields: dict[str, Any]) -> Waiting | None:
         return None
     for_s, since_s = _amount(table, "for_s") or 0.0, _amount(table, "since_s")
     return Waiting(_text(table, "peer", "its peer"), for_s, since_s)
+
+
+def _waiting_clients(fields: dict[str, Any]) -> WaitingClients | None:
+    table = _table(fields, "waiting_clients")
+    if table is None:
+        return None
+    why = _text(table, "why", "clients wait")
+    return WaitingClients(why, table.get("no_primary") is True, _text(table, "device"))
 
 
 def _permit(fields: dict[str, Any]) -> Permit:

@@ -3,9 +3,10 @@
 Owns the process, its channel, the requests in flight and the last status it pushed. A worker that
 exits is started again with a growing delay; one that sends nothing for `silent_s` is killed first.
 The supervisor's own thread must never wait for a worker: requests have deadlines, messages are
-queued without blocking, the end of the process is an event (pidfd), and SIGKILL works on a stopped
-process too. What the volume's state means is the worker's business; nothing of it is decided here.
+queued without blocking, the end of the process is awaited in a thread, and SIGKILL works on a
+stopped process too. What the volume's state means is for the worker to decide.
 
+Status, results and errors may quote a peer or a client, so their text is escaped here.
 The messages are listed in `repl/node/README.md`.
 """
 
@@ -25,14 +26,17 @@ from itertools import count
 from typing import Any, Final
 
 from repl import errors
+from repl.background import in_thread, spawn
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
+from repl.node import signals
 from repl.node.channel import Channel, Message, channel_pair
 from repl.node.clock import volume_now_s
 from repl.node.disk_witness import DiskWitness
 from repl.node.logs import log_event, logger
 from repl.node.volume_status import VolumeObject, unanswered_volume
 from repl.own_program import own_environment, own_program
+from repl.plain_text import escaped_strings
 
 #: A silent worker is looked at this often within its limit. Each look counts once, however late it
 #: came, so that a supervisor that was itself stopped for an hour does not kill healthy workers.
@@ -152,7 +156,8 @@ class WorkerProcess:
     def start(self) -> None:
         """Start the worker and keep one running until `stop`."""
         assert self._task is None, "a worker is started once"
-        self._task = asyncio.create_task(self._keep_running(), name=f"worker {self.name}")
+        loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
+        self._task = spawn(loop, self._keep_running(), name, essential=True)
 
     async def stop(self) -> None:
         """Ask the worker to stop cleanly; kill it when that takes longer than `stop_s`."""
@@ -161,7 +166,8 @@ class WorkerProcess:
         self._stop_asked.set()
         if self._run is not None:
             self._run.attention.set()
-        await self._task
+        # If the task has failed, that was reported; the other workers must still be stopped.
+        await asyncio.wait([self._task])
 
     @property
     def pid(self) -> int | None:
@@ -240,7 +246,9 @@ class WorkerProcess:
             if not run.channel.send(message, *caller_fds):
                 raise self._silence("its worker process takes no more messages")
             async with asyncio.timeout_at(deadline_s):
-                return await reply
+                result = await reply
+            # The dump has lines of its own, and escapes each.
+            return result if verb == "metadata-dump" else dict(escaped_strings(result))
         except TimeoutError:
             if self.state is WorkerState.RUNNING:
                 raise TimedOut(
@@ -286,7 +294,7 @@ class WorkerProcess:
             self._up(run)
         match message:
             case {"kind": "status", "volume": dict(volume)}:
-                self._last_volume = volume
+                self._last_volume = escaped_strings(volume)
                 if "cut_by" in volume:
                     self.remember("cut_by", volume["cut_by"])
                 if self.state is WorkerState.STARTING:
@@ -317,7 +325,7 @@ class WorkerProcess:
             case {"ok": True, "result": dict(result)}:
                 reply.set_result(result)
             case {"ok": False, "error": dict(error)}:
-                reply.set_exception(errors.from_json(error))
+                reply.set_exception(errors.from_json(escaped_strings(error)))
             case _:
                 reply.set_exception(ReplError(f"{self.name}: its worker's answer has no result"))
 
@@ -352,24 +360,19 @@ class WorkerProcess:
     async def _run_once(self) -> str:
         """Start a process, watch it to its end and return how it ended, as a verb phrase."""
         loop = asyncio.get_running_loop()
-        ours, theirs = channel_pair()
         try:
-            with theirs:
-                process = self._spawn(theirs.fileno())
+            process, ours, exit_seen = self._start_process()
         except OSError as error:
-            ours.close()
             return f"could not be started: {error.strerror}"
         run = _Run(process, Channel(ours, loop), loop.time())
         run.channel.on_message = lambda message, fds: self._received(run, message, fds)
         run.channel.on_close = lambda _reason: run.attention.set()
-        pidfd = os.pidfd_open(process.pid)
 
-        def ended() -> None:
-            loop.remove_reader(pidfd)
+        def ended(_exit_seen: object) -> None:
             run.exited.set()
             run.attention.set()
 
-        loop.add_reader(pidfd, ended)
+        exit_seen.add_done_callback(ended)
         self._run = run
         self.starts += 1
         try:
@@ -377,23 +380,38 @@ class WorkerProcess:
             return await self._watch(run)
         finally:
             self._run = None
-            loop.remove_reader(pidfd)
-            os.close(pidfd)
             run.channel.close()
             if process.poll() is None:
                 process.kill()
             self._fail_requests()
 
+    def _start_process(self) -> tuple[subprocess.Popen[bytes], socket.socket, asyncio.Future[None]]:
+        """Return a new worker, our end of its channel, and a future of its exit.
+
+        Raises OSError, with nothing left behind.
+        """
+        with contextlib.ExitStack() as undo:
+            ours, theirs = channel_pair()
+            undo.callback(ours.close)
+            with theirs:
+                process = self._spawn(theirs.fileno())
+            undo.callback(process.wait)
+            undo.callback(process.kill)
+            exit_seen = in_thread(partial(_await_exit, process.pid), f"wait for {self.name}")
+            undo.pop_all()
+        return process, ours, exit_seen
+
     def _spawn(self, channel_fd: int) -> subprocess.Popen[bytes]:
         """Start the worker. It shares our process group, so that killing that ends it too."""
         environment = own_environment()
         environment.pop("NOTIFY_SOCKET", None)
-        return subprocess.Popen(
-            [*self._command, "--channel-fd", str(channel_fd)],
-            stdin=subprocess.DEVNULL,
-            pass_fds=(channel_fd,),
-            env=environment,
-        )
+        with signals.blocked(signals.IGNORED | signals.STOP):
+            return subprocess.Popen(
+                [*self._command, "--channel-fd", str(channel_fd)],
+                stdin=subprocess.DEVNULL,
+                pass_fds=(channel_fd,),
+                env=environment,
+            )
 
     async def _watch(self, run: _Run) -> str:
         # Always as often as for one that was heard: it may hang just after its first word.
@@ -482,6 +500,15 @@ async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:
         async with asyncio.timeout(timeout_s):
             await event.wait()
     return event.is_set()
+
+
+def _await_exit(pid: int) -> None:
+    """Block until the child has ended, and leave it to `Popen` to reap it.
+
+    A pidfd would need no thread, but some Python builds, kernels and sandboxes lack pidfd_open.
+    """
+    with contextlib.suppress(ChildProcessError):  # already reaped
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
 def _how_ended(status: int) -> str:
