@@ -123,11 +123,14 @@ class Server:
             self.adopt(sock)
         return bound_port
 
-    def adopt(self, sock: socket.socket) -> None:
-        """Accept clients on a socket that listens already, and close it at `stop()`."""
+    def adopt(self, sock: socket.socket) -> asyncio.Task[None]:
+        """Accept clients on a socket that listens already, and close it at `stop()`.
+
+        Returns the task that accepts. It ends only when it is cancelled, or by a bug.
+        """
         sock.setblocking(False)
         self.sockets.append(sock)
-        self._start(self._accept(sock))
+        return self._start(self._accept(sock))
 
     def client_gone(self) -> None:
         """A socket that was handed to `on_agreed` is closed."""

@@ -17,6 +17,8 @@ SEVERITIES = (INFO, WARNING, ERROR)
 EVENTS: dict[str, tuple[str, str]] = {
     "DAEMON_STARTED": (INFO, "The daemon is up."),
     "DAEMON_STOPPED": (INFO, "The daemon was stopped cleanly."),
+    "ADDRESS_WAITING": (WARNING, "The daemon cannot listen on a TCP address, and keeps trying."),
+    "ADDRESS_READY": (INFO, "The daemon listens on a host name, or on an address that came late."),
     "WORKER_STARTED": (INFO, "A volume's worker process is up and says what the volume is."),
     "WORKER_ENDED": (ERROR, "A volume's worker process ended unasked; it is started again."),
     "TLS_PROXY_ENDED": (

@@ -18,6 +18,7 @@ from nbdserver.counters import TransmissionCounters
 from nbdserver.export import Backend, ExportInfo
 from nbdserver.limits import Limits, make
 from nbdserver.terms import Terms
+from repl.node.stalled_clients import StalledClients
 
 _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(TransmissionCounters))
 
@@ -47,6 +48,7 @@ class VolumeClients:
         self._loop = loop
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
+        self._stalled = StalledClients()
         #: Turned away because as many as may be (`clients`) are attached.
         self._over_limit = 0
 
@@ -80,5 +82,6 @@ class VolumeClients:
         return {name: getattr(totals, name) for name in _COUNTERS} | {
             "limits": dict(totals.limits),
             "over_limit": self._over_limit,
+            "stalled_clients": self._stalled.count(living),
             "bytes_held": self._budget.used_bytes,
         }

@@ -11,6 +11,7 @@ from typing import Any
 
 from repl.core.blockmap import BlockMap
 from repl.errors import NoSuchThing, Refused
+from repl.plain_text import escaped
 from repl.store import metafile, refusals
 from repl.store.metadata import Loaded, Metadata
 from repl.store.record_json import to_json
@@ -63,7 +64,7 @@ def dump_text(state_dir: str, name: str) -> str:
     lines += [_map_line(f"dirty {peer}", bitmap) for peer, bitmap in found["dirty"].items()]
     lines += ["", "reports"]
     lines += [f"  {report}" for report in found["reports"]] or ["  none"]
-    return "\n".join(lines) + "\n"
+    return "\n".join(map(escaped, lines)) + "\n"
 
 
 def _read(path: str, name: str) -> Loaded:

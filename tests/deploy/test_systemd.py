@@ -15,7 +15,7 @@ from repl import errors
 from repl.attach.record import Folder
 from repl.cli.main import cli
 from repl.config import CONTROL_DEFAULT
-from repl.node.main import parse_arguments
+from repl.node.daemon import parse_arguments
 from tests.daemon import ROOT
 
 UNITS = ROOT / "deploy/systemd"
