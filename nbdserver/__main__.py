@@ -88,6 +88,7 @@ def export_of(served: Served, settings: Settings, size_bytes: int) -> ExportInfo
             maximum_block_bytes=sizes.maximum_bytes,
             can_fast_zero=True,
             contexts=FileBackend.contexts,
+            writers="many" if served.read_only else settings.writers,
         )
     except ValueError as error:
         raise CannotServe(

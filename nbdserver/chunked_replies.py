@@ -55,8 +55,11 @@ class StructuredReplies(ReplyQueue):
 
     __slots__ = ()
 
+    def _magic(self) -> int:
+        return NBD_STRUCTURED_REPLY_MAGIC
+
     def add_success(self, request: Request) -> None:
-        if request.command == NBD_CMD_READ:
+        if request.command == NBD_CMD_READ or self._early_bytes:
             self._add_chunk(request, NBD_REPLY_TYPE_NONE)
         else:
             super().add_success(request)
@@ -151,6 +154,9 @@ class ExtendedReplies(StructuredReplies):
     """For a client that negotiated extended headers: every reply has the one 32-byte header."""
 
     __slots__ = ()
+
+    def _magic(self) -> int:
+        return NBD_EXTENDED_REPLY_MAGIC
 
     def add_success(self, request: Request) -> None:
         self._add_chunk(request, NBD_REPLY_TYPE_NONE)

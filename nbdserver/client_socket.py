@@ -22,6 +22,9 @@ LAST_LOOK_BYTES: Final = 64 << 10  # read and thrown away before closing
 _SO_MEMINFO: Final = 55
 _MEMINFO: Final = Struct("=II28x")
 
+#: struct linger: on, 0 seconds. The last close of the socket then sends a reset.
+_RESET_ON_CLOSE: Final = Struct("ii").pack(1, 0)
+
 _GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 
@@ -69,6 +72,12 @@ class ClientSocket(ABC):
     def unsent_bytes(self) -> int:
         """Replies that the socket has not taken yet."""
         return self._replies.unsent_bytes
+
+    @property
+    def tcp_socket(self) -> socket.socket | None:
+        """The client's own connection if that is TCP and still open here."""
+        wire = self._sock if self._wire is None else self._wire
+        return wire if self._is_tcp() and wire.fileno() >= 0 else None
 
     def tcp_progress(self) -> TcpProgress:
         """How far the client's own connection, which is one of TCP, has come."""
@@ -143,6 +152,11 @@ class ClientSocket(ABC):
     def _is_tcp(self) -> bool:
         wire = self._sock if self._wire is None else self._wire
         return wire.family in (socket.AF_INET, socket.AF_INET6)
+
+    def _reset_on_close(self) -> None:
+        wire = self.tcp_socket
+        if wire is not None:
+            wire.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
 
     def _shut_down(self) -> None:
         """Say goodbye such that replies are not lost to the reset that unread bytes cause."""

@@ -14,6 +14,7 @@ from typing import Final
 
 from nbdserver import limits
 from nbdserver.admission import TlsMode
+from nbdserver.export import WRITERS, Writers
 from nbdserver.limits import LimitInvalid, Limits
 from nbdserver.mistakes import HelpfulParser
 from nbdserver.protocol import NBD_DEFAULT_PORT, PAYLOAD_BYTES_MAX, STRING_BYTES_MAX
@@ -46,7 +47,8 @@ Without --tls nothing is encrypted, and whoever reaches a socket can use what is
 --listen on loopback or on a network that you trust. A Unix socket is open to the user and the group
 that started this; clients may begin TLS there, but are never made to.
 
-signals: SIGTERM and SIGINT answer what was received and end; SIGUSR1 prints counters.
+signals: SIGTERM and SIGINT answer what was received and end; SIGUSR1 prints counters; SIGHUP,
+SIGUSR2 and SIGPIPE change nothing.
 exit status: 0 stopped, 2 usage, 8 a file or an address cannot be used, 9 permission.
 """
 
@@ -93,6 +95,7 @@ class Settings:
     limits: Limits
     encryption: Encryption
     verbose: bool
+    writers: Writers = "many"
 
 
 def parse_address(text: str) -> tuple[str, int]:
@@ -171,6 +174,11 @@ def _parser() -> argparse.ArgumentParser:
     what.add_argument(
         "--block-size", metavar="MIN[,PREF[,MAX]]", type=parse_block_sizes, default=BlockSizes(),
         help="block sizes in bytes: other requests are refused; default 1,4096,33554432",
+    )  # fmt: skip
+    what.add_argument(
+        "--writers", choices=WRITERS, default="many",
+        help="one: the newest connection that writes to an export evicts the previous writer, and "
+        "multi-conn is not offered; default many",
     )  # fmt: skip
     where = parser.add_argument_group("where clients connect")
     where.add_argument(
@@ -307,4 +315,5 @@ def parse_arguments(
         chosen,
         _encryption(parser, parsed, names),
         parsed.verbose,
+        parsed.writers,
     )

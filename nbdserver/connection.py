@@ -32,6 +32,7 @@ from nbdserver.export import Backend, ExportInfo
 from nbdserver.extended_headers import ExtendedRequestReader
 from nbdserver.file_data import FileFailed
 from nbdserver.limits import Limits
+from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.replies import ReplyQueue
 from nbdserver.requests import Request
 from nbdserver.terms import ReplyStyle, Terms
@@ -40,6 +41,7 @@ from nbdserver.watch import ClientWatches, Watch
 
 log = logging.getLogger("nbdserver")
 
+_WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {
     ReplyStyle.SIMPLE: RequestReader,
     ReplyStyle.STRUCTURED: RequestReader,
@@ -67,12 +69,16 @@ class Connection(AnsweringHalf):
     `sock` carries what another process decrypts of it. `on_idle` is called once, when the
     connection is closed and none of its requests is in flight any more. `tells_holes` says whether
     a READ may be answered with holes told apart, so that looking for them is worth it.
+
+    While `write_gate` is set, it is asked before a turn that changes data goes to the backend. If
+    it returns False, that turn and all later ones are held until `release_held` or the close.
     """
 
     __slots__ = (
         "_backend",
         "_backend_broke",
         "_continue_scheduled",
+        "_held",
         "_in_budget_queue",
         "_in_turn",
         "_limits",
@@ -87,6 +93,7 @@ class Connection(AnsweringHalf):
         "peer_name",
         "requests",
         "tells_holes",
+        "write_gate",
     )
 
     def __init__(
@@ -109,6 +116,8 @@ class Connection(AnsweringHalf):
         self.export = export
         self.peer_name = peer_name
         self.on_idle: Callable[[Connection], None] | None = None
+        self.write_gate: Callable[[Connection], bool] | None = None
+        self._held: list[Request] = []
         self.tells_holes = terms.style is not ReplyStyle.SIMPLE
         self.requests = 0
         self.bytes_read = self.bytes_written = 0
@@ -141,6 +150,21 @@ class Connection(AnsweringHalf):
         """Whether the client said or shows that it sends nothing more, read or not yet read."""
         return self._state is not State.OPEN or self._peer_is_gone()
 
+    @property
+    def disconnect_asked(self) -> bool:
+        """Whether the client's NBD_CMD_DISC has been read."""
+        return self._reader.disconnect_asked
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether `write_gate` keeps requests from the backend."""
+        return bool(self._held)
+
+    @property
+    def requests_in_backend(self) -> int:
+        """The requests in flight that are not held."""
+        return self.requests_in_flight - len(self._held)
+
     def start(self) -> None:
         """Begin to serve."""
         if self._closed:
@@ -168,6 +192,32 @@ class Connection(AnsweringHalf):
         if limit and not self._closed:
             self._met(limit)
         self._close(reason, End.ABANDONED)
+
+    def reset(self, reason: str, limit: str = "") -> None:
+        """As `abandon`, with a TCP reset, so that the kernel keeps nothing for this client."""
+        self._reset_on_close()
+        self.abandon(reason, limit)
+
+    def release_held(self) -> None:
+        """Submit the requests that `write_gate` has held."""
+        try:
+            self._submit_held()
+            self._send_replies()
+        except Exception as bug:  # ours; it ends this client and no other
+            self._guard(bug)
+
+    def send_reply_byte_early(self) -> bool:
+        """Send a byte of the next reply now, for the client's TCP to acknowledge.
+
+        Needs a request in flight. Returns False if replies are queued already, if the reply's
+        magic number is used up, or if the connection broke.
+        """
+        assert self.requests_in_flight
+        try:
+            return self._replies.send_byte_early(self._sock)
+        except OSError as error:
+            self._broke("sending", error)
+            return False
 
     def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
         """An error of ours, met by this client: it is closed without an answer, and it is loud.
@@ -286,6 +336,22 @@ class Connection(AnsweringHalf):
         if read_bytes:
             self._read_bytes_in_flight += read_bytes
             self._recharge()
+        gate = self.write_gate
+        if gate is None:
+            self._to_backend(requests)
+        elif self._held:
+            self._held += requests
+        else:
+            self._held = requests
+            if not _changes_data(requests) or gate(self):
+                self._submit_held()
+
+    def _submit_held(self) -> None:
+        requests, self._held = self._held, []
+        if requests:
+            self._to_backend(requests)
+
+    def _to_backend(self, requests: list[Request]) -> None:
         self._in_turn = True
         try:
             self._backend.submit(self, requests)
@@ -472,6 +538,9 @@ class Connection(AnsweringHalf):
     def _close(self, reason: str, end: End) -> None:
         if self._closed:
             return
+        held, self._held = self._held, []
+        for request in held:
+            self._done(request)
         self._closed = True
         self._state = State.CLOSED
         self._watches.stop()
@@ -491,3 +560,10 @@ class Connection(AnsweringHalf):
         on_idle, self.on_idle = self.on_idle, None
         if on_idle is not None:
             on_idle(self)
+
+
+def _changes_data(requests: list[Request]) -> bool:
+    for request in requests:  # noqa: SIM110 (a generator costs more than the rest)
+        if request.command in _WRITING:
+            return True
+    return False

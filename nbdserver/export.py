@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol, get_args
 
 from nbdserver.protocol import (
     NBD_FLAG_CAN_MULTI_CONN,
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 SIZE_BYTES_MAX = (1 << 63) - 1
 MINIMUM_BLOCK_BYTES_MAX = 64 << 10
 
+Writers = Literal["many", "one"]
+WRITERS: tuple[Writers, ...] = get_args(Writers)
+
 
 @dataclass(frozen=True, slots=True)
 class ExportInfo:
@@ -42,6 +45,9 @@ class ExportInfo:
     other, and that all connections see one another's answered writes. `can_fast_zero` promises
     that a WRITE_ZEROES with FAST_ZERO is quick or changes nothing. `contexts` are the names of the
     metadata contexts that BLOCK_STATUS can answer.
+
+    With `writers="one"` the newest connection that writes evicts the previous writer, and multi-conn
+    is not advertised. `Succession` enforces that (`write_barrier.py`).
     """
 
     name: str
@@ -54,8 +60,11 @@ class ExportInfo:
     maximum_block_bytes: int = PAYLOAD_BYTES_MAX
     can_fast_zero: bool = False
     contexts: tuple[str, ...] = ()
+    writers: Writers = "many"
 
     def __post_init__(self) -> None:
+        if self.writers not in WRITERS:
+            raise ValueError(f'writers is "many" or "one", not {self.writers!r}')
         if not 0 <= self.size_bytes <= SIZE_BYTES_MAX:
             raise ValueError(f"size of {self.size_bytes} bytes is not within 0…2⁶³-1")
         for text in (self.name, self.description, *self.contexts):
@@ -83,7 +92,7 @@ class ExportInfo:
             flags |= NBD_FLAG_SEND_TRIM | NBD_FLAG_SEND_WRITE_ZEROES
             if self.can_fast_zero:
                 flags |= NBD_FLAG_SEND_FAST_ZERO
-        if self.can_multi_conn:
+        if self.can_multi_conn and self.writers == "many":
             flags |= NBD_FLAG_CAN_MULTI_CONN
         return flags
 

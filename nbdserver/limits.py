@@ -72,7 +72,8 @@ class Limits:
         60.0, 0, 86400, "until a TCP client that acknowledges nothing is gone; 0: the kernel's time"
     )
     leave_s: float = _limit(
-        5.0, 0.01, 3600, "for a client that leaves to take its answers while a new one waits"
+        *(5.0, 0.01, 3600),
+        "for a client that left to take its replies, or a silent one to answer, while another waits",
     )
 
     def __post_init__(self) -> None:

@@ -84,12 +84,22 @@ def wire_error(error: int) -> int:
 class ReplyQueue:
     """Pieces in the order in which they are sent; `unsent_bytes` is what they add up to."""
 
-    __slots__ = ("_has_data", "_has_files", "_holds", "_queued_bytes", "pieces", "sent_bytes")
+    __slots__ = (
+        "_early_bytes",
+        "_has_data",
+        "_has_files",
+        "_holds",
+        "_queued_bytes",
+        "pieces",
+        "sent_bytes",
+    )
 
     def __init__(self) -> None:
         self.pieces: list[Piece] = []
         self._has_data = False
         self._has_files = False
+        #: Bytes of the next reply that were sent before that reply was queued.
+        self._early_bytes = 0
         # Totals over the connection's life. A hold is a chunk to release once as much is sent.
         self._queued_bytes = self.sent_bytes = 0
         self._holds: deque[tuple[int, Chunk]] = deque()
@@ -156,10 +166,33 @@ class ReplyQueue:
         self._has_data = True
         self._queued_bytes += len(header) + count
 
+    def _magic(self) -> int:
+        """Return the magic number of a reply whose first bytes are sent early."""
+        return NBD_SIMPLE_REPLY_MAGIC
+
+    def send_byte_early(self, sock: socket.socket) -> bool:
+        """Send the next byte of the next reply's magic number; return whether one was sent.
+
+        The caller must owe the client a reply. Raises OSError.
+        """
+        byte = self._magic().to_bytes(4, "big")[self._early_bytes : self._early_bytes + 1]
+        if self.pieces or not byte:
+            return False
+        try:
+            sock.send(byte)
+        except (BlockingIOError, InterruptedError):
+            return False
+        self._early_bytes += 1
+        return True
+
     def send_to(self, sock: socket.socket) -> None:
         """Give the non-blocking `sock` what it takes, one call if it takes all. Raises OSError, and
         FileFailed if it is not the socket's."""
         pieces = self.pieces
+        if self._early_bytes and pieces:
+            _drop_sent(pieces, self._early_bytes)
+            self.sent_bytes += self._early_bytes
+            self._early_bytes = 0
         while pieces:
             try:
                 sent = self._send_files(sock) if self._has_files else self._send_some(sock)

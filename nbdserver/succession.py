@@ -16,8 +16,8 @@ meets that with a reset. What is still read of it shows nothing, as it may have 
 end; so for as long as its window is closed and it is answered nothing (the volume is frozen, say)
 it is waited for. One that goes on sending for `leave_s` and takes no answer is taken to live.
 
-Not seen here: a goodbye that is under way in the network behind a longer silence. Everything here
-is the loop's thread's.
+A close that the network delays for longer is not seen here. `write_barrier.py` keeps the writes of
+such a connection off newer data. Everything here runs on the loop's thread.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nbdserver.connection import Connection
+from nbdserver.write_barrier import WriteBarrier
 
 #: How often a client that may hide its end is looked at, and how many looks in a row have to find
 #: it quiet: its goodbye has come by then, even if it was lost once. Linux sends that again after
@@ -75,11 +76,13 @@ class Succession:
         self._loop = loop
         self._leave_s = leave_s
         self._gone = gone
+        self._barrier = WriteBarrier(loop, leave_s)
         self._waiting: list[tuple[set[Connection], Callable[[], None]]] = []
 
     def begin(self, connection: Connection) -> None:
         """Start to serve `connection`, now or when those who left are finished."""
         connection.on_idle = self._ended
+        self._barrier.add(connection)
         self.when_clear(connection.start)
         self.connections.add(connection)
 
@@ -136,6 +139,7 @@ class Succession:
 
     def _ended(self, connection: Connection) -> None:
         self.connections.discard(connection)
+        self._barrier.remove(connection)
         ready = []
         for entry in list(self._waiting):
             leaving, then = entry

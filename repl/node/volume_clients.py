@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from nbdserver.buffers import ByteBudget
 from nbdserver.connection import Connection
 from nbdserver.counters import TransmissionCounters
-from nbdserver.export import Backend, ExportInfo
+from nbdserver.export import Backend, ExportInfo, Writers
 from nbdserver.limits import Limits, make
 from nbdserver.terms import Terms
 
@@ -40,15 +40,25 @@ class Arrived(NamedTuple):
 
 
 class VolumeClients:
-    """`limits` are values by their names (`nbdserver.limits`), defaults for those not given."""
+    """`limits` are values by their names (`nbdserver.limits`), defaults for those not given.
+    `writers` is the volume's key of that name."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, limits: dict[str, float]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, limits: dict[str, float], writers: Writers = "many"
+    ) -> None:
+        self.writers = writers
         self.limits: Limits = make(limits)
         self._loop = loop
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
         #: Turned away because as many as may be (`clients`) are attached.
         self._over_limit = 0
+
+    @property
+    def can_multi_conn(self) -> bool:
+        """Whether a client may spread its requests over several connections."""
+        # All connections of a volume meet in one process and one backing.
+        return self.writers == "many"
 
     def connection(
         self, client: Arrived, backend: Backend, others: Collection[Connection]
@@ -62,7 +72,7 @@ class VolumeClients:
         return Connection(
             self._loop,
             client.sock,
-            export,
+            dataclasses.replace(export, writers=self.writers),
             backend,
             client.leftover,
             self.limits,
