@@ -8,18 +8,25 @@ Exit status: 0 stopped, 2 usage, 8 a file or an address cannot be used, 9 permis
 
 from __future__ import annotations
 
+from nbdserver import signals
+
+if __name__ == "__main__":
+    # Before the other imports, which are most of the time that a start takes.
+    signals.ignore(signals.HARMLESS)
+
 import asyncio
 import errno
 import json
 import logging
 import os
 import resource
+import shlex
 import signal
 import socket
 import stat
 import sys
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -31,6 +38,7 @@ from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import FileBackend
 from nbdserver.file_service import FileService
+from nbdserver.listening import waits_for_address
 from nbdserver.tls import problem_of
 
 EXIT_CANNOT_SERVE: Final = 8
@@ -59,9 +67,8 @@ def open_backend(
             raise CannotServe(what, "it is neither", other, EXIT_CANNOT_SERVE)
         return FileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
     except FileNotFoundError as error:
-        raise CannotServe(
-            what, "it does not exist", f"create it: truncate -s 1G {path}", EXIT_CANNOT_SERVE
-        ) from error
+        create = f"create it: {_truncate_command(path)}"
+        raise CannotServe(what, "it does not exist", create, EXIT_CANNOT_SERVE) from error
     except OSError as error:
         if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise CannotServe(
@@ -71,6 +78,10 @@ def open_backend(
                 EXIT_PERMISSION,
             ) from error
         raise CannotServe(what, error.strerror or str(error), other, EXIT_CANNOT_SERVE) from error
+
+
+def _truncate_command(path: Path) -> str:
+    return shlex.join(["truncate", "-s", "1G", f"./{path}" if str(path)[0] == "-" else str(path)])
 
 
 def export_of(served: Served, settings: Settings, size_bytes: int) -> ExportInfo:
@@ -114,8 +125,10 @@ def open_listeners(service: FileService, settings: Settings) -> list[socket.sock
             server.adopt(sock)
         for path in settings.sockets:
             server.listen_unix(path)
+        ports = [port for _, port in settings.addresses]
         for host, port in settings.addresses:
-            server.listen_tcp(host, port)
+            # [::] leaves IPv4 alone where another --listen has the same port.
+            server.listen_tcp(host, port, dual_stack=not port or ports.count(port) == 1)
     except ListenError as error:
         next_step, exit_status = _after_no_listener(error)
         raise CannotServe(
@@ -154,7 +167,9 @@ def _after_no_listener(error: ListenError) -> tuple[str, int]:
 def remark_on(path: Path, size_bytes: int) -> str:
     """What may surprise about the size that is served of a file, if anything."""
     if not size_bytes:
-        return f"{path} is empty: nothing can be stored there before, say, truncate -s 1G {path}"
+        return (
+            f"{path} is empty: nothing can be stored there before, say, {_truncate_command(path)}"
+        )
     try:
         status = path.stat()
     except OSError:
@@ -180,15 +195,37 @@ def uris_of(name: str, sockets: Sequence[socket.socket], tls: TlsMode) -> list[s
             uris.append(f"nbd+unix:///{export}?socket={quote(shown, safe='/@')}")
             continue
         host, port = address[:2]
+        if sock.family == socket.AF_INET6 and address[3]:
+            host += "%25" + quote(_zone_name(address[3]), safe="")
         wildcard = host in ("0.0.0.0", "::")
         where = "localhost" if wildcard else f"[{host}]" if ":" in host else host
         uris.append(f"{scheme}://{where}:{port}/{export}")
     return list(dict.fromkeys(uris))
 
 
+def _zone_name(index: int) -> str:
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return str(index)
+
+
 def say(text: str) -> None:
-    """A line for people and scripts that wait for it."""
-    print(f"nbdserver: {text}", file=sys.stderr, flush=True)
+    """A line for people and scripts that wait for it. It is lost if stderr has no reader."""
+    with suppress(OSError):
+        print(f"nbdserver: {text}", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def _saying_on(number: signal.Signals, text: Callable[[], str]) -> Iterator[None]:
+    """Answer a signal with a line, and ignore it afterwards."""
+    loop = asyncio.get_running_loop()
+    # Not `add_signal_handler`: a loop that closes restores the default action, which is to die.
+    signal.signal(number, lambda *_: loop.call_soon_threadsafe(lambda: say(text())))
+    try:
+        yield
+    finally:
+        signal.signal(number, signal.SIG_IGN)
 
 
 async def serve(settings: Settings) -> None:
@@ -210,18 +247,30 @@ async def serve(settings: Settings) -> None:
         undo.pop_all()
     tls = settings.encryption
     service = FileService(exports, settings.limits, tls.mode, tls.files, tls.clients)
-    loop.add_signal_handler(signal.SIGUSR1, lambda: say(json.dumps(service.totals())))
-    try:
-        sockets = open_listeners(service, settings)
-        for export, _ in exports:
-            uris = " ".join(uris_of(export.name, sockets, tls.mode))
-            say(f"ready {uris} ({export.size_bytes} bytes)")
-        for served, (export, _) in zip(settings.files, exports, strict=True):
-            if remark := remark_on(served.path, export.size_bytes):
-                say(remark)
-        await stop.wait()
-    finally:
-        await service.drain()
+    with (
+        _saying_on(signal.SIGUSR1, lambda: json.dumps(service.totals())),
+        _saying_on(signal.SIGHUP, lambda: "SIGHUP ignored: there is nothing to reload"),
+    ):
+        try:
+            sockets = open_listeners(service, settings)
+            _announce(settings, [export for export, _ in exports], sockets)
+            await stop.wait()
+        finally:
+            await service.drain()
+
+
+def _announce(
+    settings: Settings, exports: Sequence[ExportInfo], sockets: Sequence[socket.socket]
+) -> None:
+    for export in exports:
+        uris = " ".join(uris_of(export.name, sockets, settings.encryption.mode))
+        say(f"ready {uris} ({export.size_bytes} bytes)")
+    for served, export in zip(settings.files, exports, strict=True):
+        if remark := remark_on(served.path, export.size_bytes):
+            say(remark)
+    for sock in filter(waits_for_address, sockets):
+        host = sock.getsockname()[0]
+        say(f"{host} is not an address of this machine yet; clients can connect once it is")
 
 
 def raise_descriptor_limit() -> None:
@@ -242,6 +291,7 @@ def loop_runner() -> Callable[[Coroutine[Any, Any, None]], None]:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command; returns the exit status."""
+    signals.ignore(signals.HARMLESS)
     settings = parse_arguments(sys.argv[1:] if arguments is None else arguments)
     if settings is None:
         return 0

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from nbdserver import logs
+
 #: Lines that may come at once, and how many a second after that.
 BURST_LINES: Final = 500
 LINES_PER_S: Final = 5.0
@@ -51,4 +53,4 @@ class ClientLog:
         self._log.log(level, text, *values)
 
 
-client_log: Final = ClientLog(logging.getLogger("nbdserver"))
+client_log: Final = ClientLog(logs.log)

@@ -6,6 +6,7 @@ Pure but for what happens on a mistake: the process ends with status 2 and words
 from __future__ import annotations
 
 import argparse
+import ipaddress
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -99,12 +100,19 @@ class Settings:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """HOST:PORT, [IPV6]:PORT or HOST as (host, port). Raises ArgumentTypeError."""
+    """HOST:PORT, [IPV6]:PORT or HOST as (host, port); the host * is every address, given as "".
+
+    Raises ArgumentTypeError.
+    """
     if text.isdecimal():
         raise argparse.ArgumentTypeError(
             f"{text} is no host; its port {text}, for this machine alone, is 127.0.0.1:{text}"
         )
     if text.count(":") > 1 and not text.startswith("["):
+        # ::1:8000 is an address, but its writer most likely meant a port.
+        before, _, last = text.rpartition(":")
+        if _is_ipv6(text) and not (last.isdecimal() and _is_ipv6(before)):
+            return text, NBD_DEFAULT_PORT
         raise argparse.ArgumentTypeError(
             f"{text!r}: an IPv6 address needs brackets, like [::1]:{NBD_DEFAULT_PORT}"
         )
@@ -115,11 +123,19 @@ def parse_address(text: str) -> tuple[str, int]:
     if not host:
         raise argparse.ArgumentTypeError(
             f"{text!r} names no host: 127.0.0.1 is this machine alone, 0.0.0.0 every IPv4 address "
-            "of it, [::] every IPv6 address"
+            "of it, [::] or * every address"
         )
-    if not port.isdigit() or int(port) > 65535:
+    if not port.isdecimal() or int(port) > 65535:
         raise argparse.ArgumentTypeError(f"{port!r} is not a port, a number from 0 to 65535")
-    return host, int(port)
+    return "" if host == "*" else host, int(port)
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def parse_block_sizes(text: str) -> BlockSizes:
@@ -187,7 +203,8 @@ def _parser() -> argparse.ArgumentParser:
     )  # fmt: skip
     where.add_argument(
         "--listen", metavar="HOST:PORT", action="append", default=[], type=parse_address,
-        help=f"TCP; port 0 chooses one, the default is {NBD_DEFAULT_PORT}; may be repeated",
+        help=f"TCP; port 0 chooses one, the default is {NBD_DEFAULT_PORT}; [::] is every address, "
+        "IPv4 too; may be repeated",
     )  # fmt: skip
     _add_encryption(parser)
     bounds = parser.add_argument_group("what clients may have")

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
@@ -32,14 +31,13 @@ from nbdserver.export import Backend, ExportInfo
 from nbdserver.extended_headers import ExtendedRequestReader
 from nbdserver.file_data import FileFailed
 from nbdserver.limits import Limits
+from nbdserver.logs import log
 from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.replies import ReplyQueue
 from nbdserver.requests import Request
 from nbdserver.terms import ReplyStyle, Terms
 from nbdserver.transmission import RequestReader
 from nbdserver.watch import ClientWatches, Watch
-
-log = logging.getLogger("nbdserver")
 
 _WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {

@@ -46,8 +46,8 @@ class ExportInfo:
     that a WRITE_ZEROES with FAST_ZERO is quick or changes nothing. `contexts` are the names of the
     metadata contexts that BLOCK_STATUS can answer.
 
-    With `writers="one"` the newest connection that writes evicts the previous writer, and multi-conn
-    is not advertised. `Succession` enforces that (`write_barrier.py`).
+    With `writers="one"` the newest connection that writes evicts the previous writer, and
+    multi-conn is not advertised. `Succession` enforces that (`write_barrier.py`).
     """
 
     name: str

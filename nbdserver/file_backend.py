@@ -80,7 +80,8 @@ class FileBackend:
         device = stat.S_ISBLK(os.fstat(self._descriptor).st_mode)
         found_bytes = os.lseek(self._descriptor, 0, os.SEEK_END)
         self.size_bytes = found_bytes - found_bytes % block_bytes
-        self._read_flags = os.RWF_NOWAIT
+        #: None in a Python that was built against a C library without preadv2.
+        self._read_flags: int | None = getattr(os, "RWF_NOWAIT", None)
         self._page_cache = PageCache(self._descriptor, self.size_bytes)
         self._work = FileWork(self._descriptor, path, self.size_bytes, block_bytes, device=device)
         self._threads = FileThreads(loop, self._deliver)
@@ -270,8 +271,11 @@ class FileBackend:
 
     def _read_cached(self, data: memoryview, offset: int) -> bool:
         """True if all of it was to be had without waiting for the disk."""
+        flags = self._read_flags
+        if flags is None and not self._page_cache.holds(offset, len(data)):
+            return False
         try:
-            if os.preadv(self._descriptor, (data,), offset, self._read_flags) == len(data):
+            if os.preadv(self._descriptor, (data,), offset, flags or 0) == len(data):
                 return True  # `_look_for_old_data` asks before that is sent
         except BlockingIOError:
             pass

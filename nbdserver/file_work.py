@@ -9,7 +9,6 @@ is anything read that may be older than a write that failed so.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from pathlib import Path
 from typing import Final
@@ -18,6 +17,7 @@ from nbdserver.allocation import EXTENTS_MAX, HOLE, Allocation, NextData, cut
 from nbdserver.buffers import Chunk
 from nbdserver.file_threads import Outcome, Step
 from nbdserver.holes import LookForData, next_data, next_data_now
+from nbdserver.logs import log
 from nbdserver.lost_writes import LostWrites
 from nbdserver.protocol import (
     NBD_CMD_FLAG_FAST_ZERO,
@@ -30,9 +30,7 @@ from nbdserver.protocol import (
 )
 from nbdserver.replies import Extents
 from nbdserver.requests import Request, StatusRequest
-from nbdserver.zeroing import Aim, Zeroing
-
-log = logging.getLogger("nbdserver")
+from nbdserver.zeroing import Aim, Zeroing, punching_zeroes
 
 #: What one CACHE reads ahead at most.
 CACHE_BYTES_MAX: Final = 64 << 20
@@ -49,6 +47,7 @@ class FileWork:
         self._descriptor = descriptor
         self._path = path
         self._device = device
+        self._punching_zeroes = punching_zeroes(descriptor)
         self._errors_logged: set[tuple[str, int]] = set()
         self.lost = LostWrites.of(str(path))
         #: For the loop's thread: never waits, and may take what is in the page cache for a hole.
@@ -145,12 +144,13 @@ class FileWork:
         trims = request.command == NBD_CMD_TRIM
         fast = bool(request.flags & NBD_CMD_FLAG_FAST_ZERO)
         aim = Aim.TRIM if trims else Aim.FAST_ZEROES if fast else Aim.ZEROES
+        may_punch = self._punching_zeroes and not request.flags & NBD_CMD_FLAG_NO_HOLE
         zeroing = Zeroing(
             self._descriptor,
             request.offset,
             request.length,
             aim,
-            may_punch=trims or not request.flags & NBD_CMD_FLAG_NO_HOLE,
+            may_punch=trims or may_punch,
             device=self._device,
         )
 

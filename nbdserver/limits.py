@@ -73,7 +73,7 @@ class Limits:
     )
     leave_s: float = _limit(
         *(5.0, 0.01, 3600),
-        "for a client that left to take its replies, or a silent one to answer, while another waits",
+        "for a client that left to take its replies, or a silent one to answer a probe",
     )
 
     def __post_init__(self) -> None:

@@ -12,6 +12,7 @@ import os
 import socket
 import stat
 from pathlib import Path
+from typing import Any
 
 from nbdserver.crowd import origin_of
 from nbdserver.errors import ListenError
@@ -24,8 +25,9 @@ UNIX_PATH_BYTES_MAX = 107
 #: A silent client is asked this often in the last half of its time to answer.
 KEEPALIVE_PROBES = 3
 KEEPALIVE_S_MAX = 32767  # the kernel takes no more
-# Linux's own number, which the socket module does not export.
+# Linux's own numbers, which the socket module does not export.
 SO_SNDBUFFORCE = 32
+IP_FREEBIND = 15  # holds for IPv6 sockets too
 
 
 def prepare_client_socket(sock: socket.socket, limits: Limits | None = None) -> None:
@@ -85,36 +87,77 @@ def listen_on_unix(path: Path, mode: int = UNIX_SOCKET_MODE) -> socket.socket:
     return sock
 
 
-def listen_on_tcp(host: str, port: int) -> list[socket.socket]:
+def listen_on_tcp(host: str, port: int, *, dual_stack: bool = False) -> list[socket.socket]:
     """A listening socket for each address of `host`; port 0 lets the kernel choose one for all.
 
-    Raises ListenError; then none is left open.
+    An address that this machine does not have yet is bound all the same, and works once it appears.
+    With port 0 at least one address must be there. With `dual_stack`, "::" takes IPv4 clients too,
+    unless that port is taken for IPv4. Raises ListenError; then no socket is left open.
     """
-    where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    where = f"[{host}]:{port}" if ":" in host else f"{host or '*'}:{port}"
     try:
         found = socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except socket.gaierror as error:
         raise ListenError(where, error.strerror or "the name cannot be resolved") from error
+    except UnicodeError as error:
+        raise ListenError(where, "that is no host name") from socket.gaierror(str(error))
+    places = list(dict.fromkeys((family, address) for family, _, _, _, address in found))
     sockets: list[socket.socket] = []
     try:
-        for family, kind, protocol, _, address in dict.fromkeys(found):
+        for family, address in places:
             bound_port = sockets[0].getsockname()[1] if sockets else port
-            sock = socket.socket(family, kind, protocol)
-            sockets.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.bind((address[0], bound_port, *address[2:]))
-            sock.listen(BACKLOG)
-            sock.setblocking(False)
+            place = (address[0], bound_port, *address[2:])
+            try:
+                sockets.append(_listen_at(family, place, dual_stack and len(places) == 1))
+            except OSError as error:
+                # A name may have IPv6 addresses on a kernel without IPv6.
+                if error.errno != errno.EAFNOSUPPORT:
+                    raise
+        if not sockets:
+            raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+        if not port and all(map(waits_for_address, sockets)):
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
     except OSError as error:
         for sock in sockets:
             sock.close()
         why = "another program listens there" if error.errno == errno.EADDRINUSE else error.strerror
         raise ListenError(where, why or str(error)) from error
     return sockets
+
+
+def _listen_at(family: int, address: tuple[Any, ...], dual_stack: bool) -> socket.socket:
+    """Return a non-blocking socket that listens at one address. Raises OSError."""
+    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        if family == socket.AF_INET6:
+            ipv6_only = address[0] == "::" and not dual_stack
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, ipv6_only)
+        sock.bind(address)
+        sock.listen(BACKLOG)
+    except OSError as error:
+        sock.close()
+        if error.errno == errno.EADDRINUSE and dual_stack and address[0] == "::":
+            return _listen_at(family, address, dual_stack=False)
+        raise
+    sock.setblocking(False)
+    return sock
+
+
+def waits_for_address(sock: socket.socket) -> bool:
+    """Return whether a listening socket is bound to an address that this machine lacks now."""
+    if sock.family == socket.AF_UNIX:
+        return False
+    host, _, *rest = sock.getsockname()
+    try:
+        with socket.socket(sock.family, socket.SOCK_STREAM) as trial:
+            trial.bind((host, 0, *rest))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def client_address(sock: socket.socket) -> str:
@@ -126,7 +169,9 @@ def client_address(sock: socket.socket) -> str:
     if sock.family == socket.AF_UNIX:
         credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
         return f"unix pid {int.from_bytes(credentials[:4], 'little')}"
-    return f"[{peer[0]}]:{peer[1]}" if ":" in peer[0] else f"{peer[0]}:{peer[1]}"
+    # A dual-stack socket shows an IPv4 client as ::ffff:192.0.2.1.
+    host = peer[0].removeprefix("::ffff:") if "." in peer[0] else peer[0]
+    return f"[{host}]:{peer[1]}" if ":" in host else f"{host}:{peer[1]}"
 
 
 def client_origin(sock: socket.socket) -> str:

@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import logging
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -41,11 +40,10 @@ from nbdserver.listening import (
     listen_on_unix,
     prepare_client_socket,
 )
+from nbdserver.logs import log
 from nbdserver.protocol import Option, Reply
 from nbdserver.tls import TlsRefused, TlsServerFiles
 from nbdserver.tls_proxies import TlsProxies
-
-log = logging.getLogger("nbdserver")
 
 RECEIVE_BYTES = 16 << 10
 ACCEPT_RETRY_S = 0.5  # after the process ran out of descriptors or memory
@@ -115,9 +113,9 @@ class Server:
         self._unix_paths.append((path, path.stat().st_ino))
         self.adopt(sock)
 
-    def listen_tcp(self, host: str, port: int) -> int:
-        """Accept clients on every address of `host`; returns the port. Raises ListenError."""
-        sockets = listen_on_tcp(host, port)
+    def listen_tcp(self, host: str, port: int, *, dual_stack: bool = False) -> int:
+        """Accept clients on every address of `host`; returns the port. See `listen_on_tcp`."""
+        sockets = listen_on_tcp(host, port, dual_stack=dual_stack)
         bound_port: int = sockets[0].getsockname()[1]
         for sock in sockets:
             self.adopt(sock)
@@ -194,7 +192,12 @@ class Server:
                 continue
             failed = False
             self.counters.accepted += 1
-            negotiation = _Negotiation(self, sock, client_address(sock))
+            try:
+                negotiation = _Negotiation(self, sock, client_address(sock))
+            except Exception:  # it must cost one client, not the listener
+                log.exception("closed a new client because of an error of this server")
+                sock.close()
+                continue
             # Counted here and not in the task, so that a burst of clients cannot pass the limit.
             self.handshakes += 1
             negotiation.task = self._start(self._negotiate(negotiation))

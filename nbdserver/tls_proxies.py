@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from nbdserver.admission import Credentials
+from nbdserver.signals import IGNORED_BY_PROXIES
 from nbdserver.tls import TlsRefused, TlsServerFiles
 
 #: The proxies' answers and questions: one JSON object a packet.
@@ -73,7 +74,10 @@ class TlsProxies:
         """
         index = next(self._turn)
         for _ in range(TRIES):
-            proxy = self._living(index)
+            try:
+                proxy = self._living(index)
+            except OSError as error:
+                raise TlsRefused(f"no TLS proxy process can be started: {error}") from error
             number = proxy.take(sock)
             if number is not None:
                 with contextlib.suppress(_Untouched):
@@ -117,8 +121,12 @@ class _Proxy:
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         near.setblocking(False)
         self._channel = near
-        with far:
-            self.pid = _spawn(json.dumps(asdict(files) | {"handshake_s": handshake_s}), far)
+        try:
+            with far:
+                self.pid = _spawn(json.dumps(asdict(files) | {"handshake_s": handshake_s}), far)
+        except OSError:
+            near.close()
+            raise
         self._loop.add_reader(near.fileno(), self._readable)
 
     def take(self, sock: socket.socket) -> int | None:
@@ -264,4 +272,6 @@ def _spawn(settings: str, channel: socket.socket) -> int:
         [*command, *arguments],
         environment,
         file_actions=[(os.POSIX_SPAWN_DUP2, channel.fileno(), CHANNEL_FD)],
+        # Blocked until the new interpreter gets to ignore them.
+        setsigmask=IGNORED_BY_PROXIES,
     )

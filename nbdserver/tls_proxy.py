@@ -20,6 +20,7 @@ import sys
 from collections import deque
 from typing import Any, Final, cast
 
+from nbdserver import signals
 from nbdserver.listening import SEND_BUFFER_BYTES, grow_send_buffer
 from nbdserver.tls import TlsServerFiles, reason_of, server_context
 from nbdserver.tls_proxies import DRAIN_S, receive_packet
@@ -189,9 +190,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--settings", required=True)
     arguments = parser.parse_args(argv)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
-        # The server decides; a signal to the whole process group is its alone.
-        signal.signal(number, signal.SIG_IGN)
+    signals.ignore(signals.IGNORED_BY_PROXIES)
     loop = _new_event_loop()
     asyncio.set_event_loop(loop)
     proxy = Proxy(loop, socket.socket(fileno=arguments.channel_fd), arguments.settings)

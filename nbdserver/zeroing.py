@@ -10,9 +10,12 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import stat
 from enum import Enum, auto
+from pathlib import Path
 from typing import Final
 
+from nbdserver.holes import file_system_magic
 from nbdserver.lost_writes import write_range_out
 
 FALLOC_FL_KEEP_SIZE: Final = 0x01
@@ -24,6 +27,8 @@ DEVICE_GRANULARITY_BYTES: Final = 4096
 #: One step: an operation on the file system's records, or so many bytes written.
 FALLOCATE_STEP_BYTES: Final = 1 << 30
 WRITE_STEP_BYTES: Final = 16 << 20
+
+FUSE_MAGIC: Final = 0x65735546
 
 _ZEROES: Final = bytes(1 << 20)
 _NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
@@ -50,6 +55,36 @@ def fallocate(descriptor: int, mode: int, offset: int, length: int) -> None:
         error = ctypes.get_errno()
         if error != errno.EINTR:
             raise OSError(error, os.strerror(error))
+
+
+def punching_zeroes(descriptor: int) -> bool:
+    """Return whether a punched hole is sure to read as zeroes in this file or device.
+
+    It is not on FUSE: nbdfuse, for one, sends a TRIM, which its server may ignore. A loop device
+    passes the request on to its file.
+    """
+    status = os.fstat(descriptor)
+    if not stat.S_ISBLK(status.st_mode):
+        return file_system_magic(descriptor) != FUSE_MAGIC
+    number = f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+    return _device_punches_zeroes(Path("/sys/dev/block", number).resolve())
+
+
+def _device_punches_zeroes(device: Path) -> bool:
+    """As `punching_zeroes` for a device's folder in sysfs, and for all devices below it."""
+    if (device / "partition").exists():
+        device = device.parent
+    if not (device / "loop").exists():
+        return all(_device_punches_zeroes(each.resolve()) for each in device.glob("slaves/*"))
+    try:
+        name = (device / "loop" / "backing_file").read_bytes().removesuffix(b"\n")
+        descriptor = os.open(name, os.O_PATH | os.O_CLOEXEC)
+        try:
+            return punching_zeroes(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return False  # The file is deleted or out of reach, so its filesystem is unknown.
 
 
 class Zeroing:

@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import functools
 import os
 import subprocess
 
@@ -11,6 +12,7 @@ from tests.probes import no_network_faults
 
 CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
+_impossible = functools.cache(no_network_faults)
 
 
 def run(*command):
@@ -20,11 +22,10 @@ def run(*command):
 @contextlib.contextmanager
 def own_network():
     """Enter a new namespace that has only loopback; it ends with its last socket and process."""
+    if _impossible():
+        pytest.skip("this machine cannot drop packets in a namespace")
     with open("/proc/thread-self/ns/net") as before:
-        if _libc.unshare(CLONE_NEWNET):
-            reason = os.strerror(ctypes.get_errno())
-            assert no_network_faults(), reason
-            pytest.skip(f"this machine makes no network namespace: {reason}")
+        assert _libc.unshare(CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
         try:
             run("ip", "link", "set", "lo", "up")
             yield

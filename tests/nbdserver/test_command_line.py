@@ -45,6 +45,11 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("[::]", ("::", 10809)),
         ("[::1]:5", ("::1", 5)),
         ("[::1]", ("::1", 10809)),
+        ("::1", ("::1", 10809)),
+        ("::", ("::", 10809)),
+        ("fe80::1%eth0", ("fe80::1%eth0", 10809)),
+        ("[fe80::1%eth0]:5", ("fe80::1%eth0", 5)),
+        ("*:5", ("", 5)),
     ],
 )
 def test_address_forms_are_all_understood(text: str, address: tuple[str, int]) -> None:
@@ -116,6 +121,8 @@ def test_block_sizes_have_fitting_defaults(text: str, sizes: tuple[int, int, int
         (("f", "--listen", "::1:10809"), "needs brackets, like [::1]:10809"),
         (("f", "--sokcet=s"), "perhaps --socket is meant"),
         (("f", "-r", "--socket=s"), "perhaps --read-only is meant"),
+        (("f", "--listen", "::1:8000"), "needs brackets"),
+        (("f", "--writers", "two"), "--writers"),
         (("f", "--port", "10809"), "perhaps --listen is meant"),
         (("f", "--xyzzy", "--socket=s"), "or try: python -m nbdserver disk.img --socket"),
         (("f", "g", "--name=x", "--socket=s"), "--name is for a single FILE"),

@@ -57,6 +57,8 @@ def test_ready_line_names_both_addresses_and_the_size(server: ServerProcess) -> 
         (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "over 107 bytes"),
         (("{disk}", "--listen", "192.0.2.1:0"), 8, "name an address of this machine"),
         (("{disk}", "--listen", "nowhere.invalid"), 8, "name an address of this machine"),
+        (("{disk}", "--listen", "two..dots"), 8, "name an address of this machine"),
+        (("{folder}/a b", "--socket", "{folder}/s"), 8, "/a b'"),
         (("/dev/null", "--socket", "{folder}/s"), 8, "neither"),
         (("{disk}", "--socket", "{folder}/s", "--block-size=3"), 8, "power of two"),
         (

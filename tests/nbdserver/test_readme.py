@@ -14,7 +14,7 @@ from nbdserver import limits
 from tests.nbdserver.serving import ROOT
 
 README = ROOT / "nbdserver" / "README.md"
-FOLDERS = ("nbdserver", "interop", "node", "fuzz")
+FOLDERS = ("nbdserver", "interop", "node", "e2e", "fuzz")
 TEST = re.compile(r"`(test_\w+\.py)::(test_\w+)`")
 
 

@@ -395,6 +395,25 @@ def test_bug_in_the_lookup_ends_one_client_and_is_loud(run: Run, tmp_path: Path)
     run(scenario())
 
 
+def test_error_while_accepting_ends_one_client_and_not_the_listener(
+    run, tmp_path, monkeypatch, caplog
+):
+    async def scenario():
+        front = Front(tmp_path)
+        with monkeypatch.context() as patch:
+            patch.setattr("nbdserver.server.client_address", lambda _: 1 / 0)
+            unlucky = await front.client(b"")
+            assert await unlucky.read_to_end() == b""
+        client = await front.client(b"")
+        assert len(await client.receive(GREETING_BYTES)) == GREETING_BYTES
+        unlucky.close()
+        client.close()
+        await front.stop()
+
+    run(scenario())
+    assert "ZeroDivisionError" in caplog.text
+
+
 def test_a_thousand_quick_connections_leave_nothing_behind(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path)
