@@ -17,6 +17,7 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.tcp_progress import progress_of
 from tests import libnbd
+from tests.attached import BY_NBDFUSE, attaching_pair, mount_point
 from tests.certificates import make_certificates, make_client, server_folder
 from tests.daemon import MIB, Node, VolumeSpec, wait_for
 from tests.nbdserver.own_network import dropping, own_network
@@ -227,3 +228,19 @@ def test_one_writer_evicts_the_last_and_readers_evict_nobody(program):
         assert target.block() == W2
         # No probe could tell this connection from a live one.
         assert_late_write_is_dropped(target, Case("large packets", end="nothing"))
+
+
+@slow
+def test_mount_with_one_writer_is_evicted_by_no_zero_check_and_no_nbdinfo():
+    with attaching_pair() as pair:
+        for node in pair.nodes:
+            node.volumes = (VolumeSpec("r0", 96 * MIB, ('writers = "one"',)),)
+            node.write_config()
+        pair.start_in_sync(primary=pair.alpha)
+        node, point = pair.alpha, mount_point(pair.alpha)
+        node.ctl_ok("mount", "r0", str(point), "--mkfs", "ext4", *BY_NBDFUSE)
+        shown = subprocess.check_output(["nbdinfo", node.uri()], text=True)
+        assert "can_multi_conn: false" in shown
+        (point / "file").write_bytes(W1)
+        node.ctl_ok("umount", str(point))
+        assert node.volume()["nbd"]["abandoned"] == 0
