@@ -94,6 +94,8 @@ class VolumeSettings:
     clients: tuple[str, ...] = ()
     #: Stay awake between small requests that follow each other closely (`repl/node/spin.py`).
     spin: bool = True
+    #: "many", or "one": the newest NBD connection that writes evicts the previous writer.
+    writers: str = "many"
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +280,7 @@ class _Reader:
             peers=tuple(table.get("peers", ())),
             preallocate=table.get("preallocate", False),
             spin=table.get("spin", True),
+            writers=table.get("writers", "many"),
             alone=table.get("alone", "continue"),
             resync_rate_bytes_max=self._rate((*path, "resync_rate_limit"), table),
             clients=tuple(table.get("clients") or ()),

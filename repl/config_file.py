@@ -66,6 +66,7 @@ class _Volume(_Table):
     peers: list[str] = Field(description='peers = ["beta"], or peers = [] for a single copy')
     preallocate: bool = False
     spin: bool = True
+    writers: Literal["many", "one"] | None = None
     alone: Literal["continue", "ask"] | None = None
     resync_rate_limit: str | None = None
     clients: list[str] | None = None

@@ -85,7 +85,8 @@ class ServedVolume:
         self._link_said = ""
         self._stopping = False
         self._testament = Testament(settings["volume"].get("lost_writes", False), on_witness)
-        self._clients = VolumeClients(loop, settings.get("nbd_limits", {}))
+        writers = settings.get("nbd_writers", "many")
+        self._clients = VolumeClients(loop, settings.get("nbd_limits", {}), writers)
         self._tally = ClientTally(
             lambda text, fields: self._tell("CLIENTS_CHANGED", text, **fields)
         )
@@ -479,8 +480,7 @@ class ServedVolume:
                 "reason": snapshot["why"] or f"{self.name} is {core.role_text} on {self._node}",
                 "primary": primary,
                 "read_only": False,
-                # All connections of a volume meet in this one process and its one backing.
-                "can_multi_conn": True,
+                "can_multi_conn": self._clients.can_multi_conn,
             },
             "problem": None,
             "space": None if space is None else space.to_json(),

@@ -361,4 +361,5 @@ def worker_settings(config: Config, volume: VolumeSettings) -> dict[str, Any]:
         "timeouts": dataclasses.asdict(config.timeouts),
         "when_secondary": config.nbd.when_secondary,
         "nbd_limits": dataclasses.asdict(config.nbd.limits),
+        "nbd_writers": volume.writers,
     }
