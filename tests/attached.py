@@ -15,7 +15,9 @@ import ctypes
 import hashlib
 import json
 import os
+import shlex
 import signal
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -23,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from repl.attach.loop_device import binding_of
-from repl.attach.machine import Machine
+from repl.attach.machine import SEARCH_PATH, Machine
 from repl.attach.processes import ProcessId
 from repl.attach.record import Folder, Record, folders
 from tests.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
@@ -119,9 +121,9 @@ def _checked(result: int) -> None:
 
 
 @contextlib.contextmanager
-def attaching_pair(size_bytes: int = 96 * MIB) -> Iterator[Pair]:
+def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) -> Iterator[Pair]:
     """Yield two nodes that do not run yet, with an empty folder `mnt` each."""
-    with own_mounts(), Pair.make((VolumeSpec("r0", size_bytes),)) as pair:
+    with own_mounts(), Pair.make((VolumeSpec("r0", size_bytes, options),)) as pair:
         for node in pair.nodes:
             mount_point(node).mkdir(parents=True)
         try:
@@ -226,6 +228,39 @@ def stopped(node: Node) -> Iterator[None]:
         yield
     finally:
         os.killpg(node.process.pid, signal.SIGCONT)
+
+
+def shell(node, script, *, check=True, **variables):
+    """Run a script with `sh -e` as an operator of the node, whose `replctl` is on the PATH."""
+    replctl = node.folder / "bin" / "replctl"
+    if not replctl.exists():
+        replctl.parent.mkdir()
+        program = shlex.join(["env", f"PYTHONPATH={node.root}", sys.executable])
+        replctl.write_text(f'#!/bin/sh\nexec {program} -m repl.cli.main "$@"\n')
+        replctl.chmod(0o755)
+    ours = {"PATH": f"{replctl.parent}:{SEARCH_PATH}", "REPL_SOCKET": str(node.control)}
+    done = subprocess.run(
+        ["sh", "-c", script] if not check else ["sh", "-ec", script],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        cwd=node.folder,
+        env={**os.environ, **ours, **{name: str(value) for name, value in variables.items()}},
+        timeout=120,
+        check=False,
+    )
+    assert not (check and done.returncode), f"{script}\n{done.stdout}{done.stderr}"
+    return done
+
+
+def partition_table(*sizes_bytes):
+    """Return a DOS partition table whose partitions follow each other from 1 MiB on."""
+    entries, start = b"", MIB
+    for size in sizes_bytes:
+        entries += struct.pack("<4xB3xII", 0x83, start // 512, size // 512)
+        start += size
+    return bytes(446) + entries.ljust(64, b"\0") + b"\x55\xaa"
 
 
 def refusal(node: Node, *arguments: str) -> dict[str, str]:

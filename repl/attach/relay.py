@@ -9,6 +9,10 @@ next one in (C.4 of the NBD notes; it is the server's promise, not ours).
 Invariants: a reply reaches the client whole or not at all; a request is answered exactly once; an
 error that the server gives for the medium is passed on, and nothing else is ever turned into one.
 
+One request is changed: TRIM is sent on as WRITE_ZEROES. The loop driver zeroes a range by punching
+a hole in its file, and nbdfuse turns every punch into TRIM, which a server is free to ignore.
+WRITE_ZEROES without NO_HOLE frees the same space, and the range is certain to read as zeroes.
+
 Spec: proto.md, "Transmission phase", simple replies only.
 """
 
@@ -19,7 +23,9 @@ from typing import Final
 from nbdserver.protocol import (
     NBD_CMD_DISC,
     NBD_CMD_READ,
+    NBD_CMD_TRIM,
     NBD_CMD_WRITE,
+    NBD_CMD_WRITE_ZEROES,
     NBD_ESHUTDOWN,
     NBD_REQUEST_MAGIC,
     NBD_SIMPLE_REPLY_MAGIC,
@@ -73,7 +79,7 @@ class Relay:
         buffer += received
         position, whole = 0, []
         while not self.left and len(buffer) - position >= REQUEST_BYTES:
-            magic, _flags, command, cookie, _offset, length = REQUEST.unpack_from(buffer, position)
+            magic, flags, command, cookie, offset, length = REQUEST.unpack_from(buffer, position)
             if magic != NBD_REQUEST_MAGIC:
                 raise ClientViolation(f"request magic 0x{magic:08x}")
             if command == NBD_CMD_DISC:
@@ -87,8 +93,11 @@ class Relay:
                 break
             if cookie in self._pending:
                 raise ClientViolation(f"cookie {cookie.hex()} is in use")
-            with memoryview(buffer) as view:
-                request = bytes(view[position:end])
+            if command == NBD_CMD_TRIM:
+                request = REQUEST.pack(magic, flags, NBD_CMD_WRITE_ZEROES, cookie, offset, length)
+            else:
+                with memoryview(buffer) as view:
+                    request = bytes(view[position:end])
             self._pending[cookie] = request
             self._pending_bytes += _weight_bytes(request)
             whole.append(request)

@@ -27,6 +27,17 @@ def test_requests_and_replies_pass_unchanged() -> None:
     assert relay.idle
 
 
+def test_trim_is_sent_as_a_zeroing_that_may_free_space() -> None:
+    def packed(command):
+        return nbd.REQUEST.pack(
+            nbd.NBD_REQUEST_MAGIC, nbd.NBD_CMD_FLAG_FUA, command, b"cookie_1", 512, 2**32 - 512
+        )
+
+    relay = Relay()
+    assert relay.requests_in(packed(nbd.NBD_CMD_TRIM)) == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
+    assert relay.unanswered() == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
+
+
 def test_unanswered_requests_are_sent_again_in_their_order() -> None:
     relay = Relay()
     asked = [write(n * 512, bytes([n]) * 512, cookie=n) for n in range(5)]
