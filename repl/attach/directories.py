@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import errno
 import os
-import shlex
 import stat
 
-from repl.attach import mounts
+from repl.attach import mounts, shell
 from repl.attach.machine import Machine
 from repl.errors import Refused
 
@@ -25,7 +24,7 @@ def real_path(given: str) -> str:
 
 def empty_directory(machine: Machine, given: str) -> str:
     """Return the real path of a directory to mount on. Raises Refused (MOUNT_DIRECTORY)."""
-    quoted = shlex.quote(given)
+    quoted = shell.quoted(given)
     try:
         real, found = os.path.realpath(given), os.stat(given)
         if not stat.S_ISDIR(found.st_mode):
@@ -34,8 +33,13 @@ def empty_directory(machine: Machine, given: str) -> str:
             raise _bad(given, "has something mounted on it", f"findmnt {quoted}")
         if os.listdir(given):
             raise _bad(given, "is not empty; what is in it would be hidden", f"ls -A {quoted}")
-    except (FileNotFoundError, NotADirectoryError):
-        raise _bad(given, "does not exist", f"mkdir -p {quoted}   or choose another one") from None
+    except FileNotFoundError:
+        # mkdir does not follow a symbolic link whose target is missing.
+        advice = shell.command("mkdir", "-p", real_path(given))
+        raise _bad(given, "does not exist", advice) from None
+    except NotADirectoryError:
+        what = "does not exist, and a part of its path is a file"
+        raise _bad(given, what, "choose another path") from None
     except OSError as error:
         what = f"Nothing can be mounted on {given!r}: it cannot be looked at."
         raise _not_looked_at(what, given, error) from error
@@ -43,7 +47,7 @@ def empty_directory(machine: Machine, given: str) -> str:
 
 
 def _not_looked_at(what: str, given: str, error: OSError) -> Refused:
-    next_step = f"see for yourself:  ls -lad {shlex.quote(given)}   or choose another one"
+    next_step = f"choose another one, or see for yourself:  ls -lad {shell.quoted(given)}"
     if error.errno == errno.ENAMETOOLONG:
         next_step = "choose a shorter one"
     return Refused(what, error.strerror or str(error), next_step, code="MOUNT_DIRECTORY")

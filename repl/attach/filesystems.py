@@ -8,12 +8,13 @@ attaches the volume: with blocks no smaller than any device's sectors.
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass
 from typing import Final
 
 from repl.attach.blankness import Extents, Progress
-from repl.attach.machine import Machine, tool_missing
-from repl.errors import Refused, ReplError
+from repl.attach.machine import Machine, Ran, tool_missing
+from repl.errors import ReplError
 
 #: mkfs programs with their options. The volume is zeroes already where it matters, and discarding
 #: all of it first would mark every extent of it as written to.
@@ -21,11 +22,14 @@ MAKERS: Final[dict[str, tuple[str, ...]]] = {
     "ext4": ("mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard"),
     "xfs": ("mkfs.xfs", "-q", "-K", "-s", "size=4096"),
 }
-_EXT: Final = ("ext2", "ext3", "ext4")
+EXT: Final = ("ext2", "ext3", "ext4")
 _BLKID_NOTHING: Final = 2
 #: e2fsck(8): 0 no errors, 1 errors corrected.
 _E2FSCK_GOOD: Final = (0, 1)
 _USAGE_FILESYSTEM: Final = "filesystem"
+_SUPERBLOCKS_BYTES: Final = 2048
+_EXT_SUPERBLOCK: Final = 1024
+_EXT_64BIT: Final = 0x80
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +38,9 @@ class Content:
 
     filesystem: str = ""
     other: str = ""
+    #: The type that blkid gives to `other`, such as "crypto_LUKS".
+    signature: str = ""
+    partitioned: bool = False
 
     @property
     def blank(self) -> bool:
@@ -57,17 +64,27 @@ def look_at(machine: Machine, device: str, extents: Extents, progress: Progress)
         ) from error
 
 
-def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
+def probe(machine: Machine, device: str) -> Content | None:
+    """Return what the signatures on a device say; None if it has none."""
     ran = machine.run("blkid", "--probe", "--output", "export", device)
-    if ran.status == 0:
-        fields = dict(line.split("=", 1) for line in ran.said.splitlines() if "=" in line)
-        kind, table = fields.get("TYPE", ""), fields.get("PTTYPE", "")
-        if kind and fields.get("USAGE") == _USAGE_FILESYSTEM:
-            return Content(filesystem=kind)
-        return Content(other=kind or (f"a {table} partition table" if table else "a signature"))
-    if ran.status != _BLKID_NOTHING:
+    if ran.status == _BLKID_NOTHING:
+        return None
+    if ran.status:
         # 8 of blkid(8): several signatures at once, which is more than nothing in any case.
         return Content(other=f"signatures that contradict each other ({ran.last_line})")
+    fields = dict(line.split("=", 1) for line in ran.lines if "=" in line)
+    kind, table = fields.get("TYPE", ""), fields.get("PTTYPE", "")
+    if kind and fields.get("USAGE") == _USAGE_FILESYSTEM:
+        return Content(filesystem=kind)
+    if table and not kind:
+        return Content(other=f"a {table} partition table", partitioned=True)
+    return Content(other=kind or "a signature", signature=kind)
+
+
+def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
+    found = probe(machine, device)
+    if found is not None:
+        return found
     first = machine.first_data(device, extents, progress)
     if first is None:
         return Content()
@@ -81,59 +98,38 @@ def check_maker(machine: Machine, kind: str) -> None:
         raise tool_missing(program)
 
 
-def make(machine: Machine, volume: str, device: str, kind: str) -> None:
-    """Make a filesystem on a device that was seen to be blank. Raises ReplError."""
+def make(machine: Machine, device: str, kind: str) -> Ran | None:
+    """Make a filesystem on a device that was seen to be blank. Return mkfs's run if it failed."""
     ran = machine.run_writing(*MAKERS[kind], device)
-    if ran.status:
-        others = [f"--mkfs {name}" for name in MAKERS if name != kind]
-        raise ReplError(
-            f"No {kind} could be made on {volume}.",
-            f"{MAKERS[kind][0]}: {ran.refusal}",
-            f"choose another kind:  {' or '.join(others)}",
-            code="MKFS_FAILED",
-        )
+    return ran if ran.status else None
 
 
-def unmake(machine: Machine, volume: str, device: str, extents: Extents) -> None:
-    """Make a device blank again on which a filesystem was being made, by nobody any more.
+def check(machine: Machine, device: str, kind: str) -> Ran | None:
+    """Do what a filesystem needs after a crash. Return the checker's run if it failed.
 
-    Raises ReplError.
+    The ext family: `e2fsck -p` replays the journal, and repairs what is safe to repair in a
+    filesystem that is marked as damaged. Others replay their log when they are mounted.
     """
-    try:
-        machine.zero_out(device, extents)
-    except OSError as error:
-        raise ReplError(
-            f"{volume} holds a part of a filesystem.",
-            f"{device} could not be filled with zeroes again: {error.strerror or error}",
-            f"clear it:  {clearing(volume)}",
-            code="MKFS_FAILED",
-        ) from error
-
-
-def clearing(volume: str, *, promote: bool = False, detach: bool = True) -> str:
-    """Return the command that fills all of a volume with zeroes, whatever is on it.
-
-    Signatures are cleared first, since blkdiscard asks about them; it refuses what is in use.
-    """
-    steps = [f"replctl promote {volume}"] if promote else []
-    steps += [f"D=$(replctl attach {volume})", "wipefs -a $D", "blkdiscard -z $D"]
-    steps += [f"replctl detach {volume}"] if detach else []
-    return " && ".join(steps)
-
-
-def prepare(machine: Machine, volume: str, device: str, kind: str) -> None:
-    """Do before mounting what the kind of filesystem needs after a crash. Raises Refused.
-
-    The ext family: the journal is replayed, and a filesystem that is marked as damaged is checked,
-    by `e2fsck -p`, which mends only what is safe. Others replay their log when they are mounted.
-    """
-    if kind not in _EXT or not machine.has("e2fsck"):
-        return
+    if kind not in EXT or not machine.has("e2fsck"):
+        return None
     ran = machine.run("e2fsck", "-p", device)
-    if ran.status not in _E2FSCK_GOOD:
-        raise Refused(
-            f"The {kind} on {volume} is damaged; it was not mounted.",
-            f"e2fsck: {ran.last_line}",
-            f"replctl attach {volume}, then check it yourself:  e2fsck -f DEVICE",
-            code="FSCK_FAILED",
-        )
+    return None if ran.status in _E2FSCK_GOOD else ran
+
+
+def sizes(machine: Machine, device: str, kind: str) -> tuple[int, int]:
+    """Return the bytes that the superblock claims and that the device has; 0 where unknown."""
+    try:
+        start, device_bytes = machine.read_start(device, _SUPERBLOCKS_BYTES)
+        if kind == "xfs":
+            block_bytes, blocks = struct.unpack_from(">IQ", start, 4)
+            return block_bytes * blocks, device_bytes
+        if kind in EXT:
+            low, shift, features, high = (
+                struct.unpack_from("<I", start, _EXT_SUPERBLOCK + offset)[0]
+                for offset in (0x4, 0x18, 0x60, 0x150)
+            )
+            blocks = low | (high << 32 if features & _EXT_64BIT else 0)
+            return blocks * (1024 << min(shift, 6)), device_bytes
+    except (OSError, struct.error):
+        return 0, 0
+    return 0, device_bytes

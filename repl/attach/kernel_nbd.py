@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from repl import errors
+from repl.attach import partitions
 from repl.attach.keeper import (
     CONNECTIONS,
     DEAD_CONN_TIMEOUT_S,
@@ -111,6 +112,7 @@ def detach(device: Path, *, force: bool = False) -> None:
             # By force it may stay until whoever holds it lets go; nothing works on it any more.
             _await_gone(kernel, device, index)
         record.remove()
+    partitions.remove_stale(str(device))
 
 
 def _may_administrate() -> bool:

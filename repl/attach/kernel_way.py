@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from repl.attach import kernel_nbd
+from repl.attach import kernel_nbd, partitions
 from repl.attach.dialing import NoConnection, dial
 from repl.attach.keeper import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S, device_index, open_control
 from repl.attach.keeping import Keeper, Plan
@@ -98,6 +98,7 @@ class KernelWay:
                     code="ATTACH_FAILED",
                 )
             time.sleep(POLL_PAUSE_S)
+        partitions.remove_stale(str(device))
 
     def cut_off(self, device: Path | None) -> None:
         self._ending = True

@@ -22,7 +22,10 @@ from repl.attach.processes import boot_id
 CONTROL: Final = "/dev/loop-control"
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
+_GET_STATUS64: Final = 0x4C05
 _FLAG_AUTOCLEAR: Final = 4
+#: The kernel makes a device of each partition, and removes them when the loop device is cleared.
+_FLAG_PARTSCAN: Final = 8
 #: The file is read and written past the page cache, which the filesystem on the device has already.
 _FLAG_DIRECT_IO: Final = 16
 #: struct loop_info64: device, inode, rdevice, offset, size limit, number, cipher type, length of
@@ -61,7 +64,7 @@ def open_loop(file: Path) -> tuple[int, str]:
 def _bind(path: str, backing: int) -> int | None:
     """Open the device and bind it; None if another process was quicker."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    flags = _FLAG_AUTOCLEAR | _FLAG_DIRECT_IO
+    flags = _FLAG_AUTOCLEAR | _FLAG_PARTSCAN | _FLAG_DIRECT_IO
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, b"", b"", b"", 0, 0)
     try:
         fcntl.ioctl(descriptor, _CONFIGURE, _CONFIG.pack(backing, SECTOR_BYTES, info, b""))
@@ -71,6 +74,15 @@ def _bind(path: str, backing: int) -> int | None:
             return None
         raise
     return descriptor
+
+
+def filesystem_of_file(device: str) -> int:
+    """Return `st_dev` of the file behind a loop device. Raises OSError."""
+    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return int(_INFO.unpack(fcntl.ioctl(descriptor, _GET_STATUS64, bytes(_INFO.size)))[0])
+    finally:
+        os.close(descriptor)
 
 
 def binding_of(device: str) -> str:

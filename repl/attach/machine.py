@@ -7,18 +7,22 @@ decides nothing; a tool that is missing or fails is a `ReplError` with the tool'
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
+import struct
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.attach import blankness
+from repl.attach import blankness, kernel_log, stack
 from repl.attach.blankness import Extents, Progress
-from repl.attach.mounts import Mount, of_device, parse_mounts
+from repl.attach.bounded import bounded
+from repl.attach.mounts import Mount, parse_mounts, parse_swaps
 from repl.errors import Refused, ReplError
+from repl.plain_text import one_line
 
 SEARCH_PATH = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/sbin:/usr/sbin:/sbin"
 #: What a program may say before the rest is cut off.
@@ -30,6 +34,10 @@ KILLED_TIMEOUT_S = 30.0
 #: The same where nothing depends on it.
 KILL_WAIT_S = 1.0
 MOUNT_TABLE = "/proc/self/mountinfo"
+#: Filesystems that take the ioctl XFS_IOC_GOINGDOWN, each under a name of its own.
+_CAN_SHUT_DOWN = ("ext2", "ext3", "ext4", "xfs", "f2fs")
+_SHUT_DOWN = 0x8004587D
+_WITHOUT_FLUSH = struct.pack("=I", 2)
 
 #: Which Debian package brings a program.
 PACKAGES = {
@@ -53,22 +61,27 @@ class Ran:
     said: str
 
     @property
+    def lines(self) -> list[str]:
+        """The lines that are not empty, without control characters."""
+        return [one_line(line) for line in self.said.splitlines() if line.strip()]
+
+    @property
     def last_line(self) -> str:
         """What a failed program said last, on one line."""
-        lines = [line.strip() for line in self.said.splitlines() if line.strip()]
+        lines = self.lines
         return lines[-1] if lines else f"it ended with status {self.status}"
 
     @property
     def refusal(self) -> str:
         """What a failed program said, without the usage that it explained below that."""
-        lines = [line.strip() for line in self.said.splitlines() if line.strip()]
+        lines = self.lines
         usage = next((at for at, line in enumerate(lines) if line.startswith("Usage:")), 0)
         return lines[0] if usage else self.last_line
 
     @property
     def complaint(self) -> str:
         """All that a failed mount(8) said, on one line, without its pointer to the kernel's log."""
-        lines = [line.strip() for line in self.said.splitlines() if line.strip()]
+        lines = self.lines
         told = [line for line in lines if not line.startswith("dmesg(1)")]
         return " ".join(told) or self.last_line
 
@@ -146,8 +159,20 @@ class Machine:
         """Return this process's mounts, in the order in which they were made."""
         return parse_mounts(Path(MOUNT_TABLE).read_bytes())
 
+    def swap_areas(self) -> list[str]:
+        """Return the devices and files that are used as swap."""
+        try:
+            return parse_swaps(Path("/proc/swaps").read_bytes())
+        except OSError:
+            return []
+
     def holders(self, paths: Sequence[str]) -> list[str]:
-        """Return "pid (name)" of each other process that uses a path or anything below it."""
+        """Return "pid (name)" of each other process that uses a path or anything below it.
+
+        The path of a block device stands for its partitions and stacked devices too.
+        """
+        devices = [path for path in paths if path.startswith("/dev/")]
+        paths = [*paths, *(layer.path for path in devices for layer in stack.layers(path))]
         held, me = [], str(os.getpid())
         for entry in Path("/proc").iterdir():
             if entry.name.isdigit() and entry.name != me and _uses(entry, paths):
@@ -160,27 +185,37 @@ class Machine:
         A container, or a service with a file tree of its own, has copies of the mounts that were
         there when it began. What is unmounted here stays in use until it ends.
         """
-        seen, held = {_namespace_of(Path("/proc/self"))}, []
-        for entry in Path("/proc").iterdir():
-            namespace = _namespace_of(entry) if entry.name.isdigit() else ""
-            if not namespace or namespace in seen:
-                continue
-            seen.add(namespace)
-            with contextlib.suppress(OSError):
-                table = parse_mounts((entry / "mountinfo").read_bytes())
-                if of_device(table, device):
-                    held.append(f"{entry.name} ({_name_of(entry)})")
-        return held
+        found = dict.fromkeys(process for process, _ in _mounts_elsewhere(stack.layers(device)))
+        return [f"{process.name} ({_name_of(process)})" for process in found]
+
+    def mounts_elsewhere(self, layers: Sequence[stack.Layer]) -> list[tuple[str, Mount]]:
+        """Return the layers' mounts in other namespaces, each after the path of its root there."""
+        return [(str(process / "root"), mount) for process, mount in _mounts_elsewhere(layers)]
+
+    def shut_down(self, mount: Mount, root: str = "") -> None:
+        """Make every operation on a filesystem fail from now on, reads of cached files included.
+
+        Writes nothing out. Does nothing if the filesystem cannot do that, or another one hides it.
+        """
+        if mount.kind in _CAN_SHUT_DOWN:
+            path = root + mount.point
+            bounded(lambda: _shut_down(path, mount.device), late=None, key=f"shut down {path}")
 
     def is_claimed(self, device: str) -> bool:
-        """Whether something has a block device for itself: a mount, swap, RAID, the mapper."""
-        try:
-            os.close(os.open(device, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
-        except FileNotFoundError:
-            return False
-        except OSError:
+        """Whether a mount, swap or a stacked device uses a block device or a partition of it."""
+        # A loop device does not open the device below it exclusively.
+        if any(layer.removal for layer in stack.layers(device)):
             return True
-        return False
+        return bounded(lambda: _is_claimed(device), late=True, key=f"claim {device}")
+
+    def watch_kernel_log(self) -> contextlib.AbstractContextManager[list[kernel_log.Message]]:
+        """Collect what the kernel logs during a block."""
+        return kernel_log.watching()
+
+    def read_start(self, device: str, count: int) -> tuple[bytes, int]:
+        """Return the first bytes of a device, and its size. Raises OSError."""
+        with open(device, "rb") as opened:
+            return opened.read(count), opened.seek(0, os.SEEK_END)
 
     def forget_cached(self, device: str) -> None:
         """Let the next reader of a device see what it holds now. Raises OSError."""
@@ -189,6 +224,42 @@ class Machine:
     def first_data(self, device: str, extents: Extents, progress: Progress) -> int | None:
         """Return where a device's first byte is that is not zero, or None. Raises OSError."""
         return blankness.first_data(device, extents, progress)
+
+
+def _is_claimed(device: str) -> bool:
+    try:
+        os.close(os.open(device, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+    return False
+
+
+def _shut_down(path: str, number: str) -> None:
+    with contextlib.suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            # The path may lead to another filesystem, which must not be harmed.
+            found = os.fstat(descriptor).st_dev
+            if f"{os.major(found)}:{os.minor(found)}" == number:
+                fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSH)
+        finally:
+            os.close(descriptor)
+
+
+def _mounts_elsewhere(layers: Sequence[stack.Layer]) -> Iterator[tuple[Path, Mount]]:
+    """Yield the layers' mounts in other namespaces, each with one process in /proc that has it."""
+    seen = {_namespace_of(Path("/proc/self"))}
+    for entry in Path("/proc").iterdir():
+        namespace = _namespace_of(entry) if entry.name.isdigit() else ""
+        if not namespace or namespace in seen:
+            continue
+        seen.add(namespace)
+        with contextlib.suppress(OSError):
+            for mount in parse_mounts((entry / "mountinfo").read_bytes()):
+                if any(layer.carries(mount) for layer in layers):
+                    yield entry, mount
 
 
 def _start(
@@ -257,7 +328,7 @@ def tool_missing(program: str) -> Refused:
 
 def _name_of(process: Path) -> str:
     try:
-        return (process / "comm").read_text(errors="replace").strip()
+        return one_line((process / "comm").read_text(errors="replace"))
     except OSError:
         return ""
 

@@ -11,23 +11,22 @@ command can be given again.
 from __future__ import annotations
 
 import contextlib
-import shlex
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from repl import units
-from repl.attach import filesystems, mounts
+from repl.attach import diagnosis, filesystems, mounts, shell, stack
 from repl.attach.attaching import Attachment, Attachments, frozen_refusal, not_primary
 from repl.attach.blankness import Extents
 from repl.attach.directories import empty_directory, real_path
-from repl.attach.filesystems import Content
 from repl.attach.hole_map import data_extents
-from repl.attach.lifeline import DEAD_AFTER_S
 from repl.attach.machine import Machine
 from repl.attach.mounts import Mount
+from repl.attach.usage import listed, usage_of
 from repl.attach.volumes import Volumes
+from repl.attach.wish import Attempt, Wish
 from repl.errors import Refused, ReplError, UsageError
 
 #: Options that make of mount(8) something else than the mounting of a device, or have it make
@@ -37,27 +36,6 @@ FORBIDDEN_OPTIONS = frozenset(
 )
 UNDO_TIMEOUT_S = 30.0
 POLL_PAUSE_S = 0.1
-
-
-@dataclass(frozen=True, slots=True)
-class Wish:
-    """What `mount` was told."""
-
-    volume: str
-    directory: str
-    mkfs: str = ""
-    options: str = ""
-    promote: bool = False
-    peer_dead: str | None = None
-    dead_after_s: float = DEAD_AFTER_S
-    way: str = ""
-    #: Whether it is as good if the volume is mounted there already.
-    if_needed: bool = False
-
-    @property
-    def command(self) -> str:
-        """The plainest form of this command, to be run again with something more."""
-        return f"replctl mount {self.volume} {shlex.quote(self.directory)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,15 +94,21 @@ class Mounting:
             directory = empty_directory(self._machine, wish.directory)
             role = self._volumes.role(wish.volume)
             if role != "primary" and not wish.promote:
-                raise not_primary(wish.volume, role, f"{wish.command} --promote")
+                raise not_primary(wish.volume, role, wish.command(promote=True))
             promoted = self._promoted(wish, role, undo)
             attachment = self._attached(wish, undo)
-            self._check_no_other_clients(wish, attachment)
+            attempt = Attempt(
+                replace(wish, directory=directory), attachment.device, promoted, attachment.new
+            )
+            self._check_no_other_clients(attempt, attachment)
             with self._guarded(wish.volume):
-                kind, formatted = self._filesystem(wish, attachment, promoted, undo)
-                if not formatted:
-                    filesystems.prepare(self._machine, wish.volume, attachment.device, kind)
-                self._mounted(wish, attachment.device, kind, directory, undo)
+                kind, formatted = self._filesystem(attempt, undo)
+                failed = (
+                    None if formatted else filesystems.check(self._machine, attempt.device, kind)
+                )
+                if failed is not None:
+                    raise diagnosis.check_failed(self._machine, attempt, kind, failed)
+                self._mounted(attempt, kind, undo)
         return Mounted(
             volume=wish.volume,
             directory=directory,
@@ -157,13 +141,12 @@ class Mounting:
         found = self._attachments.find(volume)
         if found is None:
             return
-        mounted = mounts.of_device(self._machine.mounts(), found.device)
-        if mounted:
-            point = mounted[-1].point
+        usage = usage_of(self._machine, found.device)
+        if usage.mounted:
             raise Refused(
-                f"{volume} is mounted already, on {point}.",
+                f"{volume} is mounted already, on {listed([it.point for it in usage.mounted])}.",
                 f"its device {found.device} carries one filesystem for all of this node",
-                f"replctl umount {shlex.quote(point)}",
+                usage.freeing(),
                 code="ALREADY_MOUNTED",
             )
         self._attachments.check_unused(found.device, volume)
@@ -210,22 +193,25 @@ class Mounting:
         if self._attachments.find(volume) is not None:
             self._attachments.detach(volume)
 
-    def _check_no_other_clients(self, wish: Wish, attachment: Attachment) -> None:
+    def _check_no_other_clients(self, attempt: Attempt, attachment: Attachment) -> None:
         """Refuse a volume that others use through its export, such as a virtual machine.
 
         Each of two that have one filesystem mounted overwrites what the other one wrote.
         """
-        pid, volume = attachment.guardian_pid, wish.volume
+        pid, volume = attachment.guardian_pid, attempt.wish.volume
         clients = self._volumes.other_clients(volume, pid, attachment.clients)
         if not clients:
             return
-        detach = "" if attachment.new else f"replctl detach {volume} && "
+        cutting = shell.chain(
+            "" if attachment.new else f"replctl detach {volume}",
+            "" if attempt.promoted else f"replctl demote {volume} --drop-clients",
+            attempt.again(promote=True, mkfs=attempt.wish.mkfs),
+        )
         raise Refused(
             f"{volume} is not mounted: others use its export.",
             f"attached: {', '.join(clients[:8])}; a filesystem that is mounted twice destroys "
             "itself",
-            f"detach them, and run the command again   (or cut them off:  {detach}"
-            f"replctl demote {volume} --drop-clients && {wish.command} --promote)",
+            f"detach them, and run the command again   (or cut them off:  {cutting})",
             code="MOUNT_CLIENTS",
         )
 
@@ -251,65 +237,62 @@ class Mounting:
         if failure is not None:
             raise failure
 
-    def _filesystem(
-        self, wish: Wish, attachment: Attachment, promoted: bool, undo: Undo
-    ) -> tuple[str, bool]:
+    def _filesystem(self, attempt: Attempt, undo: Undo) -> tuple[str, bool]:
         """Return the kind of filesystem to mount, and whether it was made just now."""
-        volume, device = wish.volume, attachment.device
+        volume, device, mkfs = attempt.wish.volume, attempt.device, attempt.wish.mkfs
         extents = partial(data_extents, self._volumes.address(volume), volume)
         progress = partial(self._looking, volume)
         content = filesystems.look_at(self._machine, device, extents, progress)
-        again = f"{wish.command}{' --promote' if wish.promote else ''}"
-        if wish.mkfs:
+        if mkfs:
             if not content.blank:
-                clear = filesystems.clearing(volume, promote=promoted, detach=attachment.new)
-                raise _holds_data(wish, content, again, clear)
-            undo.append(lambda: self._undo_making(volume, device, extents))
-            filesystems.make(self._machine, volume, device, wish.mkfs)
+                raise diagnosis.holds_data(attempt, content)
+            undo.append(lambda: self._undo_making(attempt, extents))
+            failed = filesystems.make(self._machine, device, mkfs)
+            if failed is not None:
+                raise diagnosis.mkfs_failed(attempt, failed)
             # It is whole, and stays.
             undo.pop()
-            return wish.mkfs, True
+            return mkfs, True
         if not content.filesystem:
-            raise Refused(
-                f"{volume} holds no filesystem.",
-                f"it holds {content.other}" if content.other else "it is blank",
-                f"replctl attach {volume}, and use its device"
-                if content.other
-                else f"make one:  {again} --mkfs ext4",
-                code="UNFORMATTED",
-            )
+            raise diagnosis.no_filesystem(self._machine, attempt, content)
         return content.filesystem, False
 
-    def _undo_making(self, volume: str, device: str, extents: Extents) -> None:
+    def _undo_making(self, attempt: Attempt, extents: Extents) -> None:
+        volume = attempt.wish.volume
         # Whatever becomes of the rest, nothing may go on writing when this command has ended.
         self._machine.end_writing()
         found = self._attachments.find(volume)
         if found is None or found.frozen:
             # Nothing can be written to it, and whoever waited for it would wait for ever.
             raise ReplError(f"{volume} may hold a part of a filesystem.", code="MKFS_FAILED")
-        filesystems.unmake(self._machine, volume, device, extents)
+        try:
+            self._machine.zero_out(attempt.device, extents)
+        except OSError as error:
+            raise ReplError(
+                f"{volume} holds a part of a filesystem ({error.strerror or error}); "
+                f"clear it:  {attempt.clearing()}",
+                code="MKFS_FAILED",
+            ) from error
 
     def _looking(self, volume: str, looked_bytes: int, size_bytes: int) -> None:
         looked, size = units.format_size(looked_bytes), units.format_size(size_bytes)
         self._tell(f"{volume} is looked through for data: {looked} of {size}.")
 
-    def _mounted(self, wish: Wish, device: str, kind: str, directory: str, undo: Undo) -> None:
+    def _mounted(self, attempt: Attempt, kind: str, undo: Undo) -> None:
+        wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
         undo.append(lambda: self._undo_mount(device, directory))
         options = ["-o", wish.options] if wish.options else []
-        ran = self._machine.run("mount", "-t", kind, *options, "--", device, directory)
+        with self._machine.watch_kernel_log() as logged:
+            ran = self._machine.run("mount", "-t", kind, *options, "--", device, directory)
         if ran.status:
-            raise ReplError(
-                f"{wish.volume} could not be mounted on {directory}.",
-                ran.complaint,
-                "see what the kernel says:  dmesg | tail",
-                code="MOUNT_FAILED",
-            )
+            raise diagnosis.mount_failed(self._machine, attempt, kind, ran, logged)
         found = mounts.at(self._machine.mounts(), directory)
-        if found is None or found not in mounts.of_device([found], device):
-            self._refuse_other(wish, device, directory, found)
+        if found is None or not stack.bottom(device).carries(found):
+            self._refuse_other(attempt, found)
 
-    def _refuse_other(self, wish: Wish, device: str, directory: str, found: Mount | None) -> None:
+    def _refuse_other(self, attempt: Attempt, found: Mount | None) -> None:
         """Refuse what mount(8) has mounted instead of the device, and take it away again."""
+        wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
         what = f"{found.source} ({found.kind})" if found is not None else "nothing"
         why = f"mount put {what} there instead of {device}"
         if found is not None:
@@ -318,7 +301,7 @@ class Mounting:
         raise ReplError(
             f"{wish.volume} could not be mounted on {directory}.",
             why,
-            f"leave out what does not belong to the filesystem from  --options {wish.options}"
+            f"leave out {wish.options!r}:  {attempt.again(options='')}"
             if wish.options
             else "see what the kernel says:  dmesg | tail",
             code="MOUNT_FAILED",
@@ -362,18 +345,6 @@ def check_options(options: str) -> None:
             f"{', '.join(wrong) or 'a control character'} has no meaning for a volume's device",
             "see which there are:  man 8 mount",
         )
-
-
-def _holds_data(wish: Wish, content: Content, again: str, clear: str) -> Refused:
-    held = content.filesystem or content.other
-    zeroes = f"if nothing on it is needed, fill it with zeroes:  {clear}"
-    why = "it would be overwritten"
-    if content.filesystem:
-        why += "; it may be half made, if the making of it was killed or the power was lost"
-        zeroes = f"mount what is there:  {again}   or, {zeroes}"
-    return Refused(
-        f"No {wish.mkfs} is made on {wish.volume}: it holds {held}.", why, zeroes, code="HOLDS_DATA"
-    )
 
 
 def _undo(steps: Undo) -> list[str]:

@@ -1,4 +1,4 @@
-"""The kernel's table of mounts, parsed. Pure. See proc(5), /proc/pid/mountinfo."""
+"""The kernel's table of mounts, parsed. See proc(5), /proc/pid/mountinfo."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+
+from repl.attach import stack
 
 _OCTAL = re.compile(rb"\\([0-7]{3})")
 
@@ -40,18 +42,24 @@ def at(mounts: Iterable[Mount], point: str) -> Mount | None:
 
 
 def of_device(mounts: Iterable[Mount], path: str) -> list[Mount]:
-    """Return the mounts of a block device."""
-    number = device_number(path)
-    return [mount for mount in mounts if mount.source == path or mount.device == number]
+    """Return the mounts of a block device, of its partitions and of the devices stacked on it."""
+    table = list(mounts)
+    layers = stack.layers(path, table)
+    return [mount for mount in table if any(layer.carries(mount) for layer in layers)]
 
 
-def device_number(path: str) -> str:
-    """Return "major:minor" of a block device; "" if it is not there."""
-    try:
-        number = os.stat(path).st_rdev
-    except OSError:
-        return ""
-    return f"{os.major(number)}:{os.minor(number)}"
+def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:
+    """Return the chosen mounts and all that were mounted on or below them, in the table's order."""
+    found: list[Mount] = []
+    for mount in table:
+        if mount in chosen or any(f"{mount.point}/".startswith(f"{on.point}/") for on in found):
+            found.append(mount)
+    return found
+
+
+def parse_swaps(table: bytes) -> list[str]:
+    """Return the paths in /proc/swaps."""
+    return [_text(line.split()[0]) for line in table.splitlines()[1:]]
 
 
 def _text(field: bytes) -> str:

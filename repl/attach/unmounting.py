@@ -7,18 +7,19 @@ and what a dead guardian has left is cleared away.
 from __future__ import annotations
 
 import contextlib
-import shlex
 import time
 from dataclasses import dataclass
 from functools import partial
 
-from repl.attach import mounts
+from repl.attach import mounts, shell
 from repl.attach.attaching import Attachment, Attachments, frozen_refusal
 from repl.attach.directories import real_path
 from repl.attach.machine import Machine
 from repl.attach.record import still_unmounting
+from repl.attach.usage import listed, usage_of
 from repl.attach.volumes import Volumes
 from repl.errors import Refused, ReplError
+from repl.plain_text import one_line
 
 UNCLAIMED_TIMEOUT_S = 3.0
 POLL_PAUSE_S = 0.05
@@ -53,32 +54,39 @@ class Unmounting:
             return self._umount_leftover(given, directory, demote=demote, force=force)
         volume = attachment.volume
         with self._attachments.locked(volume, force=force):
-            others = [
-                mount.point
-                for mount in mounts.of_device(self._machine.mounts(), attachment.device)
-                if mount.point != directory
-            ]
+            usage = usage_of(self._machine, attachment.device)
+            is_shared = bool(usage.devices) or len(usage.mounted) > 1
             if demote:
-                self._check_demotion(given, attachment, others)
+                # By force, everything on the device is cut off with it.
+                if is_shared and not force:
+                    raise Refused(
+                        f"{volume} cannot be demoted: it is {usage.words}.",
+                        "a secondary serves no device",
+                        usage.demoting(volume),
+                        code="DEVICE_IN_USE",
+                    )
+                self._check_demotion(given, attachment)
             if force:
                 lost = "it was cut off" + (f": {attachment.frozen}" if attachment.frozen else "")
                 self._attachments.detach(volume, force=True)
                 detached = True
             else:
                 if attachment.frozen:
-                    command = f"replctl umount {shlex.quote(given)} --force"
+                    command = f"{_command(given, demote)} --force"
                     raise frozen_refusal(volume, attachment.frozen, command)
-                keep = bool(others) or not (demote or attachment.made_by == "mount")
-                detached, lost = self._umount_in_order(volume, directory, attachment.device, keep)
+                self._unmount(volume, directory, attachment.device, demote)
+                # A directory can have several mounts of the device on top of each other.
+                is_shared = bool(usage_of(self._machine, attachment.device).steps)
+                if not is_shared:
+                    self._await_unclaimed(attachment.device)
+                keep = not demote and (is_shared or attachment.made_by != "mount")
+                detached, lost = self._detach_unless_kept(volume, keep)
             if demote:
                 self._demote(volume, directory)
         return Unmounted(volume, directory, detached, demote, lost)
 
-    def _umount_in_order(
-        self, volume: str, directory: str, device: str, keep: bool
-    ) -> tuple[bool, str]:
-        """Unmount, and detach unless it is kept; return whether it is, and why data was lost."""
-        self._unmount(volume, directory, device)
+    def _detach_unless_kept(self, volume: str, keep: bool) -> tuple[bool, str]:
+        """Return whether the volume is detached now, and why data was lost."""
         found = self._attachments.find(volume)
         if found is None or not found.served:
             return True, "its device was cut off while it was unmounted"
@@ -117,9 +125,10 @@ class Unmounting:
         with self._attachments.locked(volume):
             if demote:
                 dead = Attachment(volume, found.source, "", "mount")
-                self._check_demotion(given, dead, [])
+                self._check_demotion(given, dead)
             if left.works and not force:
-                self._unmount(volume, directory, found.source)
+                self._unmount(volume, directory, found.source, demote)
+                self._await_unclaimed(found.source)
             self._attachments.clear_leftovers(volume, force=force)
             if demote:
                 self._demote(volume, directory)
@@ -127,11 +136,12 @@ class Unmounting:
         return Unmounted(volume, directory, True, demote, lost)
 
     def _at(self, directory: str) -> Attachment | None:
-        found = mounts.at(self._machine.mounts(), directory)
+        table = self._machine.mounts()
+        found = mounts.at(table, directory)
         if found is None:
             return None
         for attachment in self._attachments.all():
-            if mounts.of_device([found], attachment.device):
+            if found in mounts.of_device(table, attachment.device):
                 return attachment
         return None
 
@@ -147,7 +157,7 @@ class Unmounting:
             )
         return Refused(
             f"What is mounted on {given} is not an attached volume.",
-            f"it is {mounted.source} ({mounted.kind})",
+            one_line(f"it is {mounted.source} ({mounted.kind})"),
             self._what_to_unmount(demote),
             code="NOT_MOUNTED",
         )
@@ -158,12 +168,11 @@ class Unmounting:
         for attachment in self._attachments.all():
             volume = attachment.volume
             attached.add(volume)
-            mounted = mounts.of_device(self._machine.mounts(), attachment.device)
-            with_demote = " --demote" if demote else ""
-            after = f" && replctl demote {volume}" if demote else ""
-            commands += [
-                f"replctl umount {shlex.quote(mount.point)}{with_demote}" for mount in mounted
-            ] or [f"replctl detach {volume}{after}"]
+            usage = usage_of(self._machine, attachment.device)
+            if demote:
+                commands.append(usage.demoting(volume))
+            else:
+                commands.append(usage.freeing() or f"replctl detach {volume}")
         if demote:
             # Of a volume that is unmounted and detached already only this is left.
             with contextlib.suppress(ReplError):
@@ -174,21 +183,14 @@ class Unmounting:
         found = "primary or attached" if demote else "attached"
         return f"what is {found} on this node:  " + "   or   ".join(commands[:8])
 
-    def _check_demotion(self, given: str, attachment: Attachment, others: list[str]) -> None:
+    def _check_demotion(self, given: str, attachment: Attachment) -> None:
         """Refuse a demotion that would be refused, before anything is unmounted for its sake."""
         volume = attachment.volume
-        if others:
-            raise Refused(
-                f"{volume} cannot be demoted: it is mounted on {others[0]} too.",
-                "a secondary serves no device",
-                f"replctl umount {shlex.quote(others[0])}",
-                code="DEVICE_IN_USE",
-            )
         self._volumes.role(volume)
         pid = attachment.guardian_pid
         clients = self._volumes.other_clients(volume, pid, attachment.clients)
         if clients:
-            umount = f"replctl umount {shlex.quote(given)}"
+            umount = _command(given, demote=False)
             detach = f"replctl detach {volume} && " if attachment.made_by == "attach" else ""
             raise Refused(
                 f"{volume} cannot be demoted: others use its export too.",
@@ -215,23 +217,32 @@ class Unmounting:
         while self._machine.is_claimed(device) and time.monotonic() < deadline_s:
             time.sleep(POLL_PAUSE_S)
 
-    def _unmount(self, volume: str, directory: str, device: str) -> None:
+    def _unmount(self, volume: str, directory: str, device: str, demote: bool) -> None:
         note = partial(self._attachments.note_unmount, volume, directory)
         ran = self._machine.run("umount", "--", directory, started=note)
         if not ran.status:
-            self._await_unclaimed(device)
             return
-        table = self._machine.mounts()
-        below = [mount.point for mount in table if mount.point.startswith(f"{directory}/")]
+        usage = usage_of(self._machine, device, below=directory)
+        points = [mount.point for mount in usage.mounted]
+        below = [point for point in points if point.startswith(f"{directory}/")]
+        images = [point for point in points if point not in below]
         holders = self._machine.holders([directory])
-        reasons = [f"mounted below it: {', '.join(below[:8])}"] if below else []
-        reasons += [f"in use by {', '.join(holders[:8])}"] if holders else []
+        users = [*holders, *usage.devices]
+        reasons = [f"mounted below it: {listed(below)}"] if below else []
+        reasons += [f"a file in it is mounted on {listed(images)}"] if images else []
+        reasons += [f"in use by {listed(users)}"] if users else []
+        again = _command(directory, demote)
+        advice = shell.chain(*usage.steps, again)
+        if holders or not usage.steps:
+            force = f"or give up what is not written yet:  {again} --force"
+            advice = f"end what uses it, then:  {advice}   ({force})"
         raise Refused(
-            f"{volume} could not be unmounted from {directory}.",
+            f"{volume} could not be unmounted from {one_line(directory)}.",
             "; ".join(reasons) or ran.last_line,
-            f"unmount what is below it, the last one first:  umount {shlex.quote(below[-1])}   "
-            "then run the command again"
-            if below
-            else "end what uses it, and run the command again",
+            advice,
             code="MOUNT_BUSY",
         )
+
+
+def _command(directory: str, demote: bool) -> str:
+    return shell.command("replctl", "umount", directory, *(["--demote"] if demote else []))

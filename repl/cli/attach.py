@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from repl.attach import partitions
 from repl.attach.attaching import Attachments, not_primary
 from repl.attach.lifeline import DEAD_AFTER_S
 from repl.attach.machine import Machine, logs_to_journal
@@ -85,6 +86,7 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
     """Make VOL a block device of this node and print its path.
 
     If it is one already, that path is printed. The volume must be primary here.
+    Its partitions are devices too: PATHp1, PATHp2 and so on.
     """
     here = attachments(session)
     here.check_allowed()
@@ -96,6 +98,7 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
             found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, way or "")
+            partitions.scan(Machine(), found.device)
     if session.as_json:
         session.object(
             {

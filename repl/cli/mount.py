@@ -13,8 +13,9 @@ import click
 
 from repl.attach.filesystems import MAKERS
 from repl.attach.machine import ENDING_SIGNALS, Machine
-from repl.attach.mounting import Mounting, Wish
+from repl.attach.mounting import Mounting
 from repl.attach.unmounting import Unmounting
+from repl.attach.wish import Wish
 from repl.cli import names
 from repl.cli.attach import absolute, attachments, dead_after_option, way_option
 from repl.cli.daemon_volumes import DaemonVolumes
@@ -78,12 +79,6 @@ def mount(
 
     If a step fails, what was done before it is undone.
     """
-    if peer_dead is not None and not promote:
-        raise UsageError(
-            "--peer-dead needs --promote.",
-            "it vouches for a promotion",
-            f"replctl mount {volume} {directory} --promote --peer-dead {peer_dead}",
-        )
     wish = Wish(
         volume,
         directory,
@@ -95,6 +90,10 @@ def mount(
         way or "",
         if_needed,
     )
+    if peer_dead is not None and not promote:
+        raise UsageError(
+            "--peer-dead needs --promote.", "it vouches for a promotion", wish.command(promote=True)
+        )
     if peer_dead is not None:
         write_words(vouching(session, volume, peer_dead))
     with _ended_by_signals():

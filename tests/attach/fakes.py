@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 from repl.attach.attaching import Attachment, Attachments, Leftover, Started
 from repl.attach.blankness import Extents, Progress
+from repl.attach.kernel_log import Message
 from repl.attach.machine import Machine, Ran, tool_missing
 from repl.attach.mounts import Mount
 from repl.attach.processes import ProcessId
@@ -51,6 +53,9 @@ class FakeMachine(Machine):
         self.claimed: set[str] = set()
         self.held_by: list[str] = []
         self.held_elsewhere_by: list[str] = []
+        #: What the kernel logs during a mount.
+        self.logged: list[Message] = []
+        self.swaps: list[str] = []
         self.commands: list[tuple[str, ...]] = []
         self.after: Callable[[str], None] = lambda program: None
 
@@ -106,6 +111,18 @@ class FakeMachine(Machine):
 
     def holders_elsewhere(self, device: str) -> list[str]:
         return list(self.held_elsewhere_by)
+
+    def mounts_elsewhere(self, layers):
+        return []
+
+    def shut_down(self, mount, root=""):
+        """The mounts are made up: nothing of this machine may be shut down in their place."""
+
+    def swap_areas(self):
+        return list(self.swaps)
+
+    def watch_kernel_log(self):
+        return contextlib.nullcontext(self.logged)
 
     def is_claimed(self, device: str) -> bool:
         return device in self.claimed

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from repl.attach.attaching import Attachment
-from repl.attach.mounting import Mounting, Wish
+from repl.attach.mounting import Mounting
 from repl.attach.mounts import Mount
 from repl.attach.unmounting import Unmounting
+from repl.attach.wish import Wish
 from repl.errors import ReplError
 from tests.attach.fakes import (
     DEVICE,

@@ -186,7 +186,7 @@ def test_no_filesystem_is_made_over_data(
     if found is not EXT4:
         stage.diary.clear()
         assert held in stage.refused("UNFORMATTED", promote=True).why
-        assert stage.diary == ATTACHED
+        assert [step for step in stage.diary if step != "partx"] == ATTACHED
 
 
 def test_failed_mkfs_is_told_in_its_words(stage: Stage) -> None:
@@ -194,7 +194,7 @@ def test_failed_mkfs_is_told_in_its_words(stage: Stage) -> None:
     stage.machine.says["mkfs.ext4"] = Ran(1, "mke2fs 1.47\nthe device is too small\n")
     error = stage.refused("MKFS_FAILED", promote=True, mkfs="ext4")
     assert error.why == "mkfs.ext4: the device is too small"
-    assert error.next_step == "choose another kind:  --mkfs xfs"
+    assert error.next_step.endswith(f"  replctl mount r0 '{stage.directory}' --promote --mkfs xfs")
     assert stage.diary == ["promote", "attach", "mkfs.ext4", "zero out", "detach", "demote"]
 
 
@@ -205,7 +205,7 @@ def test_failed_mkfs_is_told_without_its_usage(stage: Stage) -> None:
     stage.machine.says["mkfs.xfs"] = Ran(1, said)
     error = stage.refused("MKFS_FAILED", promote=True, mkfs="xfs")
     assert error.why == "mkfs.xfs: Filesystem must be larger than 300MB."
-    assert error.next_step == "choose another kind:  --mkfs ext4"
+    assert error.next_step.endswith("--promote --mkfs ext4")
 
 
 def test_half_made_filesystem_is_unmade(stage: Stage) -> None:
@@ -252,8 +252,15 @@ def test_what_holds_data_is_cleared_in_the_state_that_the_undoing_leaves(stage: 
 
 
 def test_damaged_filesystem_is_not_mounted(stage: Stage) -> None:
-    stage.machine.says["e2fsck"] = Ran(4, "UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY.")
-    assert "fsck MANUALLY" in stage.refused("FSCK_FAILED", promote=True).why
+    stage.machine.says["e2fsck"] = Ran(
+        4,
+        f"{DEVICE}: Deleted inode 13 has zero dtime.  FIXED.\n{DEVICE}: Unattached inode 12\n\n"
+        f"{DEVICE}: UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY.\n"
+        "\t(i.e., without -a or -p options)",
+    )
+    assert stage.refused("FSCK_FAILED", promote=True).why.startswith(
+        "e2fsck: Unattached inode 12. "
+    )
     assert stage.diary == CHECKED
 
 

@@ -69,7 +69,7 @@ def test_mounts_below_a_filesystem_are_named(stage: Stage) -> None:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.code == "MOUNT_BUSY"
     assert refused.value.why == f"mounted below it: {stage.directory}/a, {stage.directory}/a/b"
-    assert f"  umount '{stage.directory}/a/b'   then" in refused.value.next_step
+    assert refused.value.next_step.startswith(f"umount '{stage.directory}/a/b' && umount ")
     stage.machine.held_by = ["123 (postgres)"]
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import Node, wait_for
+from tests.attached import partition_table
+from tests.daemon import MIB, Node, wait_for
 from tests.e2e.emulated import HOST, EmulatedMachine, GuestFailed
 from tests.pair import Pair
 
@@ -318,6 +319,22 @@ def test_guarded_kernel_device_that_is_cut_off_fails_at_once(scenario: Scenario)
     assert "Input/output error" in error or "Read-only file system" in error
     guest.ask("unmount", MOUNT_POINT)
     wait_for(lambda: not guest.ask("owns_guarded", scenario.device), what="the device is gone")
+
+
+@pytest.mark.slow
+def test_partitions_of_a_kernel_device_go_with_it(scenario, tmp_path):
+    guest, alpha = scenario.guest, scenario.pair.alpha
+    (tmp_path / "table").write_bytes(partition_table(16 * MIB, 16 * MIB))
+    subprocess.run(["nbdcopy", tmp_path / "table", alpha.uri()], check=True, timeout=60)
+    device = guest.ask("attach_guarded", f"{HOST}:{alpha.nbd_port}", "r0")
+    # The driver reads the table at the first open, which `replctl attach` has partx do.
+    guest.ask("open_device", device)
+    guest.ask("close_device")
+    scenario.device = f"{device}p2"
+    scenario.write_files()
+    scenario.stop_and_unmount()
+    guest.ask("detach_guarded", device)
+    assert not guest.ask("exists", f"{device}p1") and not guest.ask("exists", f"{device}p2")
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -14,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.attached import BY_NBDFUSE, attaching_pair, mount_point
-from tests.daemon import MIB, ROOT, Node, wait_for
+from tests.attached import BY_NBDFUSE, attaching_pair, mount_point, shell
+from tests.daemon import MIB, Node, wait_for
 from tests.pair import Pair
 
 SIZE_BYTES = 320 * MIB
@@ -46,19 +45,9 @@ def mkfs(node: Node, kind: str = "ext4", *options: str) -> tuple[str, ...]:
     return ("mount", "r0", str(mount_point(node)), "--mkfs", kind, *options, *BY_NBDFUSE)
 
 
-def run_next(node: Node, error: dict[str, str], folder: Path) -> None:
+def run_next(node: Node, error: dict[str, str]) -> None:
     """Run the command that a refusal ends with, word by word, as a person would."""
-    replctl = folder / "bin" / "replctl"
-    replctl.parent.mkdir(exist_ok=True)
-    program = shlex.join([sys.executable, "-m", "repl.cli.main", "--socket", str(node.control)])
-    replctl.write_text(f'#!/bin/sh\nexec {program} "$@"\n')
-    replctl.chmod(0o755)
-    command = error["next"].rpartition("zeroes:  ")[2]
-    assert command.startswith("D=$(replctl attach r0) && ")
-    path = f"{replctl.parent}:{os.environ['PATH']}"
-    subprocess.run(
-        command, shell=True, check=True, cwd=ROOT, env={**os.environ, "PATH": path}, timeout=60
-    )
+    shell(node, error["next"].rpartition("zeroes:  ")[2])
 
 
 @contextlib.contextmanager
@@ -100,7 +89,7 @@ def test_data_in_the_middle_of_a_volume_is_not_overwritten() -> None:
             backing.seek(offset)
             assert backing.read(len(data)) == data
         # What the refusal advises clears it.
-        run_next(alpha, refused, pair.alpha.folder)
+        run_next(alpha, refused)
         write_in_the_middle(alpha, data, offset)
         # Zeroes that were written are no data.
         write_in_the_middle(alpha, bytes(len(data)), offset)
@@ -138,6 +127,6 @@ def test_what_a_killed_mount_left_half_made_is_cleared_as_advised(tmp_path: Path
             mounting.wait()
         refused = failure(alpha, *mkfs(alpha, "xfs"))
         assert refused["code"] == "HOLDS_DATA" and "half made" in refused["why"]
-        run_next(alpha, refused, tmp_path)
+        run_next(alpha, refused)
         alpha.ctl_ok(*mkfs(alpha, "xfs"))
         alpha.ctl_ok("umount", str(mount_point(alpha)), "--demote")
