@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import select
-import shlex
 import signal
 import subprocess
 import time
@@ -19,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.attach import mounts
+from repl.attach import mounts, usage
 from repl.attach.cutting import cut_off
 from repl.attach.lifeline import DEAD_AFTER_S
 from repl.attach.machine import Machine
@@ -289,15 +288,8 @@ class Attachments:
 
     def check_unused(self, device: str, volume: str) -> None:
         """Raise Refused (DEVICE_IN_USE) if a device is mounted or claimed."""
-        mounted = mounts.of_device(self._machine.mounts(), device) if device else []
-        if mounted:
-            point = mounted[-1].point
-            raise Refused(
-                f"{volume} is mounted on {point}.",
-                f"its device {device} cannot be taken away under a filesystem",
-                f"replctl umount {shlex.quote(point)}",
-                code="DEVICE_IN_USE",
-            )
+        if device:
+            usage.check_unused(self._machine, device, volume)
         if device and self._machine.is_claimed(device):
             unmount = self.unmount_of(volume)
             if unmount is not None:

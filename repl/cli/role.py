@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import time
 from dataclasses import dataclass
 from datetime import datetime
@@ -117,26 +116,27 @@ def _done(session: Session, reply: dict[str, Any], sentence: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Device:
-    """A volume's block device on this node; `mounted_on` is empty if it is not mounted."""
+    """A volume's block device on this node, what uses it, and the command that demotes in order."""
 
     path: str
-    mounted_on: str
+    used: str
+    demoting: str
 
     def __str__(self) -> str:
-        return f"{self.path}, mounted on {self.mounted_on}" if self.mounted_on else self.path
+        return f"{self.path}, {self.used}" if self.used else self.path
 
 
 def _device(session: Session, volume: str) -> _Device | None:
     """Return the device that this node itself has made of the volume, if there is one."""
-    from repl.attach import mounts
     from repl.attach.machine import Machine
+    from repl.attach.usage import usage_of
     from repl.cli.attach import attachments
 
     found = attachments(session).find(volume)
     if found is None:
         return None
-    mounted = mounts.of_device(Machine().mounts(), found.device)
-    return _Device(found.device, mounted[-1].point if mounted else "")
+    usage = usage_of(Machine(), found.device)
+    return _Device(found.device, usage.words, usage.demoting(volume))
 
 
 def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused | None:
@@ -147,13 +147,10 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
     device = _device(session, volume) if refusal.code == "DEMOTE_CLIENTS" else None
     if device is None:
         return None
-    command = f"replctl detach {volume} && replctl demote {volume}"
-    if device.mounted_on:
-        command = f"replctl umount {shlex.quote(device.mounted_on)} --demote"
     return Refused(
         refusal.what,
         f"{refusal.why}; its device on this node is {device}",
-        f"{command}   (or cut all clients off: replctl demote {volume} --drop-clients)",
+        f"{device.demoting}   (or cut all clients off: replctl demote {volume} --drop-clients)",
         code=refusal.code,
     )
 
