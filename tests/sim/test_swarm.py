@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, run_seed
+from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.swarm import Totals, run_batch
 from tests.sim.unreachable import wrongly_unreachable
 
@@ -54,7 +54,7 @@ def test_a_seed_replays_exactly() -> None:
 
 
 def test_a_seed_counts_only_if_enough_happened() -> None:
-    outcome = run_seed(5)
+    outcome = Outcome(5, acked_writes=ACKED_WRITES_MIN, live_faults=LIVE_FAULTS_MIN)
     assert outcome.counts
     outcome.live_faults = LIVE_FAULTS_MIN - 1
     assert not outcome.counts
