@@ -1,7 +1,7 @@
 """Two pretended machines for the README's commands: namespaces joined by a pair of veth devices.
 
 A machine has a network, a mount table, a host name and a process tree of its own. `/run`, `/srv`,
-`/var/lib` and `/etc/repl` are private to it, so that commands may name the paths that a real
+`/var/lib`, `/var/log` and `/etc` are private to it, so that commands may name the paths that a real
 installation uses. Everything hangs on one process, the machine's first: when it ends the kernel
 ends all others in there and takes away the mounts and the network device. It waits on a pipe of
 ours, so that even our own death ends it.
@@ -40,7 +40,7 @@ cp -a /etc/. "$2/etc/" 2>/dev/null || true
 mount --bind "$2/etc" /etc
 mkdir "$2/project"
 mount --bind "$3" "$2/project"
-for folder in /run /srv /var/lib; do mount -t tmpfs -o mode=755 none "$folder"; done
+for folder in /run /srv /var/lib /var/log; do mount -t tmpfs -o mode=755 none "$folder"; done
 [ -e "$3/pyproject.toml" ] || { mkdir -p "$3"; mount --bind "$2/project" "$3"; }
 ip link set lo up
 echo up

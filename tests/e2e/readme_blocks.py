@@ -3,7 +3,7 @@
     <!-- run: alpha -->              the fence's commands run on alpha, must end with status 0
     <!-- run: beta, exit 5 -->       … and must end with exit status 5
     <!-- file: alpha /etc/x.toml --> the fence's text is that file on alpha
-    <!-- crash: alpha -->            no fence: every repld on alpha is killed with SIGKILL here
+    <!-- crash: alpha -->            no fence: alpha crashes and reboots here
 
 Markers are carried out in the order in which they stand. A fence of language `sh` or `bash` is one
 script (`bash -euo pipefail`). In a fence of language `console` the lines that begin with `$ ` are

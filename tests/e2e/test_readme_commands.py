@@ -13,8 +13,13 @@ from tests.e2e.machines import Machine, two_machines
 from tests.e2e.readme_blocks import NODES, Step, steps_of
 from tests.probes import no_network_namespaces
 
-#: Ends the daemon and its workers at once. The brackets keep the pattern from matching itself.
-CRASH = "pkill -KILL -f '[r]epl[d.]'"
+#: What a crash and a reboot leave: no process of ours, no mount of a volume, and an empty /run.
+#: It runs in the machine's own process namespace. The brackets keep pkill from matching itself.
+CRASH = """
+pkill -KILL -f '[r]epl[d.]'
+for point in $(findmnt -rno TARGET | grep -E '^/(srv|run)/'); do umount -l "$point" || true; done
+rm -rf /run/repl
+"""
 
 #: In the order in which somebody reads them.
 PAGES = ("README.md", "docs/operating.md")
@@ -26,6 +31,8 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
     with output.open("a") as said:
         said.write(f"\n--- {page} line {step.line}: {step.kind} on {step.node}\n{step.text}\n---\n")
     if step.kind == "file":
+        folder = Path(step.path).parent
+        assert machine.run(f"test -d {folder}", output).returncode == 0, f"no step makes {folder}"
         machine.write_file(step.path, step.text)
         return
     script = step.text if step.kind == "run" else CRASH
