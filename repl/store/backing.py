@@ -16,13 +16,15 @@ import mmap
 import os
 import stat
 import struct
+import time
 from collections.abc import Sequence
 from typing import NoReturn
 
 from nbdserver.holes import LookForData, next_data, next_data_now
 from nbdserver.lost_writes import LostWrites, write_range_out
+from repl.backing_layers import layers_of
 from repl.errors import ReplError
-from repl.store import fallocate
+from repl.store import fallocate, other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.refusals import in_use, not_a_backing, open_failure
 from repl.store.stamp import BackingKind, Stamp
@@ -35,6 +37,12 @@ NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 ZERO_BYTES = 1 << 20
 #: Buffers that one system call takes (IOV_MAX of Linux).
 BUFFERS_MAX = 1024
+#: How long `open` waits for flock(2). udev holds it while it probes a disk, which it does each
+#: time a writer closes that disk. With USER_WAIT_S this stays below the default worker timeout.
+LOCK_WAIT_S = 5.0
+#: How long `open` waits for any other user, such as a program that udev runs on the device.
+USER_WAIT_S = 0.5
+RETRY_PAUSE_S = 0.02
 
 _BLKSSZGET = 0x1268
 _ZEROES = bytes(ZERO_BYTES)
@@ -76,22 +84,27 @@ class Backing:
         self._has_punched = False
         self._can_zero = True
         self._sync_failed = False
+        self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)
 
     @classmethod
-    def open(cls, path: str, name: str) -> Backing:
+    def open(cls, path: str, name: str, *, wait: bool = True) -> Backing:
         """Open and lock an existing backing for the volume `name`.
 
-        A device that is mounted or otherwise held is refused (O_EXCL). Raises FileNotFoundError,
-        Refused (BACKING_IN_USE), PermissionRefused, ReplError (BACKING_UNREADABLE).
+        A backing that anything else uses is refused, after a short wait unless `wait` is false.
+        Raises FileNotFoundError, Refused (BACKING_IN_USE), PermissionRefused, ReplError
+        (BACKING_UNREADABLE).
         """
+        deadline_s = time.monotonic() + (USER_WAIT_S if wait else 0)
         try:
-            is_block = stat.S_ISBLK(os.stat(path).st_mode)
-            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_EXCL if is_block else 0))
+            while isinstance(opened := _open_unused(path, name), str):
+                if time.monotonic() >= deadline_s:
+                    raise in_use(path, name, opened)
+                time.sleep(RETRY_PAUSE_S)
         except FileNotFoundError:
             raise
         except OSError as error:
             raise open_failure(path, name, error) from error
-        return cls._locked(path, name, fd)
+        return cls._locked(path, name, opened, wait=wait)
 
     @classmethod
     def create(cls, path: str, name: str) -> Backing:
@@ -102,19 +115,20 @@ class Backing:
             raise
         except OSError as error:
             raise open_failure(path, name, error) from error
-        return cls._locked(path, name, fd)
+        return cls._locked(path, name, fd, wait=True)
 
     @classmethod
-    def _locked(cls, path: str, name: str, fd: int) -> Backing:
+    def _locked(cls, path: str, name: str, fd: int, *, wait: bool) -> Backing:
+        deadline_s = time.monotonic() + (LOCK_WAIT_S if wait else 0)
         with contextlib.ExitStack() as undo:
             undo.callback(os.close, fd)
-            mode = os.fstat(fd).st_mode
-            if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
-                raise not_a_backing(path, name)
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                raise in_use(path, name) from error
+            if user := other_users.lock_against_vms(fd):
+                raise in_use(path, name, user)
+            # The descriptor stays open meanwhile: closing it would make udev probe the disk again.
+            while not other_users.try_flock(fd, fcntl.LOCK_EX):
+                if time.monotonic() >= deadline_s:
+                    raise in_use(path, name, "another process has locked it")
+                time.sleep(RETRY_PAUSE_S)
             backing = cls(path, fd)
             undo.pop_all()
             return backing
@@ -175,12 +189,13 @@ class Backing:
     def preadv_cached(self, buffer: bytearray | memoryview, offset: int) -> bool:
         """Fill the buffer if the page cache holds all of it; False, at once, if it does not.
 
-        Where the system cannot tell (no RWF_NOWAIT for this file), the answer is False.
+        Where this Python or this file has no RWF_NOWAIT, the answer is False.
         """
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         try:
-            cached = os.preadv(self._fd, [buffer], offset, os.RWF_NOWAIT) == length
+            flag = self._no_wait_flag
+            cached = flag != 0 and os.preadv(self._fd, [buffer], offset, flag) == length
         except OSError as error:
             if error.errno not in (errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL):
                 raise
@@ -394,10 +409,25 @@ class Backing:
         )
 
 
+def _open_unused(path: str, name: str) -> int | str:
+    """Return a writable descriptor, or a clause that names another user. Raises OSError."""
+    mode = os.stat(path).st_mode
+    if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
+        raise not_a_backing(path, name)
+    if user := other_users.kernel_user(layers_of(path)) or other_users.writing_process(path):
+        return user
+    try:
+        return os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_EXCL if stat.S_ISBLK(mode) else 0))
+    except OSError as error:
+        if error.errno != errno.EBUSY or not stat.S_ISBLK(mode):
+            raise
+        return other_users.device_holder(path)
+
+
 def is_in_use(path: str, name: str) -> bool:
     """Whether another process holds the backing: a look that reads nothing."""
     try:
-        Backing.open(path, name).close()
+        Backing.open(path, name, wait=False).close()
     except OSError:
         return False  # opening the volume says what is wrong with it
     except ReplError as error:

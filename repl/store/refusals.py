@@ -7,18 +7,25 @@ from __future__ import annotations
 
 import errno
 import os
+from shlex import quote
 
 from repl.errors import PermissionRefused, Refused, ReplError
 
 
-def in_use(path: str, name: str) -> Refused:
-    """Another process holds the file locked, or holds the device."""
+def in_use(path: str, name: str, user: str = "") -> Refused:
+    """Something else uses the file or device; `user` is a clause that names it, where known."""
+    user = user or "another process holds it, perhaps an earlier repld that has not ended yet"
     return Refused(
         f"Volume {name} cannot be opened: {path} is in use.",
-        "Another process holds it, perhaps an earlier repld that has not ended yet.",
-        f"See who holds it: fuser -v {path}. The volume opens by itself when that has ended.",
+        _sentence(user),
+        "End that use; the volume then opens by itself. To list the processes that use it: "
+        f"fuser -v {quote(path)}",
         code="BACKING_IN_USE",
     )
+
+
+def _sentence(clause: str) -> str:
+    return f"{clause[:1].upper()}{clause[1:]}."
 
 
 def open_failure(path: str, name: str, error: OSError) -> ReplError:

@@ -1,0 +1,150 @@
+"""Who else uses a backing, and the locks that keep others out.
+
+The kernel protects a block device that is opened with O_EXCL from mounts, swap, LVM and md. It
+does not protect a file, and it lets a loop device or a plain open(2) reach either. Each function
+that looks for a user returns one clause that names it, or an empty string.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import glob
+import os
+import re
+import signal
+import stat
+import struct
+
+from nbdserver.holes import EXT4_MAGIC, ZFS_MAGIC, file_system_magic
+from repl.backing_layers import (
+    Layer,
+    device_node,
+    layers_of,
+    overlap,
+    read_attribute,
+    sysfs_folder,
+)
+
+#: struct flock: type, whence, start, length, pid.
+_FLOCK = struct.Struct("@hhqqi0q")
+#: QEMU does not write to, or resize, an image on which another process has locked these bytes.
+_QEMU_NO_WRITE_BYTE, _QEMU_NO_RESIZE_BYTE = 201, 203
+#: ext4, ZFS, XFS, btrfs, tmpfs. A network filesystem also denies a lease for other reasons.
+_EXACT_LEASES = frozenset({EXT4_MAGIC, ZFS_MAGIC, 0x58465342, 0x9123683E, 0x01021994})
+
+
+def kernel_user(layers: list[Layer], *, writers_only: bool = False) -> str:
+    """Find a loop device or a swap file that overlaps the backing with these layers."""
+    own = {layer.path for layer in layers}
+    for attribute in sorted(glob.glob("/sys/block/loop*/loop/backing_file")):
+        folder = attribute.removesuffix("/loop/backing_file")
+        device = device_node(folder)
+        if device in own or (writers_only and read_attribute(f"{folder}/ro") == "1"):
+            continue
+        if _may_be_one_of(read_attribute(attribute), own) and overlap(layers, layers_of(device)):
+            return f"the loop device {device} is set up on it{_mounted_on(folder)}"
+    for path in _swap_areas():
+        if _may_be_one_of(path, own) and overlap(layers, layers_of(path)):
+            return f"{path} is active as swap"
+    return ""
+
+
+def _may_be_one_of(path: str, own: set[str]) -> bool:
+    """Whether `path` is worth a stat(2), which can hang on an unrelated filesystem."""
+    if path.startswith("/dev/") or os.path.basename(path) in map(os.path.basename, own):
+        return True
+    with contextlib.suppress(OSError):
+        return any(os.stat(each).st_nlink > 1 for each in own)
+    return False
+
+
+def writing_process(path: str) -> str:
+    """Find a process that has the backing open for writing. Call it before opening it so."""
+    if stat.S_ISREG(os.stat(path).st_mode):
+        if not _has_writer(path):
+            return ""
+        return _process_with(path) or "another process has it open for writing"
+    return _process_with(path)
+
+
+def _has_writer(path: str) -> bool:
+    """The kernel denies a read lease while any process, in any namespace, can write the file."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if file_system_magic(fd) in _EXACT_LEASES:
+            # The default signal for a broken lease, SIGIO, would end this process.
+            fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)  # any other error: leases are not available
+    finally:
+        os.close(fd)
+    return False
+
+
+def _process_with(path: str) -> str:
+    target = os.path.realpath(path)
+    for process in glob.glob("/proc/[0-9]*"):
+        for link in glob.glob(f"{process}/fd/*"):
+            with contextlib.suppress(OSError):  # closed meanwhile, or another user's
+                # The mode of the link shows how the file was opened.
+                if os.readlink(link) == target and os.lstat(link).st_mode & stat.S_IWUSR:
+                    program = read_attribute(f"{process}/comm")
+                    pid = os.path.basename(process)
+                    return f"process {pid} ({program}) has it open for writing"
+    return ""
+
+
+def device_holder(path: str) -> str:
+    """Name what holds a block device, or one of its partitions, after O_EXCL was denied."""
+    disk = sysfs_folder(os.stat(path).st_rdev)
+    partitions = [os.path.dirname(each) for each in sorted(glob.glob(f"{disk}/*/partition"))]
+    for folder in (disk, *partitions):
+        if mounted := _mounted_on(folder):
+            return f"{device_node(folder)} is busy{mounted}"
+        for holder in sorted(glob.glob(f"{folder}/holders/*")):
+            name = read_attribute(f"{holder}/dm/name")
+            user = f"/dev/mapper/{name}" if name else device_node(holder)
+            return f"{user} is active on {device_node(folder)}"
+    return "the kernel or another process holds the device, or one that overlaps it, exclusively"
+
+
+def _mounted_on(folder: str) -> str:
+    """Return " and mounted on DIR" if the device with this sysfs folder is mounted."""
+    number = read_attribute(f"{folder}/dev")
+    for line in read_attribute("/proc/self/mountinfo").split("\n"):
+        fields = line.split(" ")
+        if len(fields) > 4 and fields[2] == number:
+            return f" and mounted on {_unescape(fields[4])}"
+    return ""
+
+
+def _swap_areas() -> list[str]:
+    lines = read_attribute("/proc/swaps").split("\n")[1:]
+    return [_unescape(line.split()[0]) for line in lines]
+
+
+def _unescape(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
+
+
+def lock_against_vms(fd: int) -> str:
+    """Keep QEMU from writing to the backing while `fd` is open; find a holder of a record lock."""
+    try:
+        for byte in (_QEMU_NO_WRITE_BYTE, _QEMU_NO_RESIZE_BYTE):
+            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
+        found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        locked = _FLOCK.unpack(found)[0] != fcntl.F_UNLCK
+    except OSError as error:
+        locked = isinstance(error, BlockingIOError)  # any other error: no record locks there
+    return "a virtual machine or another program has locked it" if locked else ""
+
+
+def try_flock(fd: int, mode: int) -> bool:
+    """Take flock(2) in this mode if that needs no wait; return whether it was taken."""
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
