@@ -8,27 +8,38 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from threading import Thread
+from typing import TypeVar
 
 #: How long all backings together may take to be looked at.
 LOOK_S = 2.0
 
 
-def identities(backings: Iterable[str]) -> dict[str, tuple[object, ...]]:
-    """Return what each backing is known by: its path alone if nothing else can be told in time."""
-    found: dict[str, tuple[object, ...]] = {backing: (backing,) for backing in backings if backing}
+Result = TypeVar("Result")
 
-    def look(backing: str) -> None:
-        found[backing] = (backing, *_looked_up(backing))
 
-    threads = [Thread(target=look, args=(backing,), daemon=True) for backing in found]
+def look_at_each(keys: Iterable[str], look: Callable[[str], Result]) -> dict[str, Result]:
+    """Call `look` for each key in parallel; return the results that came within `LOOK_S`."""
+    found: dict[str, Result] = {}
+
+    def store(key: str) -> None:
+        found[key] = look(key)
+
+    threads = [Thread(target=store, args=(key,), daemon=True) for key in keys]
     for thread in threads:
         thread.start()
     deadline_s = time.monotonic() + LOOK_S
     for thread in threads:
         thread.join(max(0.0, deadline_s - time.monotonic()))
     return dict(found)
+
+
+def identities(backings: Iterable[str]) -> dict[str, tuple[object, ...]]:
+    """Return what each backing is known by: its path alone if nothing else can be told in time."""
+    paths = dict.fromkeys(backing for backing in backings if backing)
+    found = look_at_each(paths, _looked_up)
+    return {path: (path, *found.get(path, ())) for path in paths}
 
 
 def _looked_up(backing: str) -> tuple[object, ...]:

@@ -70,6 +70,9 @@ PROOFS = {
     "repl/store/metafile.py::make_volumes_dir": _OPENS,
     "repl/store/metafile.py::sync_dir": _OPENS,
     "repl/store/open.py::_finish_creation": _OPENS,
+    "repl/store/samples.py::Sampler._flush": (
+        "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
+    ),
 }
 
 

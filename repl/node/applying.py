@@ -15,6 +15,7 @@ from functools import cache
 from hashlib import blake2b
 from typing import Final, Protocol
 
+from repl.core.blockmap import BlockMap
 from repl.core.facts import Facts, Maps
 from repl.core.outbox import ApplyJob
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
@@ -65,6 +66,8 @@ class Applier:
         #: The range for which there was no room; probed until there is.
         self._wanted: tuple[int, int] | None = None
         self._told_unreadable = False
+        #: What a comparison could not read. Writes to it are read back; None while there is none.
+        self._unreadable: BlockMap | None = None
 
     @property
     def busy(self) -> bool:
@@ -119,7 +122,9 @@ class Applier:
         jobs, index = self._jobs, 0
         try:
             while index < len(jobs):
-                index = self._apply_run(jobs, index)
+                first, index = index, self._apply_run(jobs, index)
+                if self._unreadable is not None:
+                    self._read_back(jobs[first:index], self._unreadable)
                 if index < len(jobs) and time.monotonic() > until_s:
                     break
         except OSError as error:
@@ -174,6 +179,13 @@ class Applier:
         volume.applied(peer, seq)
         return index + 1
 
+    def _read_back(self, applied: list[ApplyJob], unreadable: BlockMap) -> None:
+        """Let the next sync prove that the disk can read what these jobs have repaired."""
+        for _peer, kind, _seq, offset, length, _flags, _payload in applied:
+            if kind != Type.DIGEST and unreadable.any_in(offset, length):
+                self._backing.read_back_at_sync(offset, length)
+                unreadable.clear(offset, length)
+
     def _compare(self, offset: int, length: int, digests: object) -> bytes:
         """Return one bit per block: set where this copy's digest is not the source's."""
         buffer = bytearray(length)
@@ -192,7 +204,8 @@ class Applier:
         """Fill the buffer; False where an inconsistent copy cannot be read. Raises OSError.
 
         Writing is what mends a bad sector, or a page whose writing failed: a copy that failed at
-        it again would never come back. A disk that loses writes fails the sync before the join.
+        it again would never come back. A disk that loses the new write, or cannot read it back,
+        fails the sync before the join.
         """
         try:
             self._backing.preadv([buffer], offset)
@@ -200,6 +213,12 @@ class Applier:
             mendable = error.errno == errno.EIO and not isinstance(error, DataGone)
             if not mendable or not self._volume.facts.inconsistent:
                 raise
+            if self._unreadable is None:
+                remaining = self._volume.maps.remaining
+                self._unreadable = BlockMap(
+                    remaining.size_bytes, remaining.block_shift, remaining.page_bytes
+                )
+            self._unreadable.mark(offset, len(buffer))
             if not self._told_unreadable:
                 self._told_unreadable = True
                 text = f"the local copy cannot be read at {offset}: {error}"

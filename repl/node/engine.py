@@ -11,6 +11,7 @@ is done and the kernel has taken them for every peer. Decides nothing: the core 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Final, cast
@@ -54,6 +55,8 @@ SLOW_TURN_S: Final = 0.1
 APPLY_SLICE_S = 0.05
 #: How often a disk without room is tried again.
 ROOM_INTERVAL_S = 1.0
+#: How often the backing is checked for a truncation, and for a loop device or swap on it.
+WATCH_INTERVAL_S = 0.5
 
 
 class Engine:
@@ -109,6 +112,7 @@ class Engine:
             volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
         )
         self._room_at_s = 0.0
+        self._watch_at_s = 0.0
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
         self._shown: tuple[object, ...] = ()
@@ -139,7 +143,19 @@ class Engine:
             peer.tick(self.volume.now)
         self._reader.forget_holes()
         self._look_for_room()
+        self._watch_backing()
         self.run()
+
+    def _watch_backing(self) -> None:
+        if self.volume.now >= self._watch_at_s and not self.volume.failed:
+            self._watch_at_s = math.inf  # one at a time: a disk that hangs must not fill the pool
+            self._disk_threads.run(self._backing.refuse_if_disturbed, done=self._on_watched)
+
+    def _on_watched(self, _result: object, error: Exception | None) -> None:
+        self._watch_at_s = self.volume.now + WATCH_INTERVAL_S
+        if error is not None:
+            reason = str(error)
+            self._run_again(lambda: self.volume.disk_failed(reason))
 
     def _look_for_room(self) -> None:
         if self.volume.now < self._room_at_s:
@@ -395,10 +411,12 @@ class Engine:
             self.run()
 
     def _commit(self, commit: Commit) -> None:
-        prepared = self._store.metadata.prepare(commit)
+        closing = commit.facts is not None and commit.facts.clean
+        idle = closing and self.volume.writes.drained and not (self._peers or self._applier.busy)
         self._commit_threads.run(
-            self._store.metadata.carry_out,
-            prepared,
+            self._store.commit,
+            commit,
+            idle,
             done=lambda _result, error: self._committed(commit.number, error),
         )
 
@@ -406,7 +424,7 @@ class Engine:
         if self.closed:
             return  # delivered while closing: the core is not asked any more
         if error is not None:
-            # design §6: a failed metadata sync stops the volume; what it holds is unknown.
+            # A failed metadata sync stops the volume; what it holds is unknown.
             self._on_fatal(f"the metadata cannot be written: {error}")
             return
         self._now()

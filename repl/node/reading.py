@@ -1,7 +1,7 @@
 """Answering what changes nothing: data, holes, statuses and hints.
 
 From the page cache inside the turn, from the disk in a thread. A read that fails is answered by
-nobody: its client sends it again where the data can be read (design §7). Decides nothing.
+nobody: its client sends it again where the data can be read. Decides nothing.
 """
 
 from __future__ import annotations
@@ -100,8 +100,11 @@ class Reader:
         """To be asked before what `answer` read is sent; if so, this copy is failed.
 
         What was in the page cache may have been read ahead from the disk, by anybody, and a write
-        that failed never came there.
+        that failed never came there. A file that was truncated and has grown again reads as zeroes.
         """
+        if self._backing.was_truncated():
+            self._failed(f"read: {self._backing.path} was cut short by another program")
+            return True
         if not self._backing.lost.look():
             return False
         self._failed("read: something could not be written before")
@@ -180,6 +183,8 @@ class Reader:
         if connection is None:
             _release(hold)
             return
+        if error is None and self._backing.was_truncated():
+            error = OSError(f"{self._backing.path} was cut short by another program")
         if error is not None:
             _release(hold)
             failure = error

@@ -17,6 +17,7 @@ import os
 import stat
 import struct
 import time
+from collections import deque
 from collections.abc import Sequence
 from typing import NoReturn
 
@@ -28,6 +29,7 @@ from repl.store import fallocate, other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.refusals import in_use, not_a_backing, open_failure
 from repl.store.stamp import BackingKind, Stamp
+from repl.store.truncation import TruncationMarker
 
 #: The extended attribute with the random id by which a backing file is recognised.
 TAG_ATTRIBUTE = "user.repl.id"
@@ -43,6 +45,8 @@ LOCK_WAIT_S = 5.0
 #: How long `open` waits for any other user, such as a program that udev runs on the device.
 USER_WAIT_S = 0.5
 RETRY_PAUSE_S = 0.02
+#: The offsets of so many of the last writes are remembered, for sampling.
+WRITTEN_OFFSETS_MAX = 32
 
 _BLKSSZGET = 0x1268
 _ZEROES = bytes(ZERO_BYTES)
@@ -62,6 +66,7 @@ class Backing:
         status = os.fstat(fd)
         self.path = path
         self.kind = BackingKind.BLOCK if stat.S_ISBLK(status.st_mode) else BackingKind.FILE
+        #: The bytes that belong to the volume: all of them until `limit_to`.
         self.size_bytes = (
             os.lseek(fd, 0, os.SEEK_END) if self.kind is BackingKind.BLOCK else status.st_size
         )
@@ -85,6 +90,12 @@ class Backing:
         self._can_zero = True
         self._sync_failed = False
         self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)
+        #: Where the last writes began, oldest first. The sampler takes them out.
+        self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
+        self._layers = layers_of(path)
+        self._marker: TruncationMarker | None = None
+        #: (offset, length) of what the next sync reads back from the disk.
+        self._to_read_back: deque[tuple[int, int]] = deque()
 
     @classmethod
     def open(cls, path: str, name: str, *, wait: bool = True) -> Backing:
@@ -133,12 +144,21 @@ class Backing:
             undo.pop_all()
             return backing
 
+    def limit_to(self, size_bytes: int) -> None:
+        """Use only the first `size_bytes`, and notice from now on if they are ever cut short."""
+        assert 0 < size_bytes <= self.size_bytes and self._marker is None
+        self.size_bytes = size_bytes
+        if self.kind is BackingKind.FILE:
+            self._marker = TruncationMarker.place(self._fd, size_bytes)
+
     def fileno(self) -> int:
         """The descriptor, for asking the system about the file."""
         return self._fd
 
     def close(self) -> None:
         """Close the descriptor, and with it the lock. No thread may be inside another method."""
+        if self._marker is not None:
+            self._marker.close()
         self.lost.close()
         os.close(self._fd)
 
@@ -175,13 +195,27 @@ class Backing:
             self._refuse()
 
     def refuse_if_cut_short(self) -> None:
-        """Raise DataGone if the file is shorter than it was: below a later write is a hole then.
+        """Raise DataGone if the backing is, or was, shorter than the volume.
 
-        To be called after a sync, after reading for a peer, and before the last byte is written,
-        which would give the file its size again and leave nothing to tell it by.
+        Call it after a sync and after reading for a peer. Also call it before the last byte is
+        written: without a marker, that write would remove the only evidence.
         """
-        if self.kind is BackingKind.FILE and (end := os.fstat(self._fd).st_size) < self.size_bytes:
+        is_file = self.kind is BackingKind.FILE
+        end = os.fstat(self._fd).st_size if is_file else os.lseek(self._fd, 0, os.SEEK_END)
+        if end < self.size_bytes:
             raise DataGone(errno.EIO, f"{self.path} ends at {end}: it was cut short")
+        if self.was_truncated():
+            raise DataGone(errno.EIO, f"{self.path} was cut short by another program")
+
+    def was_truncated(self) -> bool:
+        """Whether a truncation has removed the marker; cheap enough for each batch of reads."""
+        return self._marker is not None and not self._marker.is_intact()
+
+    def refuse_if_disturbed(self) -> None:
+        """Raise DataGone if the backing was cut short, or the kernel lets another user write it."""
+        self.refuse_if_cut_short()
+        if user := other_users.kernel_user(self._layers, writers_only=True):
+            raise DataGone(errno.EBUSY, f"{self.path} can be written past the replication: {user}")
 
     def _refuse(self) -> NoReturn:
         raise DataGone(errno.EIO, f"something could not be written to {self.path}")
@@ -213,6 +247,7 @@ class Backing:
             self._refuse_old_data()  # as `_refuse_to_fill_up`, without two calls for every write
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
+        self.written_offsets.append(offset)
         if os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
 
@@ -223,6 +258,7 @@ class Backing:
         self._refuse_to_fill_up(offset, length)
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
+        self.written_offsets.append(offset)
         if len(buffers) <= BUFFERS_MAX and os.pwritev(self._fd, buffers, offset) == length:
             return
         # A short write: all of it again, piece by piece. The same bytes at the same place do no
@@ -240,14 +276,44 @@ class Backing:
         """Return when every completed write is durable; after one failure it always fails."""
         if self._sync_failed:
             raise OSError(errno.EIO, f"an earlier sync of {self.path} failed")
+        ranges = []
+        with contextlib.suppress(IndexError):  # two threads may sync at once
+            while True:
+                ranges.append(self._to_read_back.popleft())
         try:
             os.fdatasync(self._fd)
             # Another call on this descriptor may have been told of the failure in its place.
             self._refuse_old_data()
             self.refuse_if_cut_short()
+            for offset, length in ranges:
+                self._read_from_disk(offset, length)
         except OSError:
             self._sync_failed = True
             raise
+
+    def read_back_at_sync(self, offset: int, length: int) -> None:
+        """Make the next sync fail unless the disk can read this range, which was just written."""
+        self._to_read_back.append((offset, length))
+
+    def _read_from_disk(self, offset: int, length: int) -> None:
+        """Read a synced range past the page cache, which would hide a bad sector."""
+        start, end = offset - offset % mmap.PAGESIZE, offset + length
+        try:
+            fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
+        except OSError:  # no direct I/O on this filesystem
+            fd = os.dup(self._fd)
+            os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
+        try:
+            with mmap.mmap(-1, ZERO_BYTES) as aligned, memoryview(aligned) as view:
+                for at in range(start, end, ZERO_BYTES):
+                    pages = -(-min(ZERO_BYTES, end - at) // mmap.PAGESIZE)
+                    with view[: pages * mmap.PAGESIZE] as part:
+                        os.preadv(fd, [part], at)
+        except OSError as error:
+            text = f"{self.path} cannot be read at {offset} even after a write: {error.strerror}"
+            raise DataGone(errno.EIO, text) from error
+        finally:
+            os.close(fd)
 
     def forget_cached(self) -> None:
         """Read from the disk, from now on, what an earlier process may have failed to write.
@@ -302,6 +368,7 @@ class Backing:
         """To be called before the system zeroes a range: it drops what is cached of it first. An
         error would leave what the disk had before the last writes, and so would a power loss,
         although a sync that runs meanwhile has found nothing left to write."""
+        self.written_offsets.append(start)
         write_range_out(self._fd, start, end - start)
 
     def zeroes_fast(self) -> bool:
@@ -310,7 +377,8 @@ class Backing:
             return False
         if not self._has_punched:
             # Beyond the end there is nothing to lose; where holes cannot be made it says so.
-            self._can_punch = fallocate.punch_hole(self._fd, self.size_bytes, ZERO_BYTES)
+            end = max(self.size_bytes, os.fstat(self._fd).st_size)
+            self._can_punch = fallocate.punch_hole(self._fd, end, ZERO_BYTES)
             self._has_punched = True
         return self._can_punch
 
@@ -367,7 +435,9 @@ class Backing:
         found = look(self._fd, self.size_bytes, offset)
         if found is None or found[0] > offset:
             self._refuse_old_data()
-        return found
+        if found is None or found[0] >= self.size_bytes:
+            return None  # a larger backing may hold data behind the volume
+        return found[0], min(found[1], self.size_bytes)
 
     def set_size(self, size_bytes: int) -> None:
         """Give a file that is being created its size, all of it a hole, durably."""

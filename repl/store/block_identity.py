@@ -7,6 +7,9 @@ of order is the disk's serial or world-wide number, with the partition's number 
 from __future__ import annotations
 
 import os
+import re
+
+from repl.backing_layers import layers_of
 
 #: Files below a disk's sysfs folder that hold its identity, the best first.
 _IDENTITY_FILES = ("dm/uuid", "wwid", "device/wwid", "serial", "device/serial", "md/uuid")
@@ -21,6 +24,25 @@ def block_identity(device: int, sysfs: str = "/sys/dev/block") -> str:
             kind = file.rpartition("/")[2]
             return f"{kind}:{text}" + (f":partition-{partition}" if partition else "")
     return ""
+
+
+def attachment_of(path: str, sysfs: str = "/sys/dev/block") -> str:
+    """Return where a block device is attached, in terms that a reboot does not change.
+
+    That is the slot and the offset on the disk, or the file below a loop device. It is weaker than
+    a serial number: another disk can be put into the same slot.
+    """
+    layers = layers_of(path)
+    if not layers:
+        return ""
+    lowest = layers[-1]
+    if len(lowest.key) == 2:
+        return f"inode {lowest.key[1]} at {lowest.start}"
+    disk, _ = _disk_of(lowest.key[0], sysfs)
+    # The kernel numbers controllers and disks in the order in which it finds them.
+    slot = re.sub(r"/(virtio|host|target|ata|nvme|session)[\d:]+", "", os.path.dirname(disk))
+    slot = re.sub(r"/\d+(:\d+:\d+:\d+)(?=/)", r"/\1", slot)
+    return f"{slot} at {lowest.start}"
 
 
 def takes_space_back(device: int, sysfs: str = "/sys/dev/block") -> bool:

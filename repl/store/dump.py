@@ -34,6 +34,7 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
         "serial": loaded.metadata.serial,
         "facts": to_json(loaded.facts),
         "stamp": to_json(loaded.metadata.stamp),
+        "samples": to_json(loaded.metadata.samples),
         "epochs": list(loaded.metadata.epochs),
         "maps": {title: _map_json(bitmap) for title, bitmap in maps.items()},
         "dirty": {peer: _map_json(bitmap) for peer, bitmap in loaded.maps.dirty.items()},
@@ -58,6 +59,7 @@ def dump_text(state_dir: str, name: str) -> str:
         lines.append(f"  {peer['name']}: {fields}")
     lines += ["", "backing"]
     lines += [f"  {key:<18} {_shown(value)}" for key, value in found["stamp"].items()]
+    lines.append(f"  {'samples':<18} {len(found['samples']['pieces'])}")
     lines += ["", "maps"]
     lines += [_map_line(title, bitmap) for title, bitmap in found["maps"].items()]
     lines += [_map_line(f"dirty {peer}", bitmap) for peer, bitmap in found["dirty"].items()]
@@ -80,7 +82,7 @@ def _read(path: str, name: str) -> Loaded:
     try:
         for attempt in range(READ_ATTEMPTS):
             try:
-                loaded = Metadata.load(file, name)
+                loaded = Metadata.load(file, name, path)
             except Refused:
                 if attempt == READ_ATTEMPTS - 1:
                     raise
@@ -89,7 +91,7 @@ def _read(path: str, name: str) -> Loaded:
                 break
         return loaded
     except OSError as error:
-        raise refusals.corrupt_metadata(name, f"reading it failed: {error}") from error
+        raise refusals.corrupt_metadata(name, path, f"reading it failed: {error}") from error
     finally:
         file.close()
 

@@ -18,7 +18,11 @@ from repl.core.facts import Facts, block_shift_for, extent_shift_for
 from repl.store.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+#: Version 1 is read too. Its records have no `samples`.
+FORMAT_VERSION_MIN = 1
+#: What one sample covers. It divides every extent size, so a piece lies under a single intent.
+PIECE_BYTES = 64 << 10
 #: What a disk writes as a whole or not at all; single-sector units rely on it.
 SECTOR_BYTES = 512
 #: Dirty maps that the file has room for. The first release uses one.
@@ -124,6 +128,29 @@ def _page_count(size_bytes: int, shift: int, page_bits_bytes: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
+class Sample:
+    """The checksum of the `PIECE_BYTES` of the backing that begin at `offset`."""
+
+    offset: int
+    crc32c: int
+
+
+@dataclass(frozen=True, slots=True)
+class Samples:
+    """What the backing's content is recognised by (`samples.py`)."""
+
+    #: Oldest first.
+    pieces: tuple[Sample, ...] = ()
+    #: Taken at a clean close after the last write: the samples under intents are current too.
+    sealed: bool = False
+    #: Where a device without a serial number was attached (`block_identity.attachment_of`).
+    attachment: str = ""
+
+
+NO_SAMPLES = Samples()
+
+
+@dataclass(frozen=True, slots=True)
 class Body:
     """What a superblock record says."""
 
@@ -135,6 +162,7 @@ class Body:
     #: By peer slot: the peer's name, empty for a slot that was never used.
     slot_names: tuple[str, ...]
     facts: Facts
+    samples: Samples = NO_SAMPLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,10 +207,13 @@ def decode_superblock(raw: bytes) -> Superblock:
     end = SUPERBLOCK_HEADER_BYTES + length
     if end > len(raw) or crc32c(raw[_CRC_END:end]) != crc:
         raise FormatError("a torn or damaged record (its checksum does not match)")
-    if version != FORMAT_VERSION:
+    if not FORMAT_VERSION_MIN <= version <= FORMAT_VERSION:
         raise OtherVersion(version)
     try:
-        body = from_json(Body, json.loads(raw[SUPERBLOCK_HEADER_BYTES:end]), "body")
+        fields = json.loads(raw[SUPERBLOCK_HEADER_BYTES:end])
+        if version == 1 and isinstance(fields, dict):
+            fields["samples"] = to_json(NO_SAMPLES)
+        body = from_json(Body, fields, "body")
         _check_body(body)
     except (ValueError, RecursionError) as error:
         raise NotUnderstood(f"a whole record that is not understood: {error}") from error
@@ -201,6 +232,9 @@ def _check_body(body: Body) -> None:
         raise FormatError("body.slot_names is not one name for each slot")
     if not {peer.name for peer in body.facts.peers} <= set(used):
         raise FormatError("a peer in body.facts has no slot")
+    for sample in body.samples.pieces:
+        if sample.offset % PIECE_BYTES or sample.offset >= body.facts.size_bytes:
+            raise FormatError("body.samples has an offset that is no piece of the volume")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,10 +1,9 @@
 """The metadata file of one volume: loading it after any crash, and commits that no crash can split.
 
 Owns the order of writes and syncs (FORMAT.md says why each is safe), epochs, serials and peer
-slots. It never decides what a commit holds: the core does. `prepare` belongs to the event loop's
-thread, `carry_out` blocks and runs in another one; one commit at a time is on its way. After a
-failed write or sync nothing is ever written again: what the disk holds is unknown until the next
-load.
+slots. It never decides what a commit holds: the core does. `prepare` only computes, `carry_out`
+blocks; one commit at a time is on its way. After a failed write or sync nothing is ever written
+again: what the disk holds is unknown until the next load.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ from repl.store.format import (
     Marker,
     OtherVersion,
     PageKey,
+    Samples,
     Superblock,
     encode_all_set,
     encode_marker,
@@ -92,7 +92,7 @@ class Prepared:
 
 @dataclass(slots=True)
 class _State:
-    """What the loop's thread knows about the file, as of the last `prepare`."""
+    """What is known about the file, as of the last `prepare`."""
 
     body: Body
     serial: int
@@ -143,15 +143,15 @@ class Metadata:
         )
 
     @classmethod
-    def load(cls, file: MetadataFile, name: str) -> Loaded:
+    def load(cls, file: MetadataFile, name: str, path: str = "") -> Loaded:
         """Read the file back after a close or a crash; writes nothing.
 
         It syncs first: what a crashed process left in the cache would otherwise be read, believed,
         and lost in a later loss of power. Raises Refused (METADATA_CORRUPT, METADATA_FORMAT,
-        METADATA_MISMATCH) and OSError.
+        METADATA_MISMATCH), whose advice names `path`, and OSError.
         """
         file.sync()
-        choice = _choose(file, name)
+        choice = _choose(file, name, path)
         body = choice.superblock.body
         if body.volume != name:
             raise refusals.other_volume(name, body.volume)
@@ -188,6 +188,11 @@ class Metadata:
         return self._state.body.facts
 
     @property
+    def samples(self) -> Samples:
+        """The samples of the backing, as of the last `prepare`."""
+        return self._state.body.samples
+
+    @property
     def epochs(self) -> tuple[int, ...]:
         """The epochs by map id, as of the last `prepare`."""
         return self._state.body.epochs
@@ -201,13 +206,13 @@ class Metadata:
         """Remember the backing by this stamp from the next superblock record on."""
         self._state.body = replace(self._state.body, stamp=stamp)
 
-    def prepare(self, commit: Commit) -> Prepared:
+    def prepare(self, commit: Commit, samples: Samples | None = None) -> Prepared:
         """Turn a commit into what will be written. Call it in the order of the commits' numbers.
 
         Emptied maps get a new epoch; their pages in this very commit are written under it, before
         the superblock. A peer without a slot gets one, as an emptied map, and thereby a superblock
-        record even if the commit brings no facts. Raises ReplError, with nothing changed, when the
-        record does not fit.
+        record even if the commit brings no facts. So do changed `samples`. Raises ReplError, with
+        nothing changed, when the record does not fit.
         """
         state = self._state
         assert commit.number > state.number, (commit.number, state.number)
@@ -222,8 +227,11 @@ class Metadata:
         epochs = tuple(
             epoch + (map_id in emptied) for map_id, epoch in enumerate(state.body.epochs)
         )
-        body = replace(state.body, facts=facts, slot_names=slot_names, epochs=epochs)
-        has_record = commit.facts is not None or bool(emptied)
+        samples = samples or state.body.samples
+        body = replace(
+            state.body, facts=facts, slot_names=slot_names, epochs=epochs, samples=samples
+        )
+        has_record = commit.facts is not None or bool(emptied) or samples != state.body.samples
         serial = state.serial + has_record
         record = _encode_record(Superblock(serial, body)) if has_record else b""
 
@@ -334,7 +342,7 @@ class Loaded:
     metadata: Metadata
 
 
-def _choose(file: MetadataFile, name: str) -> Choice:
+def _choose(file: MetadataFile, name: str, path: str) -> Choice:
     slots_raw = (
         file.pread(superblock_offset(0), SUPERBLOCK_SLOT_BYTES),
         file.pread(superblock_offset(1), SUPERBLOCK_SLOT_BYTES),
@@ -344,7 +352,7 @@ def _choose(file: MetadataFile, name: str) -> Choice:
     except OtherVersion as error:
         raise refusals.other_format(name, error.version, FORMAT_VERSION) from error
     except FormatError as error:
-        raise refusals.corrupt_metadata(name, str(error)) from error
+        raise refusals.corrupt_metadata(name, path, str(error)) from error
 
 
 def _encode_record(superblock: Superblock) -> bytes:

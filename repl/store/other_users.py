@@ -52,10 +52,23 @@ def kernel_user(layers: list[Layer], *, writers_only: bool = False) -> str:
 
 def _may_be_one_of(path: str, own: set[str]) -> bool:
     """Whether `path` is worth a stat(2), which can hang on an unrelated filesystem."""
-    if path.startswith("/dev/") or os.path.basename(path) in map(os.path.basename, own):
+    if path in own or path.startswith("/dev/"):
         return True
+    # Through a bind mount it has the same name; through a hard link it can have any.
+    alias = os.path.basename(path) in map(os.path.basename, own)
     with contextlib.suppress(OSError):
-        return any(os.stat(each).st_nlink > 1 for each in own)
+        alias = alias or any(os.stat(each).st_nlink > 1 for each in own)
+    return alias and not _is_on_fuse(path)
+
+
+def _is_on_fuse(path: str) -> bool:
+    """An attached volume's loop device lies on FUSE, and may be waiting for this very process."""
+    for line in read_attribute("/proc/self/mountinfo").split("\n"):
+        mount, _, filesystem = line.partition(" - ")
+        if filesystem.startswith("fuse"):
+            point = _unescape(mount.split(" ")[4])
+            if path == point or path.startswith(f"{point}/"):
+                return True
     return False
 
 

@@ -1,6 +1,7 @@
 """The sentences with which the store refuses: what, why, and the exact next command.
 
 One function for each reason, so that a reason is worded once. Nothing is decided here.
+A command stands after two spaces, and three spaces separate it from the next alternative.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import errno
 import os
 from shlex import quote
 
+from repl.backing_checks import PathProblem
 from repl.errors import PermissionRefused, Refused, ReplError
+from repl.store.stamp import BackingKind
 
 
 def in_use(path: str, name: str, user: str = "") -> Refused:
@@ -18,7 +21,7 @@ def in_use(path: str, name: str, user: str = "") -> Refused:
     return Refused(
         f"Volume {name} cannot be opened: {path} is in use.",
         _sentence(user),
-        "End that use; the volume then opens by itself. To list the processes that use it: "
+        "End that use; the volume then opens by itself. To list the processes that use it:  "
         f"fuser -v {quote(path)}",
         code="BACKING_IN_USE",
     )
@@ -37,16 +40,21 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
         return PermissionRefused(
             what,
             "The user that runs repld may not read and write there.",
-            f"Allow it, and restart repld. Look at: ls -l {path}",
+            f"Allow it, and restart repld. Look at:  ls -ld {_with_folder(path)}",
         )
     if error.errno == errno.EISDIR:
         return not_a_backing(path, name)
     return Refused(
         what,
         "The system refused to open or make it.",
-        f"Look at: ls -ld {path} {os.path.dirname(path) or '.'}",
+        f"Look at:  ls -ld {_with_folder(path)}",
         code="BACKING_UNREADABLE",
     )
+
+
+def _with_folder(path: str) -> str:
+    paths = (path, os.path.dirname(path) or ".")
+    return " ".join(quote(each) for each in paths if os.path.lexists(each)) or quote(path)
 
 
 def not_a_backing(path: str, name: str) -> ReplError:
@@ -59,67 +67,104 @@ def not_a_backing(path: str, name: str) -> ReplError:
     )
 
 
-def _anew(name: str) -> str:
-    """How a copy is kept whose metadata does not fit it or cannot be read."""
-    return (
-        f"move volumes/{name}.meta in the state directory away, then: replctl volume adopt {name}"
-    )
-
-
-def unknown_backing(name: str, path: str) -> Refused:
-    """A backing that was not made here, and no metadata that knows it."""
+def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
+    """No backing can be opened or created at this path."""
     return Refused(
-        f"The backing {path} of volume {name} is unknown.",
-        "It exists already, and the volume has no metadata that says what it holds.",
-        f"If another node has every write: replctl volume adopt {name} --discard, and this "
-        f"copy is made like that one. If this copy is the good one: replctl volume adopt {name}",
-        code="BACKING_UNKNOWN",
+        f"The backing {path} of volume {name} cannot be used.",
+        _sentence(problem.cause),
+        f"Correct volumes.{name}.backing or what it names, then restart repld. "
+        f"{problem.advice}".rstrip(),
+        code="BACKING_UNREADABLE",
     )
 
 
-def missing_backing(name: str, path: str) -> Refused:
-    """Metadata without its backing: a filesystem that is not mounted, most likely."""
+def _discard(name: str) -> str:
+    return f"replctl volume adopt {name} --discard --confirm {name}"
+
+
+def _move_away(path: str) -> str:
+    return f"mv --backup=numbered {quote(path)} {quote(path + '.old')}"
+
+
+def _keep_replica(name: str, metadata_path: str) -> str:
+    """The command that keeps a replica whose metadata does not fit it or cannot be read."""
+    return f"{_move_away(metadata_path)} && replctl volume adopt {name}"
+
+
+def unknown_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """A backing that was not made here, and no metadata that knows it."""
+    why = "It exists already, and the volume has no metadata that says what it holds."
+    advice = (
+        f"If another node has every write, overwrite this backing:  {_discard(name)}   "
+        f"If this backing holds the data:  replctl volume adopt {name}"
+    )
+    if found_bytes < size_bytes:
+        why += f" It is also too small: {found_bytes} bytes for a volume of {size_bytes}."
+        advice = small_backing(name, path, kind, found_bytes, size_bytes).next_step
+    what = f"The backing {path} of volume {name} is unknown."
+    return Refused(what, why, advice, code="BACKING_UNKNOWN")
+
+
+def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refused:
+    """Metadata without its backing. `problem` is why no file could be created there either."""
+    cause = _sentence(problem.cause) if problem else "Perhaps a filesystem is not mounted."
+    replaced = "put a new one in its place first" if problem else "create a new backing"
     return Refused(
         f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
-        "The volume holds data, so an empty file would be a lost copy. "
-        "Perhaps a filesystem is not mounted.",
-        f"Mount it and restart repld. If the disk was replaced: "
-        f"replctl volume adopt {name} --discard",
+        f"An empty file would be a replica without its data. {cause}",
+        "Mount or connect the disk, and restart repld. If it is lost and another node has every "
+        f"write, {replaced}:  {_discard(name)}",
         code="BACKING_MISSING",
     )
 
 
-def foreign_backing(name: str, path: str, reason: str) -> Refused:
+def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Refused:
     """The backing is another one than the metadata was made for."""
     return Refused(
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
-        f"{reason[:1].upper()}{reason[1:]}.",
-        f"Put the right one in its place and restart repld. If another node has every write: "
-        f"replctl volume adopt {name} --discard. If only this one has, and it was moved here: "
-        f"{_anew(name)}",
+        _sentence(reason),
+        "Put the right one in its place and restart repld. If another node has every write, "
+        f"overwrite this backing:  {_discard(name)}   If only this backing has the data:  "
+        f"{_keep_replica(name, metadata_path)}",
         code="BACKING_FOREIGN",
     )
 
 
-def resized_backing(name: str, path: str, found_bytes: int, size_bytes: int) -> Refused:
-    """The backing had the volume's size and has another one now."""
+def _replace_small(name: str, path: str, kind: BackingKind) -> str:
+    if kind is BackingKind.BLOCK:
+        return f"enlarge or replace the device, then:  {_discard(name)}"
+    if os.path.islink(path):
+        return f"enlarge or replace {os.path.realpath(path)}, then:  {_discard(name)}"
+    return f"replace the file:  {_move_away(path)} && {_discard(name)}"
+
+
+def shrunk_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """The backing held the volume and is too small for it now."""
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
-        "It had the volume's size, and was cut short, extended or replaced since.",
-        "Put the right one in its place and restart repld. If it was cut short, do not make it "
-        "longer, since what it held there is lost: move it away, then: "
-        f"replctl volume adopt {name} --discard",
+        "It was cut short or replaced. Making it longer does not bring the data back.",
+        "Put the right one in its place and restart repld. If another node has every write, "
+        + _replace_small(name, path, kind),
         code="BACKING_SIZE",
     )
 
 
-def backing_size(name: str, path: str, found_bytes: int, size_bytes: int) -> Refused:
-    """A backing that is to be adopted is larger or smaller than the volume."""
+def small_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """A backing that is to be adopted is smaller than the volume."""
+    keep = f"To keep its data, enlarge it, or set volumes.{name}.size to at most {found_bytes}."
+    if kind is BackingKind.FILE:
+        grow = f"truncate --size={size_bytes} {quote(path)}"
+        keep = f"If it holds the data:  {grow} && replctl volume adopt {name}  "
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
-        "A backing has exactly its volume's size.",
-        f"If it holds the volume's data: set volumes.{name}.size to {found_bytes} on every node. "
-        f"If it may be overwritten: move it away, then: replctl volume adopt {name} --discard",
+        "A backing must be at least as large as its volume.",
+        f"{keep} If another node has every write, {_replace_small(name, path, kind)}",
         code="BACKING_SIZE",
     )
 
@@ -140,18 +185,8 @@ def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refuse
         f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
         f"It remembers what each of these lacks: {', '.join(peer_names)}.",
         "Take a peer out of the configuration. To forget the earlier ones by a full copy from "
-        f"another node: replctl volume adopt {name} --discard",
+        f"another node:  {_discard(name)}",
         code="METADATA_MISMATCH",
-    )
-
-
-def no_folder(name: str, path: str, folder: str) -> ReplError:
-    """The folder of a backing that is to be made does not exist."""
-    return ReplError(
-        f"The backing {path} of volume {name} cannot be made.",
-        f"There is no folder {folder}. Perhaps a filesystem is not mounted.",
-        f"Mount it, or: mkdir -p {folder}; then restart repld.",
-        code="BACKING_UNREADABLE",
     )
 
 
@@ -170,20 +205,19 @@ def adopt_not_needed(name: str) -> Refused:
     return Refused(
         f"Volume {name} needs no adoption.",
         "Its metadata exists and already says what its copy holds.",
-        f"To promote this copy: replctl promote {name}. To have it overwritten by another node's: "
-        f"replctl volume adopt {name} --discard",
+        f"To promote this replica:  replctl promote {name}   To overwrite it with another node's:  "
+        f"{_discard(name)}",
         code="ADOPT_NOT_NEEDED",
     )
 
 
-def corrupt_metadata(name: str, clause: str) -> Refused:
+def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
     """The metadata is damaged beyond what a crash can do."""
     return Refused(
         f"The metadata of volume {name} cannot be trusted.",
-        f"{clause[:1].upper()}{clause[1:]}.",
-        f"If another node has every write, as one that was in sync until this one stopped: "
-        f"replctl volume adopt {name} --discard (this copy is then overwritten). If only this one "
-        f"has: {_anew(name)}",
+        _sentence(clause),
+        f"If another node has every write, overwrite this replica:  {_discard(name)}   "
+        f"If only this replica has the data:  {_keep_replica(name, metadata_path)}",
         code="METADATA_CORRUPT",
     )
 
@@ -192,7 +226,7 @@ def other_format(name: str, found_version: int, version: int) -> Refused:
     """The metadata was written by a program with another format."""
     return Refused(
         f"The metadata of volume {name} has format version {found_version}.",
-        f"This program reads and writes format version {version} only.",
+        f"This program reads format versions 1 to {version}.",
         "Run the version of repld that wrote it.",
         code="METADATA_FORMAT",
     )

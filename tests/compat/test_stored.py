@@ -1,13 +1,19 @@
 """Metadata that the last release wrote opens whole, and daemons serve the volume from it."""
 
 import gzip
+import itertools
 import json
 import os
+import random
+from dataclasses import replace
 
 import pytest
 
+from repl.core.outbox import Commit
 from repl.store.backing import TAG_ATTRIBUTE
 from repl.store.dump import dump_json
+from repl.store.format import Sample, Samples
+from repl.store.metadata import Metadata
 from repl.store.open import open_store
 from repl.store.record_json import to_json
 from tests.compat.make_stored import SIZE_BYTES, STORED, write
@@ -15,6 +21,7 @@ from tests.daemon import MIB, VolumeSpec, wait_for
 from tests.libnbd import load
 from tests.pair import Pair
 from tests.released import released_tree
+from tests.store.power_loss_disk import PowerLossDisk
 
 #: State → the first offsets of alpha's intents, and of its dirty bitmap for beta.
 STATES = {
@@ -117,18 +124,32 @@ def test_daemons_serve_the_stored_volume(pair, state):
     assert all("METADATA_DAMAGED" not in node.log_text() for node in pair.nodes)
 
 
+@pytest.mark.parametrize("state", STATES)
+def test_a_power_loss_during_the_migration_leaves_the_old_record_or_the_new(state):
+    disk = PowerLossDisk(stored(state, "alpha.meta"))
+    before = Metadata.load(disk, "r0")
+    facts = replace(before.facts, clean=False, boot_id="after the upgrade")
+    samples = Samples((Sample(0, 1),))
+    before.metadata.carry_out(before.metadata.prepare(Commit(1, facts), samples))
+    outcomes = set()
+    for steps, seed in itertools.product(range(len(disk.log) + 1), range(8)):
+        after = Metadata.load(disk.cut_after(steps, random.Random(seed)), "r0")
+        outcomes.add((after.facts, after.metadata.samples))
+        assert list(after.maps.intents.runs()) == list(before.maps.intents.runs())
+        assert list(after.maps.dirty["beta"].runs()) == list(before.maps.dirty["beta"].runs())
+    assert outcomes == {(before.facts, Samples()), (facts, samples)}
+
+
 @pytest.mark.slow
-def test_an_upgrade_can_be_rolled_back_and_repeated(pair):
-    """The release opens what this version wrote, and its writes cause no false refusal later."""
-    for node in pair.nodes:
-        restore("clean", node)
-    current = pair.alpha.root
-    for step, root in enumerate((current, released_tree(), current)):
-        for node in pair.nodes:
-            node.root = root
-        pair.start()
-        serve_from_alpha(pair)
-        write(pair.alpha, f"step {step}", *range(0, SIZE_BYTES, MIB))
-        pair.assert_copies_equal()
-        pair.alpha.ctl_ok("demote", "r0")
-        assert [pair.alpha.stop(), pair.beta.stop()] == [0, 0]
+def test_the_release_refuses_migrated_metadata_and_leaves_it_alone(pair):
+    node = pair.alpha
+    restore("clean", node)
+    node.start()
+    node.wait_open()
+    assert node.stop() == 0
+    metadata = node.state_dir / "volumes" / "r0.meta"
+    migrated = metadata.read_bytes()
+    node.root = released_tree()
+    node.start()
+    assert node.wait_closed()["problem"]["code"] == "METADATA_FORMAT"
+    assert metadata.read_bytes() == migrated

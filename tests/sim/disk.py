@@ -51,6 +51,11 @@ class SectorDisk:
     def unsynced_sectors(self) -> int:
         return len(self._unsynced)
 
+    @property
+    def unsynced_places(self) -> list[int]:
+        """The offsets of the sectors that a loss of power can change."""
+        return [place for place, versions in self._unsynced.items() if len(set(versions)) > 1]
+
     def check(self, operation: Operation) -> None:
         """Raise `OSError` if this operation fails now."""
         if operation in self.failing:

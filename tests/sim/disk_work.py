@@ -9,7 +9,7 @@ import errno
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.outbox import ApplyJob, Commit, CopyJob, DiskJob
+from repl.core.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
 from repl.core.states import Phase
 from repl.core.volume import Volume
 from repl.node.applying import Applier, digests_of
@@ -19,6 +19,7 @@ from repl.store.iothreads import IoThreads
 from repl.store.metadata import Metadata
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES, Operation
+from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
@@ -49,6 +50,9 @@ class _Backing:
     def preadv(self, buffers: list[bytearray], offset: int) -> None:
         (buffer,) = buffers
         buffer[:] = self._node.data.pread(offset, len(buffer))
+
+    def read_back_at_sync(self, offset: int, length: int) -> None:
+        """A simulated disk can read whatever it has synced."""
 
     def _take_room(self, offset: int, length: int) -> None:
         """On a full disk only blocks that exist can be written."""
@@ -139,6 +143,11 @@ class DiskWork:
         self._block_bytes = 1 << volume.maps.remaining.block_shift
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
+        intents = volume.maps.intents
+        self._intent_pages = {
+            page_no: int.from_bytes(intents.page(page_no), "little")
+            for page_no in intents.set_pages()
+        }
         #: Chunks that were read for a resync and are not sent yet.
         self.ready: dict[int, bytes] = {}
 
@@ -146,6 +155,7 @@ class DiskWork:
 
     def commit(self, commit: Commit) -> None:
         """Begin a commit."""
+        self._check_cleared_intents(commit)
         prepared = self._metadata.prepare(commit)
         recorder = _Recorder()
         file, self._metadata._file = self._metadata._file, recorder
@@ -162,6 +172,21 @@ class DiskWork:
             self._node.laws.check_bound(core.intents.limit)
         self._bounded = bounded
         self._commit_step(commit, recorder.steps, 0)
+
+    def _check_cleared_intents(self, commit: Commit) -> None:
+        """The store samples what a commit takes out of the intents, so that must be durable."""
+        node, intents = self._node, self._node.core.maps.intents
+        for page in commit.pages:
+            if page.map is not MapName.INTENTS:
+                continue
+            bits = int.from_bytes(page.bits, "little")
+            cleared = self._intent_pages.get(page.page_no, 0) & ~bits
+            self._intent_pages[page.page_no] = bits
+            for place in node.data.unsynced_places if cleared else ():
+                bit = (place >> intents.block_shift) - page.page_no * intents.page_bytes * 8
+                if bit >= 0 and cleared >> bit & 1:
+                    text = f"{node.name} clears the intent over {place}, which is not durable"
+                    raise Violation(Rule.DIRTY, text)
 
     def _commit_step(
         self, commit: Commit, steps: list[tuple[int, bytes] | None], index: int

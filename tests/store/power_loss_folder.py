@@ -106,7 +106,11 @@ class PowerLossFolder:
             is_new = flags & os.O_CREAT and not os.path.lexists(path)
             fd = open_file(path, flags, mode)
             if is_new:
-                self._named(path, self._add(path))
+                try:
+                    self._named(path, self._add(path))
+                except Killed:
+                    os.close(fd)  # as the end of a process does
+                    raise
             return fd
 
         def renamed(old: str, new: str) -> None:

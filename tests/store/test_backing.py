@@ -76,6 +76,14 @@ def test_short_reads_and_writes_are_completed(
     assert b"".join(buffers) == b"0123456789abcdef"
 
 
+def test_a_python_without_rwf_nowait_leaves_every_read_to_a_thread(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "RWF_NOWAIT")
+    (tmp_path / "r0.img").write_bytes(b"data")
+    with contextlib.closing(Backing.open(str(tmp_path / "r0.img"), "r0")) as backing:
+        assert not backing.preadv_cached(bytearray(4), 0)
+        assert read(backing, 0, 4) == b"data"
+
+
 def test_a_range_beyond_the_end_is_our_bug(image: Backing) -> None:
     with pytest.raises(AssertionError):
         image.pwritev([b"xx"], SIZE_BYTES - 1)

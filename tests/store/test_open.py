@@ -149,16 +149,45 @@ def test_metadata_without_its_backing_is_refused_and_nothing_is_made(site: Site)
     assert site.refusal(site.open).code == "BACKING_MISSING"
 
 
-@pytest.mark.parametrize("size_bytes", [0, 4096, SIZE_BYTES - 1, SIZE_BYTES + 1])
-def test_a_backing_of_another_size_is_refused(site: Site, size_bytes: int) -> None:
+@pytest.mark.parametrize("size_bytes", [0, 4096, SIZE_BYTES - 1])
+def test_a_backing_that_is_too_small_is_refused(site: Site, size_bytes: int) -> None:
     site.use()
     os.truncate(site.image, size_bytes)
-    refusal = site.refusal(site.open)
-    assert refusal.code == "BACKING_SIZE"
-    # As is advised: made longer, it would pass for a good copy.
-    assert "move it away, then: replctl volume adopt r0 --discard" in refusal.next_step
-    site.image.rename(site.root / "away")
-    assert site.adopt(discard=True).facts.fresh
+    assert site.refusal(site.open).code == "BACKING_SIZE"
+
+
+@pytest.mark.parametrize("adopted", [False, True])
+def test_a_larger_file_serves_at_the_volumes_size_and_keeps_its_tail(site: Site, adopted: bool):
+    if not adopted:
+        site.use()
+    with site.image.open("ab") as image:
+        image.truncate(SIZE_BYTES + 4096)
+        image.write(b"tail" * 1000)
+    store = site.adopt(discard=False) if adopted else site.open()
+    assert ("BACKING_LARGER" in dict(store.warnings)) == adopted
+    backing = store.backing
+    assert backing.size_bytes == SIZE_BYTES
+    assert backing.zeroes_fast()
+    backing.punch(0, SIZE_BYTES)
+    assert backing.next_data(0) is None
+    backing.pwrite(b"last", SIZE_BYTES - 4)
+    assert backing.next_data(SIZE_BYTES - 4096) == (SIZE_BYTES - 4096, SIZE_BYTES)
+    backing.sync()
+    assert site.image.read_bytes()[SIZE_BYTES + 4096 :] == b"tail" * 1000
+
+
+@pytest.mark.parametrize("discard", [None, True])
+@pytest.mark.parametrize("name", ["sbd1", "disk/by-id/mistyped"])
+def test_no_file_is_made_in_dev(site: Site, name: str, discard: bool | None) -> None:
+    path = Path(f"/dev/{name}-{os.getpid()}")
+    arguments = (site.state_dir, "r0", SIZE_BYTES, str(path), (), lambda: 1)
+    call = partial(adopt_store, discard=True) if discard else open_store
+    try:
+        refusal = site.refusal(lambda: call(*arguments))
+        assert refusal.code == "BACKING_UNREADABLE" and "no device" in refusal.why
+        assert not path.exists()
+    finally:
+        path.unlink(missing_ok=True)
 
 
 def test_a_file_made_anew_in_the_backings_place_is_refused(site: Site) -> None:

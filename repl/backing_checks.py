@@ -1,0 +1,138 @@
+"""What is wrong or risky about a backing's path, found without opening the backing.
+
+`replctl config check` and the store use the same checks, so they name the same cause.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import stat
+from dataclasses import dataclass
+from pathlib import PurePath
+from shlex import quote
+
+from repl.backing_layers import device_bytes, layers_of, read_attribute
+
+UDEV_DATABASE = "/run/udev/data"
+_RAM_FILESYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "hugetlbfs"})
+_RAM_DEVICES = ("/dev/ram", "/dev/zram")
+
+
+@dataclass(frozen=True, slots=True)
+class PathProblem:
+    """Why a path cannot be a backing, and the command that helps, if there is one."""
+
+    cause: str
+    advice: str = ""
+
+
+def path_problem(path: str) -> PathProblem | None:
+    """Return why no backing can be opened or created at `path`. Raises PermissionError."""
+    try:
+        mode = os.stat(path).st_mode
+    except FileNotFoundError:
+        return _absent_problem(path)
+    except PermissionError:
+        raise
+    except OSError as error:
+        return PathProblem(f"{path} cannot be reached: {error.strerror}")
+    if stat.S_ISDIR(mode):
+        return PathProblem(f"{path} is a folder; name a file in it, or a block device")
+    if stat.S_ISREG(mode) and _is_under_dev(path):
+        return PathProblem(f"{path} is a regular file in /dev, not a device", _LIST_DEVICES)
+    if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
+        return PathProblem(f"{path} is neither a regular file nor a block device")
+    return None
+
+
+_LIST_DEVICES = "To list the devices:  lsblk --paths"
+
+
+def _absent_problem(path: str) -> PathProblem | None:
+    if _is_under_dev(path):
+        return PathProblem(f"there is no device {os.path.realpath(path)}", _LIST_DEVICES)
+    if os.path.islink(path):
+        return PathProblem(f"{path} is a link to {os.readlink(path)}, which does not exist")
+    folder = os.path.dirname(path) or "."
+    if os.path.isdir(folder):
+        return None
+    for part in PurePath(folder).parts:
+        if part.startswith(("~", "$")):
+            return PathProblem(f"{part} is not expanded in the configuration; write the full path")
+    return PathProblem(
+        f"there is no folder {folder}",
+        f"If it is on a filesystem of its own, mount that. Otherwise:  mkdir -p {quote(folder)}",
+    )
+
+
+def _is_under_dev(path: str) -> bool:
+    real = os.path.realpath(path)
+    return real.startswith("/dev/") and not real.startswith(("/dev/shm/", "/dev/hugepages/"))
+
+
+def size_of(path: str) -> int | None:
+    """Return the size of a file or block device; None if it is absent or shows none."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return device_bytes(status.st_rdev) if stat.S_ISBLK(status.st_mode) else status.st_size
+
+
+def ram_warning(what: str, path: str) -> str:
+    """Return a warning if `path`, which need not exist yet, is kept in RAM; else ""."""
+    existing = os.path.realpath(path)
+    while not os.path.exists(existing):
+        existing = os.path.dirname(existing)
+    layers = layers_of(existing)
+    if not layers:
+        return ""
+    lowest = layers[-1]
+    if len(lowest.key) == 1:
+        medium = lowest.path if lowest.path.startswith(_RAM_DEVICES) else ""
+    else:
+        medium = _ram_filesystem(lowest.key[0])
+    return f"{what} {path} is in RAM ({medium}): a reboot erases it" if medium else ""
+
+
+def _ram_filesystem(device: int) -> str:
+    number = f"{os.major(device)}:{os.minor(device)}"
+    for line in read_attribute("/proc/self/mountinfo").split("\n"):
+        mount, _, filesystem = line.partition(" - ")
+        if mount.split(" ")[2:3] == [number]:
+            kind, source, *_ = filesystem.split(" ")
+            if kind in _RAM_FILESYSTEMS:
+                return kind
+            return source if source.startswith(_RAM_DEVICES) else ""
+    return ""
+
+
+def udev_warning(path: str) -> str:
+    """Return a warning if udev manages this device and does not hide its content; else ""."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ""
+    if not stat.S_ISBLK(status.st_mode):
+        return ""
+    number = f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+    entry = read_attribute(f"{UDEV_DATABASE}/b{number}")
+    if not entry or "E:REPL_BACKING=1" in entry.split("\n"):
+        return ""
+    return (
+        f"this host may activate LVM or md inside {path} and write past the replication. "
+        "Install deploy/udev/63-repl-hide.rules, and add this line to "
+        f'/etc/udev/rules.d/63-repl-backings.rules:  {_udev_match(path)}, ENV{{REPL_BACKING}}="1"'
+    )
+
+
+def _udev_match(path: str) -> str:
+    node = os.path.realpath(path)
+    links = (path, *sorted(glob.glob("/dev/disk/by-id/*")), *glob.glob("/dev/disk/by-path/*"))
+    for link in links:
+        # The link of a physical volume is named after the content, which the rule hides.
+        stable = link.startswith("/dev/") and "/lvm-pv-uuid-" not in link
+        if stable and link != node and os.path.realpath(link) == node:
+            return f'SYMLINK=="{link.removeprefix("/dev/")}"'
+    return f'KERNEL=="{os.path.basename(node)}"'

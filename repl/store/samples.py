@@ -1,0 +1,220 @@
+"""Checksums of a few pieces of the backing, by which its content is recognised at the next start.
+
+A tag or a serial number does not show that a backing was restored from an older image, and many
+virtual disks have no serial number. FORMAT.md, "Samples", has the rules and why no crash can make
+the right disk fail them.
+
+Invariant: a stored sample outside the stored write intents equals the durable content of its
+piece. A sample under an intent may be out of date, unless the record is `sealed`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cache
+
+from crc32c import crc32c
+
+from repl.core.blockmap import BlockMap
+from repl.core.facts import Facts
+from repl.core.outbox import Commit, MapName
+from repl.store.backing import Backing
+from repl.store.format import PIECE_BYTES, Sample, Samples
+
+#: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
+#: volume is sampled too.
+HEADER_OFFSETS = (0, PIECE_BYTES, 1 << 20)
+#: Pieces spread over a backing that has neither a tag nor a serial number.
+SPREAD_PIECES = 64
+#: Recently written pieces that are sampled. As many again are kept because they are not zeroes.
+RECENT_PIECES = 8
+#: Written pieces that wait for their intent to be cleared; the oldest are forgotten.
+PENDING_PIECES_MAX = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """How a backing compares with the stored samples. Unreadable pieces are not counted."""
+
+    #: Offsets of the pieces that differ although no write can have changed them.
+    changed: tuple[int, ...]
+    equal: int
+    #: Whether a piece that is not all zeroes is equal: evidence that this is the right disk.
+    recognised: bool
+
+
+class Sampler:
+    """Keeps the samples of one backing true across commits. Use it from one thread at a time."""
+
+    def __init__(
+        self, backing: Backing, stored: Samples, facts: Facts, intents: BlockMap, *, spread: bool
+    ) -> None:
+        """`facts` and `intents` are as stored; `spread` is for a backing without an identity."""
+        self._backing = backing
+        self._stored = stored
+        self._facts = facts
+        #: The intents as they are on disk; the core's own bitmap is ahead of that.
+        self._intents = intents.copy()
+        self._spread = spread
+        self._fixed = _fixed_offsets(backing.size_bytes, spread=spread)
+        #: Offset → checksum, oldest first.
+        self._checksums = {sample.offset: sample.crc32c for sample in stored.pieces}
+        #: Offsets of written pieces that have no current sample, oldest first.
+        self._pending: dict[int, None] = {}
+        self._started = False
+
+    def compare(self) -> Comparison:
+        """Read the sampled pieces and compare them. Call it before the first commit."""
+        changed, equal, recognised = [], 0, False
+        for offset, stored in self._checksums.items():
+            found = self._read(offset)
+            if found == stored:
+                equal += 1
+                recognised = recognised or not self._is_blank(offset, found)
+            elif found is not None and (self._stored.sealed or not self._is_marked(offset)):
+                changed.append(offset)
+        return Comparison(tuple(changed), equal, recognised)
+
+    def forget(self) -> None:
+        """Drop all samples; the next commit takes new ones."""
+        self._checksums.clear()
+
+    def samples_for(self, commit: Commit, *, idle: bool) -> Samples:
+        """Return the samples to store with this commit. May read and sync the backing.
+
+        `idle` promises that no write is in flight or waiting. A clean close is sealed only then.
+        """
+        before, self._facts = self._facts, commit.facts or self._facts
+        self._note_writes()
+        previous = self._apply_intents(commit)
+        seal = idle and self._facts.clean and self._flush()
+        adopted = before.fresh and not self._facts.fresh
+        due: list[int] = []
+        if previous is not None or seal:
+            was_marked = previous or self._intents
+            known = (*self._fixed, *self._checksums)
+            due += [offset for offset in known if was_marked.any_in(offset, 1)]
+            due += [offset for offset in self._pending if seal or not self._is_marked(offset)][
+                -RECENT_PIECES:
+            ]
+        if adopted:
+            # The operator has declared the present content to be the data, and it is synced.
+            due += (*self._fixed, *self._checksums)
+        if not self._started:
+            self._started = True
+            missing = [offset for offset in self._fixed if offset not in self._checksums]
+            # No intent covers an image that was copied into place, and it may not be durable yet.
+            if missing and (before.known_zeroes or not before.fresh or self._flush()):
+                due += missing
+        self._take(offset for offset in due if seal or not self._is_marked(offset))
+        if self._spread and self._pending:
+            self._take_early_evidence()
+        if due or self._stored.sealed != seal or len(self._checksums) != len(self._stored.pieces):
+            pieces = tuple(Sample(*item) for item in self._checksums.items())
+            self._stored = replace(self._stored, pieces=pieces, sealed=seal)
+        return self._stored
+
+    def _note_writes(self) -> None:
+        written = self._backing.written_offsets
+        for _ in range(len(written)):
+            offset = written.popleft() // PIECE_BYTES * PIECE_BYTES
+            self._pending.pop(offset, None)
+            self._pending[offset] = None
+        while len(self._pending) > PENDING_PIECES_MAX:
+            del self._pending[next(iter(self._pending))]
+
+    def _apply_intents(self, commit: Commit) -> BlockMap | None:
+        """Follow the commit's intents. If it clears any, return the bitmap as it was before."""
+        intents = self._intents
+        pages = [page for page in commit.pages if page.map is MapName.INTENTS]
+        emptied = (MapName.INTENTS, "") in commit.emptied
+        shrunk = [
+            page.page_no
+            for page in pages
+            if int.from_bytes(intents.page(page.page_no)) & ~int.from_bytes(page.bits)
+        ]
+        previous = intents.copy() if emptied or shrunk else None
+        if emptied:
+            intents.clear_all()
+        page_bits = intents.page_bytes * 8
+        for page_no in shrunk:
+            intents.clear_blocks(page_no * page_bits, min((page_no + 1) * page_bits, intents.bits))
+        for page in pages:
+            intents.load_page(page.page_no, page.bits)
+        return previous
+
+    def _take(self, offsets: Iterable[int]) -> None:
+        """Sample these pieces anew, and drop the oldest samples beyond the limit."""
+        taken = dict.fromkeys(offsets)
+        if not taken:
+            return
+        for offset in taken:
+            if offset in self._pending:
+                self._checksums.pop(offset, None)  # moves it to the newest place
+            if (checksum := self._read(offset)) is None:
+                self._checksums.pop(offset, None)
+            else:
+                self._checksums[offset] = checksum
+        self._pending = {
+            offset: None
+            for offset in self._pending
+            if offset not in taken and self._is_marked(offset)
+        }
+        recent = [offset for offset in self._checksums if offset not in self._fixed]
+        older = recent[:-RECENT_PIECES]
+        data = [offset for offset in older if not self._is_blank(offset, self._checksums[offset])]
+        for offset in set(older) - set(data[-RECENT_PIECES:]):
+            del self._checksums[offset]
+
+    def _take_early_evidence(self) -> None:
+        """While all samples are zeroes, sample one piece that is still being written.
+
+        It lies under an intent, so it can never refuse a disk, but it can recognise one.
+        """
+        if all(self._is_blank(*item) for item in self._checksums.items()):
+            offset = next(reversed(self._pending))
+            checksum = self._read(offset) if self._is_marked(offset) else None
+            if checksum is not None and not self._is_blank(offset, checksum):
+                self._checksums[offset] = checksum
+                pieces = tuple(Sample(*item) for item in self._checksums.items())
+                self._stored = replace(self._stored, pieces=pieces)
+
+    def _flush(self) -> bool:
+        """Sync the backing. After a failure the engine's next sync fails too, and reports it."""
+        with contextlib.suppress(OSError):
+            self._backing.sync()
+            return True
+        return False
+
+    def _read(self, offset: int) -> int | None:
+        piece = bytearray(self._length(offset))
+        try:
+            self._backing.preadv([piece], offset)
+        except OSError:
+            return None  # a bad sector says nothing about which disk this is
+        return crc32c(piece)
+
+    def _length(self, offset: int) -> int:
+        return min(PIECE_BYTES, self._backing.size_bytes - offset)
+
+    def _is_marked(self, offset: int) -> bool:
+        return self._intents.is_set(offset >> self._intents.block_shift)
+
+    def _is_blank(self, offset: int, checksum: int) -> bool:
+        return checksum == _checksum_of_zeroes(self._length(offset))
+
+
+def _fixed_offsets(size_bytes: int, *, spread: bool) -> dict[int, None]:
+    """Return the pieces that are always sampled, as an ordered set."""
+    pieces = -(-size_bytes // PIECE_BYTES)
+    offsets = [*HEADER_OFFSETS, (pieces - 1) * PIECE_BYTES]
+    if spread:
+        offsets += [pieces * step // SPREAD_PIECES * PIECE_BYTES for step in range(SPREAD_PIECES)]
+    return dict.fromkeys(offset for offset in sorted(offsets) if offset < size_bytes)
+
+
+@cache
+def _checksum_of_zeroes(length: int) -> int:
+    return crc32c(bytes(length))

@@ -1,0 +1,254 @@
+"""Sampled content refuses another disk or an older image, and never the right disk."""
+
+import contextlib
+import itertools
+import os
+import random
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from repl.core.outbox import Commit, MapName, MapPage
+from repl.errors import Refused
+from repl.store import open as opening
+from repl.store.backing import Backing
+from repl.store.block_identity import attachment_of
+from repl.store.open import adopt_store, open_store
+from tests.daemon import MIB
+from tests.small_disk import loop_device_on, needs_loop
+from tests.store.test_open import GENERATION
+
+SIZE_BYTES = 16 * MIB
+
+
+class Replica:
+    """Uses a store as the core does: an intent before each write, a sync before it is cleared."""
+
+    def __init__(self, folder, path):
+        self.arguments = (str(folder), "r0", SIZE_BYTES, str(path), (), lambda: 1)
+        self.store = adopt_store(*self.arguments, discard=False)
+        self.numbers = itertools.count(1)
+        self.commit(clean=False)
+        self.commit(lineage=(GENERATION,))
+
+    def commit(self, *, idle=False, **changes):
+        intents = self.store.maps.intents
+        pages = [MapPage(MapName.INTENTS, "", n, intents.page(n)) for n in intents.take_changed()]
+        facts = replace(self.store.metadata.facts, **changes) if changes else None
+        self.store.commit(Commit(next(self.numbers), facts, pages), idle)
+
+    def write(self, offset, data):
+        if self.store.maps.intents.mark(offset, len(data)):
+            self.commit()
+        self.store.backing.pwrite(data, offset)
+
+    def rest(self, offset=0, length=SIZE_BYTES):
+        self.store.backing.sync()
+        self.store.maps.intents.clear(offset, length)
+        self.commit()
+
+    def end(self, *, clean):
+        if clean:
+            self.commit(clean=True, idle=True)
+        self.store.close()
+
+    def start(self):
+        self.store = open_store(*self.arguments)
+        self.commit(clean=False)
+
+    def assert_refused(self):
+        with pytest.raises(Refused) as caught:
+            open_store(*self.arguments).close()
+        assert caught.value.code == "BACKING_FOREIGN"
+
+
+def blank(path):
+    path.touch()
+    os.truncate(path, SIZE_BYTES)
+    return path
+
+
+def overwrite(path, offset, data):
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+def one_block(replica):
+    replica.write(5 * MIB + 300 * 1024, b"x" * 4096)
+
+
+def one_block_at_rest(replica):
+    one_block(replica)
+    replica.rest()
+
+
+def one_block_then_zeroes(replica):
+    one_block_at_rest(replica)
+    for piece in range(40):
+        replica.write(8 * MIB + piece * 65536, bytes(4096))
+        replica.rest()
+
+
+def everything(replica):
+    replica.write(0, random.Random(1).randbytes(SIZE_BYTES))
+
+
+@needs_loop
+@pytest.mark.parametrize("clean", [True, False], ids=["stopped", "crashed"])
+@pytest.mark.parametrize("other_holds", ["ext4", "zeroes"])
+@pytest.mark.parametrize("use", [one_block, one_block_at_rest, one_block_then_zeroes, everything])
+def test_another_device_without_a_serial_is_refused(tmp_path, monkeypatch, use, other_holds, clean):
+    if clean or use in (one_block_at_rest, one_block_then_zeroes):
+        # The content alone must tell, as if the other disk were in the same slot.
+        monkeypatch.setattr(opening, "attachment_of", lambda path: "one slot")
+    right, other, link = blank(tmp_path / "right"), blank(tmp_path / "other"), tmp_path / "disk"
+    if other_holds == "ext4":
+        subprocess.run(["mkfs.ext4", "-q", other], check=True)
+    before = other.read_bytes()
+
+    @contextlib.contextmanager
+    def attached(image):
+        with loop_device_on(image) as device:
+            link.unlink(missing_ok=True)
+            link.symlink_to(device)
+            yield
+
+    with attached(right):
+        replica = Replica(tmp_path, link)
+        use(replica)
+        replica.end(clean=clean)
+    with attached(other):
+        replica.assert_refused()
+    assert other.read_bytes() == before
+    with attached(right):
+        replica.start()
+        replica.end(clean=True)
+        assert replica.store.reports == []
+        assert "BACKING_UNVERIFIED" not in dict(replica.store.warnings)
+
+
+@needs_loop
+def test_a_device_that_moved_during_a_crash_is_recognised_by_data_under_an_intent(tmp_path):
+    right, link = blank(tmp_path / "right"), tmp_path / "disk"
+    with loop_device_on(right) as device:
+        link.symlink_to(device)
+        replica = Replica(tmp_path, link)
+        one_block(replica)
+        replica.write(9 * MIB, b"y" * 4096)
+        replica.end(clean=False)
+    (tmp_path / "moved").write_bytes(right.read_bytes())
+    with loop_device_on(tmp_path / "moved") as device:
+        link.unlink()
+        link.symlink_to(device)
+        replica.start()
+        replica.end(clean=True)
+
+
+@pytest.mark.parametrize("clean", [True, False], ids=["stopped", "crashed"])
+@pytest.mark.parametrize("change", ["restored", "cut and regrown"])
+def test_a_file_that_lost_its_last_writes_is_refused(tmp_path, change, clean):
+    image = blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image)
+    everything(replica)
+    replica.rest()
+    backup = image.read_bytes()
+    (one_block if clean else one_block_at_rest)(replica)
+    replica.end(clean=clean)
+    if change == "restored":
+        image.write_bytes(backup)
+    else:
+        os.truncate(image, 4 * MIB)
+        os.truncate(image, SIZE_BYTES)
+    replica.assert_refused()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_power_loss_makes_the_right_disk_fail(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(Backing, "write_tag", lambda *_: None)  # spreads the samples
+    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
+    choice, image = random.Random(seed), blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image)
+    unsynced = []
+    for _ in range(150):
+        step, offset = choice.random(), choice.randrange(SIZE_BYTES >> 18) << 18
+        if step < 0.6:
+            old = bytearray(4096)
+            replica.store.backing.preadv([old], offset)
+            unsynced.append((offset, old))
+            replica.write(offset, choice.choice((bytes(4096), choice.randbytes(4096))))
+        elif step < 0.8:
+            replica.rest(offset // MIB * MIB, min(6 * MIB, SIZE_BYTES - offset // MIB * MIB))
+            unsynced.clear()
+        else:
+            replica.end(clean=step > 0.95)
+            for at, old in reversed(unsynced):
+                if step <= 0.95 and choice.random() < 0.5:
+                    overwrite(image, at, old)
+            unsynced.clear()
+            replica.start()
+    replica.end(clean=True)
+
+
+def test_a_close_with_a_write_in_flight_does_not_vouch_for_its_extent(tmp_path):
+    replica = Replica(tmp_path, blank(tmp_path / "r0.img"))
+    replica.write(0, b"first")
+    replica.commit(clean=True, idle=False)
+    replica.write(0, b"late")
+    replica.store.close()
+    replica.start()
+    replica.end(clean=True)
+
+
+def test_a_failed_disk_with_damage_opens_for_its_full_comparison(tmp_path):
+    image = blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image)
+    replica.commit(inconsistent=True, everything_suspect=True)
+    replica.end(clean=False)
+    overwrite(image, 0, b"rot")
+    replica.start()
+    replica.commit(inconsistent=False, everything_suspect=False)
+    replica.end(clean=True)
+    replica.start()
+    replica.end(clean=True)
+
+
+def test_an_image_that_was_just_copied_is_synced_before_it_is_sampled(tmp_path, monkeypatch):
+    image = blank(tmp_path / "r0.img")
+    overwrite(image, 0, b"only in the page cache")
+    synced = []
+    monkeypatch.setattr(Backing, "sync", lambda backing: synced.append(backing))
+    replica = Replica(tmp_path, image)
+    replica.end(clean=False)
+    if not synced:
+        overwrite(image, 0, bytes(4096))  # what a power loss does
+    replica.start()
+    replica.end(clean=True)
+
+
+@needs_loop
+@pytest.mark.parametrize(
+    ("before", "after", "elsewhere"),
+    [
+        ("00:05.0/virtio2/block/vdb", "00:05.0/virtio1/block/vda", "00:06.0/virtio2/block/vdb"),
+        (
+            "00:05.0/host2/target2:0:1/2:0:1:0/block/sdb",
+            "00:05.0/host0/target0:0:1/0:0:1:0/block/sda",
+            "00:05.0/host2/target2:0:2/2:0:2:0/block/sdb",
+        ),
+    ],
+)
+def test_renumbering_does_not_change_the_attachment(
+    tmp_path, monkeypatch, before, after, elsewhere
+):
+    found = []
+    with loop_device_on(blank(tmp_path / "image")) as device:
+        number = os.stat(device).st_rdev
+        link = tmp_path / f"{os.major(number)}:{os.minor(number)}"
+        monkeypatch.setattr("repl.backing_layers.sysfs_folder", lambda _: str(link))
+        for place in (before, after, elsewhere):
+            link.unlink(missing_ok=True)
+            link.symlink_to(tmp_path / place)
+            found.append(attachment_of(device, str(tmp_path)))
+    assert found[0] == found[1] != found[2]
