@@ -308,8 +308,9 @@ def _check_content(
         else:
             reason = (
                 f"{len(result.changed)} of {len(stored.pieces)} sampled pieces differ from what "
-                f"this node stored, the first at byte {min(result.changed)}: it is another disk "
-                "or an older image, or another program wrote to it"
+                f"this node stored, the first at byte {min(result.changed)}: it is another disk, "
+                "another program wrote to it, or only one of the backing and state_dir was "
+                "restored from a backup"
             )
     elif anonymous_device and not result.recognised:
         crashed_in_writes = loaded.maps.intents.count > 0 and not stored.sealed

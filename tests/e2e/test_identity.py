@@ -149,9 +149,14 @@ def test_backup_of_an_earlier_contact_is_refused_with_the_reason(
         if what == "whole disk":
             copy_exactly(backup / "image", pair.beta.backing())
         pair.beta.start()
-        for node in pair.nodes:
-            why = wait_refused(node, "no-common-contact")["why"]
-            assert "backup" in why, why
+        if what == "whole disk":
+            reasons = [wait_refused(node, "no-common-contact")["why"] for node in pair.nodes]
+        else:
+            # The old metadata's samples no longer match, so the volume does not even open.
+            problem = pair.beta.wait_closed()["problem"]
+            assert problem["code"] == "BACKING_FOREIGN"
+            reasons = [problem["why"]]
+        assert all("backup" in why for why in reasons), reasons
         refused = pair.beta.ctl("promote", "r0")
         assert refused.returncode == 5, refused.stderr
         client.wait_acknowledged(50)

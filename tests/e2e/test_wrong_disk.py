@@ -121,7 +121,8 @@ def test_a_loop_device_raises_no_alarm(small_pair):
     assert not re.search("METADATA_DAMAGED|BACKING_UNVERIFIED", small_pair.beta.log_text())
 
 
-@pytest.mark.parametrize("when", ["from the start", pytest.param("enlarged", marks=slow)])
+@slow
+@pytest.mark.parametrize("when", ["from the start", "enlarged"])
 def test_larger_devices_serve_at_the_volumes_size(small_pair, when):
     pair, larger = small_pair, (SMALL_BYTES + 1536, SMALL_BYTES + 4 * MIB)
     images = start_on_devices(pair, larger if when == "from the start" else (SMALL_BYTES,) * 2)

@@ -143,8 +143,11 @@ def test_a_backing_in_use_is_not_adopted(image, tmp_path, monkeypatch, use):
     monkeypatch.setattr(backing_module, "USER_WAIT_S", 0, raising=False)
     with contextlib.ExitStack() as undo:
         path, named = use(undo, image)
+        with open(path, "rb") as backing:
+            size_bytes = backing.seek(0, os.SEEK_END)
+        arguments = (str(tmp_path), "r0", size_bytes, str(path), (), lambda: 1)
         with pytest.raises(Refused) as caught:
-            adopt_store(str(tmp_path), "r0", MIB, str(path), (), lambda: 1, discard=True).close()
+            adopt_store(*arguments, discard=True).close()
         assert caught.value.code == "BACKING_IN_USE"
         assert named in caught.value.why
         assert is_in_use(str(path), "r0")
