@@ -121,6 +121,8 @@ class ServedVolume:
         self._problem, self._store = None, store
         for report in store.reports:
             self._tell("METADATA_DAMAGED", report)
+        for code, text in store.warnings:
+            self._tell(code, text)
         if self._settings["volume"].get("preallocate"):
             self._reserve_space(store)
         # Only configured peers take part; records of others stay in the facts.

@@ -21,8 +21,11 @@ def example(name: str) -> Config:
 
 
 @pytest.mark.parametrize("name", ["alpha", "beta"])
-def test_config_check_accepts_the_example(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["config", "check", str(EXAMPLES / f"{name}.toml")]) == 0
+def test_config_check_accepts_the_example(name, tmp_path, capsys):
+    # The backing's folder must exist; the example's README makes it before the check.
+    file = tmp_path / "repld.toml"
+    file.write_text((EXAMPLES / f"{name}.toml").read_text().replace("/srv/repl", str(tmp_path)))
+    assert main(["config", "check", str(file)]) == 0
     assert f"is valid: node {name}; volumes r0;" in capsys.readouterr().out
 
 

@@ -132,8 +132,10 @@ def test_promoted_mid_settle(powered: Powered, small_ledger: Ledger) -> None:
     pair, alpha, beta = powered
     lost_by_the_primary(powered, small_ledger)
     assert beta.disk is not None
+    beta.start()
+    beta.wait_open()  # opening reads the samples
     beta.disk.hold("read")
-    pair.start()
+    alpha.start()
     beta.disk.wait_held("read")
     assert alpha.peer_of()["replication_state"] == "settling"
     assert_refused(alpha, "PROMOTE_SETTLING")

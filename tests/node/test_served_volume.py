@@ -75,15 +75,16 @@ def test_a_backing_that_stays_in_use_costs_no_reading_of_metadata(
     loads: list[str] = []
     load = Metadata.load
 
-    def counted(file: MetadataFile, name: str) -> Loaded:
+    def counted(file: MetadataFile, name: str, path: str) -> Loaded:
         loads.append(name)
-        return load(file, name)
+        return load(file, name, path)
 
     async def look() -> None:
         volume = served(tmp_path)
         volume.open()
         await volume.stop()
         monkeypatch.setattr(Metadata, "load", counted)
+        monkeypatch.setattr("repl.store.backing.LOCK_WAIT_S", 0)
         with (tmp_path / "r0.img").open("rb") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
             volume = served(tmp_path)
