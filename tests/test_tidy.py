@@ -58,7 +58,7 @@ FORBIDDEN_ARROWS = {
 }
 
 #: Modules that both sides need and that know neither.
-EXCEPTIONS = {"repl.store": ("nbdserver.holes", "nbdserver.lost_writes")}
+EXCEPTIONS = {"repl.store": ("nbdserver.holes", "nbdserver.lost_writes", "nbdserver.zeroing")}
 
 
 def python_files(*folders: str) -> list[Path]:

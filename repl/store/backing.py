@@ -23,6 +23,7 @@ from typing import NoReturn
 
 from nbdserver.holes import LookForData, next_data, next_data_now
 from nbdserver.lost_writes import LostWrites, write_range_out
+from nbdserver.zeroing import punching_zeroes
 from repl.backing_layers import layers_of
 from repl.errors import ReplError
 from repl.store import fallocate, other_users
@@ -86,6 +87,8 @@ class Backing:
         #: Not tried on a device that cannot: before Linux finds that out, it drops what was written
         #: there and is not on the disk yet.
         self._can_punch = self.kind is BackingKind.FILE or self._device_takes_space
+        # A hole must read as zeroes on both replicas; FUSE may turn it into a TRIM that is ignored.
+        self._can_punch = self._can_punch and punching_zeroes(fd)
         self._has_punched = False
         self._can_zero = True
         self._sync_failed = False

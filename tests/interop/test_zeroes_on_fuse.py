@@ -6,6 +6,7 @@ import shlex
 import pytest
 
 from nbdserver.protocol import NBD_CMD_FLAG_FUA, NBD_CMD_WRITE_ZEROES
+from repl.store.backing import Backing
 from tests.interop.test_tools import fuse_mounted
 from tests.nbdserver.serving import ServerProcess
 from tests.nbdserver.wire import RawClient, request
@@ -14,8 +15,21 @@ from tests.small_disk import loop_device_on, needs_loop
 SIZE_BYTES = 64 << 10
 
 
+def zero_by_nbdserver(path, folder):
+    with ServerProcess(path, folder) as server, RawClient.to_unix(server.socket) as client:
+        client.go()
+        assert client.ask(request(NBD_CMD_WRITE_ZEROES, 4096, 8192, flags=NBD_CMD_FLAG_FUA)) == 0
+
+
+def zero_as_repld_does(path, _folder):
+    with contextlib.closing(Backing.open(str(path), "r0")) as backing:
+        backing.punch(4096, 8192)
+        backing.sync()
+
+
+@pytest.mark.parametrize("zero", [zero_by_nbdserver, zero_as_repld_does])
 @pytest.mark.parametrize("backing", ["file", pytest.param("loop device", marks=needs_loop)])
-def test_zeroes_reach_a_disk_that_ignores_trims(tmp_path, backing):
+def test_zeroes_reach_a_disk_that_ignores_trims(tmp_path, backing, zero):
     disk, folder = tmp_path / "disk", tmp_path / "mnt"
     disk.write_bytes(b"x" * SIZE_BYTES)
     folder.mkdir()
@@ -29,8 +43,5 @@ def test_zeroes_reach_a_disk_that_ignores_trims(tmp_path, backing):
         path = stack.enter_context(fuse_mounted(folder, "[", *nbdkit, "]"))
         if backing == "loop device":
             path = stack.enter_context(loop_device_on(path))
-        server = stack.enter_context(ServerProcess(path, tmp_path))
-        client = stack.enter_context(RawClient.to_unix(server.socket))
-        client.go()
-        assert client.ask(request(NBD_CMD_WRITE_ZEROES, 4096, 8192, flags=NBD_CMD_FLAG_FUA)) == 0
+        zero(path, tmp_path)
         assert disk.read_bytes() == b"x" * 4096 + bytes(8192) + b"x" * (SIZE_BYTES - 12288)
