@@ -1,4 +1,7 @@
-"""What waits until all that was written is durable here and on every member (G2)."""
+"""A barrier that completes when earlier writes are durable locally and on every member.
+
+Flushes use it to keep the all-members rule (`docs/internals/replication.md`).
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,13 @@ from collections.abc import Callable
 
 
 class Waiter(enum.Enum):
-    """For whom a barrier waits. Only a client's need is a reason to go on without a peer, and only
-    a write's one to say that its generation has answered; upkeep is no need at all."""
+    """The purpose of a barrier.
+
+    Only a client's request (`WRITE`, `FLUSH`) needs a permit to continue degraded. Only a `WRITE`
+    sets the `answered` mark of the generation that drops the peer. `ROLE` is the flush of a
+    demotion. `UPKEEP` is background clearing of write intents, and never causes a peer to be
+    dropped from the set.
+    """
 
     WRITE = "write"
     FLUSH = "flush"
@@ -17,7 +25,7 @@ class Waiter(enum.Enum):
 
 
 class Barrier:
-    """Waits until all completed writes are durable here and on every member."""
+    """A callback that runs once all completed writes are durable locally and on `peers`."""
 
     __slots__ = ("local", "peers", "then", "waiter")
 
@@ -32,7 +40,7 @@ class Barrier:
         self._finish()
 
     def peer_done(self, peer: str) -> None:
-        """This peer has it durable, or is no member any more."""
+        """Stop waiting for `peer`: the writes are durable there, or it is no longer a member."""
         if peer in self.peers:
             self.peers.discard(peer)
             self._finish()

@@ -1,18 +1,20 @@
-"""A sparse bitmap over the blocks (or extents) of a volume: dirty maps and write intents.
+"""A sparse bitmap over the blocks or extents of a volume, for dirty bits and write intents.
 
-Pages are allocated when their first bit is set, so that the map of a huge clean volume costs
-nothing. The map remembers which pages changed since they were last taken for a commit. It does no
-I/O and knows nothing about what a bit means. Bits are set outwards and cleared inwards: `mark`
-covers every block that a byte range touches, `clear` only the whole blocks inside it.
+A page is allocated when its first bit is set, so the bitmap of a huge clean volume costs nothing.
+The bitmap tracks which pages changed since they were last taken for a commit. It does no I/O and
+does not know what a bit means.
+
+Rounding is conservative: `mark` sets every block that a byte range touches, while `clear` clears
+only the blocks wholly inside the range.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-#: Bytes of bits in one page of a dirty map; with its 64-byte header a page fills 4 KiB on disk.
+#: Bitmap bytes in one page of a dirty bitmap. With its 64-byte header, a page is 4 KiB on disk.
 DIRTY_PAGE_BYTES = 4032
-#: Bytes of bits in one page of the intent map; with its header it fills one 512-byte sector.
+#: Bitmap bytes in one page of the intent bitmap. With its header, a page is one 512-byte sector.
 INTENT_PAGE_BYTES = 448
 
 
@@ -40,7 +42,7 @@ class BlockMap:
         #: Number of bits that are set.
         self.count = 0
         self._pages: dict[int, bytearray] = {}
-        #: Set bits of each page; only pages with any are kept.
+        #: Number of set bits in each page. Pages without a set bit are not kept.
         self._in_page: dict[int, int] = {}
         self._changed: set[int] = set()
 
@@ -52,7 +54,7 @@ class BlockMap:
 
     @property
     def set_bytes(self) -> int:
-        """Bytes of the volume under set bits; a cut-short last block counts for what it has."""
+        """Bytes of the volume covered by set bits; a partial last block counts at its real size."""
         total = self.count << self.block_shift
         if self.count and self.is_set(self.bits - 1):
             total -= (self.bits << self.block_shift) - self.size_bytes
@@ -75,7 +77,7 @@ class BlockMap:
     def clear(self, offset: int, length: int) -> int:
         """Clear the blocks wholly inside the byte range; return how many bits were cleared.
 
-        The cut-short last block counts as whole when the range reaches the end of the volume.
+        A partial last block is cleared if the range covers it up to the end of the volume.
         """
         end = offset + length
         last = self.bits if end >= self.size_bytes else end >> self.block_shift
@@ -127,7 +129,10 @@ class BlockMap:
         self.mark_blocks(0, self.bits)
 
     def clear_all(self) -> None:
-        """Clear every bit. Whoever may call this has a finished copy or comparison to show."""
+        """Clear every bit.
+
+        The caller must have completed a resync or comparison that makes the bits unnecessary.
+        """
         self._changed.update(self._pages)
         self._pages.clear()
         self._in_page.clear()
@@ -171,9 +176,10 @@ class BlockMap:
             position = run[1]
 
     def extents(self, offset: int, length: int) -> Iterator[tuple[int, bool]]:
-        """Yield (length, set?) of the consecutive byte ranges that make up offset..offset+length.
+        """Split a byte range into consecutive pieces and yield (length, is_set) for each.
 
-        Neighbours are never alike; a block is told as a whole or as far as the range has of it.
+        Adjacent pieces always differ in `is_set`. Pieces end at block boundaries, except at the two
+        ends of the range.
         """
         end = offset + length
         assert offset >= 0 and length > 0 and end <= self.size_bytes
@@ -191,9 +197,10 @@ class BlockMap:
             yield end - offset, False
 
     def _joined_runs(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the runs of set blocks from `start` on in ascending order, across page borders.
+        """Yield the runs of set blocks from `start` in ascending order, merged across pages.
 
-        No page behind the block `end` is looked at: a run is told at least as far as there.
+        Pages beyond block `end` are not examined, so a run that passes `end` may be cut short there
+        or later.
         """
         bits_per_page = self.page_bytes * 8
         joined_first = joined_last = -1
@@ -215,7 +222,8 @@ class BlockMap:
         if self._in_page[page_no] == self.page_bytes * 8:
             yield max(start, base), base + self.page_bytes * 8
             return
-        # Clients have this done many times a turn, and text is searched faster than bits.
+        # Client requests can run this many times a turn, and searching a string is faster than
+        # scanning bits.
         digits = f"{int.from_bytes(self._pages[page_no], 'little'):b}"[::-1]
         first = digits.find("1", max(start - base, 0))
         while first >= 0:
@@ -243,10 +251,10 @@ class BlockMap:
         twin.count = self.count
         return twin
 
-    # Pages, for the metadata file and the wire.
+    # Page access, for the metadata file and the peer protocol.
 
     def page(self, page_no: int) -> bytes:
-        """The bits of one page, `page_bytes` long; bit 0 of byte 0 is the page's first block."""
+        """Return the `page_bytes` bytes of a page. Bit 0 of byte 0 is the page's first block."""
         page = self._pages.get(page_no)
         return bytes(page) if page is not None else bytes(self.page_bytes)
 
@@ -268,11 +276,11 @@ class BlockMap:
             self._changed.add(page_no)
 
     def set_pages(self) -> list[int]:
-        """The numbers of the pages that have a set bit, ascending."""
+        """Return the numbers of the pages that have a set bit, in ascending order."""
         return sorted(self._pages)
 
     def take_changed(self) -> list[int]:
-        """Return, ascending, and forget the numbers of the pages changed since the last call."""
+        """Return the numbers of the pages changed since the last call, in ascending order."""
         changed = sorted(self._changed)
         self._changed.clear()
         return changed
@@ -297,7 +305,7 @@ class BlockMap:
 
 
 def runs_of(bits: bytes, count: int) -> Iterator[tuple[bool, int, int]]:
-    """Yield (set?, first, last exclusive) for the runs of equal bits among the first `count`."""
+    """Yield (is_set, first, last exclusive) for each run of equal bits in the first `count`."""
     number = int.from_bytes(bits, "little")
     first = 0
     while first < count:

@@ -1,8 +1,9 @@
-"""Group commit of metadata, and syncs of the backing: what must be durable before what.
+"""Group commit of metadata, and group sync of the backing store.
 
-Changes to facts and maps take effect in memory at once; whoever needs them durable asks here and is
-called back. One commit and one sync are under way at a time; everything asked meanwhile shares the
-next one. A callback runs only after a commit (or sync) that began *after* it was asked for.
+Changes to the volume record and the bitmaps take effect in memory at once. A caller that needs them
+durable registers a callback here. At most one commit and one sync run at a time, and all requests
+made meanwhile share the next one. A callback runs only after a commit or sync that began *after*
+its request.
 """
 
 from __future__ import annotations
@@ -19,16 +20,17 @@ Then = Callable[[], None]
 
 
 class Commits:
-    """Turns requests for durability into numbered commits."""
+    """The queue that batches requests for durable metadata into numbered commits."""
 
     def __init__(
         self, stored: Facts, maps: Maps, tell: Callable[[Facts, Facts], None] = lambda *_: None
     ) -> None:
-        #: The facts of the last durable commit: what may be given to others (G3).
+        #: The volume record as of the last durable commit. Only this may be shown to peers (the
+        #: sync-first rule).
         self.stored = stored
-        #: The id of its current generation, which every frame carries; 0 while it is fresh.
+        #: The id of the stored current generation, which every frame carries; 0 while fresh.
         self.generation_id = _generation_id(stored)
-        #: Told the facts before and after a commit, before anybody who waits for it.
+        #: Called with the old and the new record after a commit, before the waiting callbacks.
         self._tell = tell
         self._maps = maps
         self._number = 0
@@ -41,25 +43,31 @@ class Commits:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is under way and nothing is asked for."""
+        """Whether no commit is running or requested."""
         return self._in_flight is None and not self._wanted
 
     def request(self, then: Then | None = None, *, with_maps: bool = False) -> None:
-        """Ask for a commit of all that is in memory now; `with_maps` includes the dirty maps."""
+        """Request a commit of the state in memory, and call `then` when it is durable.
+
+        The dirty bitmaps and the resync bitmap are included if `with_maps` is set.
+        """
         self._wanted = True
         self._with_maps |= with_maps
         if then is not None:
             self._waiting.append(then)
 
     def when_stored(self, facts: Facts, then: Then) -> None:
-        """Call `then` once the facts in memory are durable: at once if they are already."""
+        """Call `then` once `facts` is durable: at once if it is, and no commit is requested."""
         if facts is self.stored and not self._wanted:
             then()
         else:
             self.request(then)
 
     def empty(self, name: MapName, peer: str = "") -> None:
-        """Clear a whole map with the next commit (one superblock write, FORMAT.md)."""
+        """Clear a whole bitmap: in memory now, and on disk with the next commit.
+
+        On disk this takes a single superblock write (see FORMAT.md).
+        """
         bitmap = self._bitmap(name, peer)
         bitmap.clear_all()
         if (name, peer) not in self._emptied:
@@ -67,7 +75,7 @@ class Commits:
         self._wanted = True
 
     def take(self, facts: Facts) -> Commit | None:
-        """Build the next commit if one is wanted and none is under way."""
+        """Build the next commit if one is requested and none is running."""
         if not self._wanted or self._in_flight is not None:
             return None
         self._number += 1
@@ -88,7 +96,7 @@ class Commits:
         return commit
 
     def done(self, number: int) -> None:
-        """The commit is durable: call everyone who waited for it."""
+        """Record that commit `number` is durable, and run the callbacks that waited for it."""
         commit = self._in_flight
         assert commit is not None and commit.number == number, "commits end in their order"
         self._in_flight = None
@@ -119,16 +127,16 @@ def _generation_id(facts: Facts) -> int:
 
 
 class Syncs:
-    """Turns requests for a durable backing into numbered syncs."""
+    """The queue that batches requests for a durable backing store into numbered syncs."""
 
     def __init__(self) -> None:
         self._number = 0
         self._running = False
-        #: So many have succeeded.
+        #: The number of syncs that have succeeded.
         self.ended = 0
         self._carried: list[Then] = []
         self._waiting: list[Then] = []
-        #: What was written since the last sync began.
+        #: The data written since the last sync began.
         self.unsynced = Unsynced()
 
     def request(self, then: Then) -> None:
@@ -136,7 +144,7 @@ class Syncs:
         self._waiting.append(then)
 
     def request_for_nobody(self) -> None:
-        """Sync what was written until now, so that little is unsynced."""
+        """Request a background sync, without a callback, to limit the amount of unsynced data."""
         if not self._waiting:
             self._waiting.append(_nobody_waits)
 
@@ -151,7 +159,10 @@ class Syncs:
         return self._number
 
     def done(self, number: int) -> None:
-        """The sync succeeded. A failed one never comes here: it fails the copy."""
+        """Record that sync `number` succeeded, and run the callbacks that waited for it.
+
+        A failed sync must not be reported here. It marks the replica as failed instead.
+        """
         assert self._running and number == self._number, "syncs end in their order"
         self._running = False
         self.ended += 1
@@ -161,4 +172,4 @@ class Syncs:
 
 
 def _nobody_waits() -> None:
-    """Called at the end of a background sync. No lambda: that would be made each turn."""
+    """Do nothing after a background sync. A lambda here would be allocated on every turn."""

@@ -1,8 +1,8 @@
-"""What a node knows durably about one volume: the record in the metadata superblock.
+"""The volume record: the durable state of one volume, as kept in the metadata superblock.
 
-`Facts` is immutable; every change makes a new record, which reaches the disk through a `Commit`
-(outbox.py) before anything that depends on it happens. The bitmaps that go with it are `Maps`.
-The format on disk is FORMAT.md's business, the meaning of each field is here.
+`Facts` is immutable. Each change creates a new record, which a `Commit` makes durable before
+anything that depends on it happens. `Maps` holds the bitmaps that go with the record. FORMAT.md
+defines the on-disk format, and this module defines what each field means.
 """
 
 from __future__ import annotations
@@ -12,29 +12,31 @@ from dataclasses import dataclass, field
 from repl.core.blockmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, BlockMap
 from repl.core.lineage import Generation, Lineage
 
-#: A dirty map never takes more than this (design §6); the block size grows to keep it so.
+#: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
 DIRTY_MAP_BYTES_MAX = 32 << 20
 BLOCK_SHIFT_MIN = 12
-#: Write intents: 1 MiB extents, 4 MiB from this volume size on.
+#: Write-intent extents are 1 MiB for volumes up to this size, and 4 MiB for larger ones.
 LARGE_VOLUME_BYTES = 1 << 40
 TOKENS_KEPT = 2
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRecord:
-    """What is remembered about one configured peer."""
+    """The durable state kept for one configured peer."""
 
     name: str
-    #: The id that the peer showed at the last agreed contact; 0 before the first.
+    #: The peer's node id at the last accepted handshake; 0 before the first.
     node_id: int = 0
-    #: Contact tokens, newest first, at most two (design §5, handshake step 1).
+    #: Contact tokens, newest first, at most two. The handshake compares them to detect a node that
+    #: was restored from a backup, a snapshot or a clone.
     tokens: tuple[int, ...] = ()
-    #: G7: ids of the last generation the peer confirmed storing and of the last one offered to it;
-    #: 0 when its dirty map has no valid base.
+    #: The base of the peer's dirty bitmap (the bitmap-base rule): the ids of the last generation
+    #: that the peer confirmed storing and of the last one offered to it. The bitmap is valid if the
+    #: peer's current generation lies in that interval. Both are 0 if there is no valid base.
     base_from: int = 0
     base_to: int = 0
-    #: Wall-clock time at which the last contact ended; 0 while there is contact, and when this node
-    #: went down in the middle of one. Shown to people, never compared.
+    #: Wall-clock time at which the last contact ended. It is 0 during contact, and stays 0 if this
+    #: node went down during contact. For display only; never compared.
     contact_lost_s: int = 0
 
 
@@ -44,31 +46,32 @@ class Facts:
 
     node_id: int
     size_bytes: int
-    #: Made with the first generation; 0 while the volume is fresh.
+    #: Created with the first generation; 0 while the replica is fresh.
     volume_id: int = 0
     #: Current generation first; empty while fresh.
     lineage: Lineage = ()
     is_primary: bool = False
-    #: Applied but unsynced data may be gone (power loss); see `Volume.open`.
+    #: Writes that were applied but not synced may have been lost in a power failure. See
+    #: `Volume.open`.
     cache_lost: bool = False
-    #: A process of this node ended without a clean stop since the copies were last known equal. A
-    #: sync may have failed in it, and the mark that this copy failed may not have been stored.
+    #: The process ended without a clean stop since the replicas were last known to be identical. A
+    #: sync may have failed in that process without the failure being stored.
     crashed: bool = False
-    #: Half copied: the target of a resync that has not ended, or a failed copy.
+    #: The replica is the target of an unfinished resync, or its disk failed.
     inconsistent: bool = False
-    #: With `inconsistent`: nothing in this copy can be trusted (a disk error).
+    #: With `inconsistent`: no block can be trusted (a disk error, or an ordered full comparison).
     everything_suspect: bool = False
-    #: With `inconsistent`: id of the generation that is being copied to here; 0 after a disk error.
+    #: With `inconsistent`: the id of the generation being resynced from; 0 after a disk error.
     source_generation: int = 0
     outdated: bool = False
-    #: The backing was created by us and has never been written.
+    #: `repld` created the backing file, and it has never been written.
     known_zeroes: bool = False
-    #: This node gave its right to be promoted to its peer when it stopped; void at next contact.
+    #: This node gave its peer a promotion grant when it stopped. Cleared at the next contact.
     released: bool = False
-    #: The peer gave its right to be promoted to this node; void at the next contact with a copy
-    #: that holds data, and with the next generation.
+    #: This node holds a promotion grant from its peer. The grant is void after the next contact
+    #: with a replica that holds data, and with the next generation.
     holds_release: bool = False
-    #: Ids of generations that this node, as the kept side of a split-brain, has discarded.
+    #: Ids of the peer's generations that were discarded when this node was kept in a split-brain.
     discarded: tuple[int, ...] = ()
     #: The last close was a clean one; false while the volume is open.
     clean: bool = True
@@ -78,7 +81,7 @@ class Facts:
 
     @property
     def fresh(self) -> bool:
-        """Whether this copy holds no data generation yet."""
+        """Whether this replica has no generation yet."""
         return not self.lineage
 
     @property
@@ -93,27 +96,31 @@ class Facts:
 
     @property
     def lacking(self) -> int:
-        """Of how many generations, counted from the newest, this copy may lack acknowledged writes.
+        """The number of newest generations from which this replica may lack acknowledged writes.
 
-        A cache that is lost takes them from the current one at most: every member had all that was
-        older on stable storage before it stored this one (G3, G5, a switch's flush, a settle). What
-        a half copied one lacks is of its source's generations, which it does not name.
+        Losing unsynced writes affects at most the current generation. Every member had all older
+        writes on stable storage before it stored that generation. The sync-first rule, the join
+        rule, a demotion's flush and the crash-recovery resync ensure this.
+
+        An unfinished resync adds nothing to the count. The missing writes belong to the source's
+        generations, which are not in this lineage.
         """
         if self.everything_suspect:
             return len(self.lineage)
         if not self.cache_lost or self.fresh or self.alone:
             return 0
-        # Only the primary's own record has the mark.
+        # Only the primary's record has the `answered` mark. A secondary must assume that any
+        # generation with a primary acknowledged writes.
         primary = self.generation.primary
         return int(self.generation.answered if primary == self.node_id else primary != 0)
 
     def peer(self, name: str) -> PeerRecord:
-        """Return the record of a configured peer; an unknown name is our bug."""
+        """Return the record of a configured peer. Passing an unknown name is a bug."""
         return next(record for record in self.peers if record.name == name)
 
 
 def block_shift_for(size_bytes: int) -> int:
-    """Return log2 of the dirty block size, so that a map takes at most 32 MiB."""
+    """Return log2 of the dirty bitmap's block size, chosen to keep the bitmap within 32 MiB."""
     shift = BLOCK_SHIFT_MIN
     while (size_bytes >> shift) > DIRTY_MAP_BYTES_MAX * 8:
         shift += 1
@@ -127,17 +134,17 @@ def extent_shift_for(size_bytes: int) -> int:
 
 @dataclass(slots=True)
 class Maps:
-    """The bitmaps of one volume in memory, the truth between two commits."""
+    """The in-memory bitmaps of one volume, which are authoritative between commits."""
 
     intents: BlockMap
-    #: Blocks of this copy that a resync in progress has still to bring (or may have to).
+    #: The resync bitmap: blocks of this replica that an unfinished resync may still have to copy.
     remaining: BlockMap
-    #: By peer name: blocks that the peer may lack.
+    #: The dirty bitmaps, by peer name: blocks that the peer may lack.
     dirty: dict[str, BlockMap] = field(default_factory=dict)
 
     @classmethod
     def empty(cls, size_bytes: int, peers: tuple[str, ...]) -> Maps:
-        """Return clean maps of the right granularity for a volume of this size."""
+        """Return empty bitmaps with the right granularity for a volume of this size."""
         block_shift = block_shift_for(size_bytes)
 
         def blank() -> BlockMap:

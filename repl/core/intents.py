@@ -1,8 +1,9 @@
-"""Write intents: which extents may differ between the nodes after a crash (design §6).
+"""Write intents: the extents that may differ between the nodes after a crash.
 
-A bit is durable *before* the data of a write can reach this node's disk, and cleared lazily, when
-everything written in the extent is durable here and, at every other known node, durable or covered
-by a persisted dirty bit. Simplest form: fixed extents, one bit each.
+This is the counterpart of DRBD's activity log, with one bit for each fixed-size extent. A bit must
+be durable *before* a write's data can reach the local disk. It is cleared lazily, once all writes
+to the extent are durable locally and, for every other known node, are either durable there or
+covered by a stored dirty bit.
 """
 
 from __future__ import annotations
@@ -11,23 +12,25 @@ from collections.abc import Iterable
 
 from repl.core.blockmap import BlockMap
 
-#: No write makes more extents hot than this (4 GiB in extents of 1 MiB) but one that covers more by
-#: itself: it waits for room.
+#: The number of intent slots: the most extents that may be hot (4 GiB with 1 MiB extents). A write
+#: that needs more waits for free slots. Only a single write larger than the limit may exceed it.
 HOT_EXTENTS_MAX = 4096
-#: A write that goes on from a hot extent into a cold one marks so many behind it too, so that a
-#: sequential stream costs one commit for several extents.
+#: When a write continues from a hot extent into a cold one, this many following extents are marked
+#: too. A sequential stream then costs one commit for several extents.
 AHEAD_EXTENTS = 7
-#: The same for what a resync brings: much, in ascending order, and each commit may wait for a sync
-#: of all that came before.
+#: The same for resync writes. It is larger because a resync writes much data in ascending order,
+#: and each commit may have to wait for a sync of all the data before it.
 AHEAD_OF_A_COPY_EXTENTS = 63
 
 
 class Intents:
-    """The intent map with, in memory, when each marked extent was last written.
+    """The intent bitmap, plus in-memory state for each marked extent.
 
-    `hot` extents are durable on disk and carry the number of their last write; `coming` ones wait
-    for a commit; `suspect` ones were left by a crash or by a connection that ended, and stay until
-    a settle or a join has made both copies the same.
+    - `hot` maps each extent in use to the number of its last write. Its bit is durable unless the
+      extent is also in `coming`.
+    - `coming` holds the extents whose bit is waiting for a commit.
+    - `suspect` holds the extents left marked by a crash or a lost connection. They stay marked
+      until a crash-recovery resync or a join has made the replicas identical.
     """
 
     def __init__(self, bitmap: BlockMap) -> None:
@@ -39,12 +42,13 @@ class Intents:
             extent for first, last in bitmap.runs() for extent in range(first, last)
         }
         self.limit = HOT_EXTENTS_MAX
-        #: Extents that are cleared here, and on disk with a commit under way: they take room still.
+        #: The number of extents cleared in memory whose commit is still running. They still use
+        #: slots.
         self.clearing = 0
 
     @property
     def crowded(self) -> bool:
-        """Whether it is time to make room, before a write has to wait for it."""
+        """Whether 7/8 of the slots are in use, so that some should be freed before writes wait."""
         return len(self.hot) >= self.limit - self.limit // 8
 
     def missing(self, offset: int, length: int) -> int:
@@ -54,18 +58,21 @@ class Intents:
         return sum(extent not in hot for extent in extents)
 
     def has_room(self, extents: int) -> bool:
-        """Whether so many more may become hot; more than the limit only where it is kept now."""
+        """Whether `extents` more extents may become hot.
+
+        A request for more than the whole limit is allowed if the limit is not already exceeded.
+        """
         taken = len(self.hot) + self.clearing
         return taken + extents <= self.limit or (extents > self.limit and taken <= self.limit)
 
     def touch(
         self, offset: int, length: int, number: int, ahead_extents: int = AHEAD_EXTENTS
     ) -> bool:
-        """Note a write; return whether all its extents are durable intents already.
+        """Record write `number`, and return whether all its extents have durable intents.
 
-        If not, the missing ones are marked in the map and `coming`: the caller asks for a commit
-        and lets the data go only after `stored`. In a stream, up to `ahead_extents` behind them are
-        marked with them.
+        Unmarked extents are set in the bitmap and added to `coming`. If the result is False, the
+        caller must request a commit and hold the data until `stored` is called. For a sequential
+        stream, up to `ahead_extents` following extents are marked as well.
         """
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
@@ -91,11 +98,11 @@ class Intents:
                 self.hot[extent] = number
 
     def stored(self, extents: Iterable[int]) -> None:
-        """These marks are durable now."""
+        """Record that the intent bits of `extents` are now durable."""
         self.coming.difference_update(extents)
 
     def durable(self, offset: int, length: int) -> bool:
-        """Whether all extents of the range are marked on the disk, so that data may go there."""
+        """Whether every extent of the range has a durable intent, so that it may be written."""
         first, last = offset >> self.shift, (offset + length - 1) >> self.shift
         if first == last:
             return first not in self.coming and (first in self.hot or self.bitmap.is_set(first))
@@ -103,13 +110,16 @@ class Intents:
         return self.coming.isdisjoint(extents) and all(map(self.bitmap.is_set, extents))
 
     def any_rested(self, number: int) -> bool:
-        """Whether `clear_up_to` would clear any extent, or a commit under way lets it."""
+        """Whether `clear_up_to(number)` would clear an extent, now or after a pending commit."""
         return any(
             last <= number and extent not in self.suspect for extent, last in self.hot.items()
         )
 
     def clear_up_to(self, number: int) -> int:
-        """Clear hot extents last written at or below `number`; suspects stay. Return how many."""
+        """Clear the hot extents last written at or below `number`, and return how many.
+
+        Suspect extents and those waiting for a commit stay marked.
+        """
         rested = [
             extent
             for extent, last in self.hot.items()
@@ -121,8 +131,11 @@ class Intents:
         return len(rested)
 
     def make_room(self, number: int, keep: int) -> int:
-        """Do the same in the order of the last writes until `keep` are left. A suspect is only not
-        hot any more: it stays marked. Return how many were cleared."""
+        """Free slots, least recently written first, until only `keep` extents are hot.
+
+        Only extents last written at or below `number` are eligible. A suspect extent gives up its
+        slot but stays marked. Returns the number of bits cleared.
+        """
         hot, cleared = self.hot, 0
         ended = [e for e, last in hot.items() if last <= number and e not in self.coming]
         ended.sort(key=hot.__getitem__)
@@ -134,23 +147,30 @@ class Intents:
         return cleared
 
     def rest(self, number: int, *, everything: bool) -> int:
-        """Clear what was last written at or below `number`, or only as much of it as makes room if
-        that is scarce. Return how many were cleared."""
+        """Clear extents last written at or below `number`, and return how many.
+
+        With `everything`, clear all of them. Otherwise clear only if slots are scarce, and only
+        until half of the slots are free.
+        """
         if everything:
             return self.clear_up_to(number)
         return self.make_room(number, self.limit // 2) if self.crowded else 0
 
     def any_ended(self, number: int) -> bool:
-        """Whether `make_room` would find any extent."""
+        """Whether `make_room(number, ...)` has any eligible extent."""
         return any(last <= number and e not in self.coming for e, last in self.hot.items())
 
     def connection_ended(self) -> None:
-        """Numbers belong to a connection: what was hot under it becomes suspect."""
+        """Make all hot extents suspect, because write numbers are valid for one connection only."""
         self.suspect.update(self.hot)
         self.hot.clear()
 
     def clear_suspects(self) -> None:
-        """Both copies are known to be equal and durable: only extents still hot stay marked."""
+        """Clear the suspect extents, except those that are hot again.
+
+        The caller must know that both replicas are identical and durable there, or that dirty bits
+        cover the extents.
+        """
         for extent in self.suspect:
             if extent not in self.hot and extent not in self.coming:
                 self.bitmap.clear_blocks(extent, extent + 1)

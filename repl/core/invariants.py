@@ -1,9 +1,11 @@
-"""The laws of design §5 and §6 that can be looked at from outside the code that keeps them.
+"""Assertions of the replication rules that can be checked outside the code that keeps them.
 
-Each is an assertion where something is about to rest on it: on the disk, at a client, at a peer.
-They stay on in production, where a broken one ends the worker before harm is done; the next one
-begins with what is stored. What only a procedure can know, G3 to G6, is asserted in `changes.py`.
-Decides nothing, changes nothing.
+Each runs just before the disk, a client or a peer comes to depend on the rule. They stay enabled in
+production: a violation ends the worker before it does harm, and the next worker starts from the
+stored state. They have no side effects.
+
+The sync-first, peer-loss, join and promotion-set rules depend on a procedure's own state, so
+`Changes` asserts those. All rules are defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from repl.core.outbox import Outbox
 
 
 def record_may_follow(stored: Facts, next_record: Facts) -> None:
-    """Assert what holds between a record on the disk and the one that is to replace it."""
+    """Assert that the next record keeps the stored generation's members and primary."""
     if not stored.lineage:
         return
     old = stored.generation
@@ -26,7 +28,7 @@ def record_may_follow(stored: Facts, next_record: Facts) -> None:
 
 
 def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
-    """Assert that a copy by the peer's dirty map alone brings all that its copy lacks (G7)."""
+    """Assert that the peer's dirty bitmap covers all that it lacks (the bitmap-base rule)."""
     shown, known = theirs.lineage[0].id, facts.peer(peer)
     covered = known.node_id == theirs.node_id and within(
         facts.lineage, shown, known.base_from, known.base_to
@@ -35,7 +37,7 @@ def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
 
 
 def replies_may_leave(box: Outbox, stored: Facts) -> None:
-    """Assert what a client's answer rests on: the stored record says that this node serves."""
+    """Assert that clients get replies only if the stored record shows a consistent primary."""
     if not box.replies:
         return
     serves = stored.is_primary and stored.lineage[0].primary == stored.node_id

@@ -1,9 +1,10 @@
-"""Generations and how two histories relate (design §5).
+"""Generations, lineages, and the relation between two lineages.
 
-A generation answers "who has everything?". It names the primary and the in-sync set; any change of
-either makes a new generation whose parent is the current one (G1). A node's lineage is its current
-generation followed by its ancestors, newest first. Nothing here decides anything: `handshake.py`
-does, on the relation that `relate` finds.
+A generation records which nodes hold every acknowledged write. It names the primary and the in-sync
+set. Any change to either creates a child of the current generation (the constant-set rule). A
+node's lineage is its current generation followed by its ancestors, newest first.
+
+This module makes no decisions. `handshake.decide` does, based on the result of `relate`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-#: Ancestors kept at least, whatever their age (design §5).
+#: The minimum number of recent generations that a lineage keeps, regardless of their age.
 LINEAGE_KEPT = 64
 
 
@@ -39,12 +40,13 @@ class Generation:
     primary: int
     #: The in-sync set: node ids, ascending.
     members: tuple[int, ...]
-    #: Whether a write may have been acknowledged under it; durable before the first one is.
+    #: Whether a write may have been acknowledged under this generation. The mark is durable before
+    #: the first acknowledgement is sent.
     answered: bool
     origin: Origin
-    #: Wall-clock time of its making, seconds since 1970; shown to people, never compared.
+    #: Wall-clock creation time in seconds since 1970. For display only; never compared.
     made_at_s: int
-    #: Who permitted it and why, in words; shown to people.
+    #: Who permitted this generation and why, as text for display.
     permit: str = ""
 
     def __post_init__(self) -> None:
@@ -56,17 +58,17 @@ Lineage = tuple[Generation, ...]
 
 
 class Relation(enum.Enum):
-    """How my lineage stands to the peer's."""
+    """The relation of this node's lineage to the peer's."""
 
     EQUAL = "equal"
     ANCESTOR = "ancestor"  # my current generation is an ancestor of the peer's
     DESCENDANT = "descendant"  # the peer's current generation is an ancestor of mine
-    FORKED = "forked"  # there is a common ancestor, and both went on from it
+    FORKED = "forked"  # both have newer generations than their common ancestor
     UNRELATED = "unrelated"
 
 
 def relate(mine: Lineage, theirs: Lineage) -> Relation:
-    """Find how two non-empty lineages (newest first) stand to each other."""
+    """Return the relation between two non-empty lineages, each ordered newest first."""
     assert mine and theirs
     if mine[0].id == theirs[0].id:
         return Relation.EQUAL
@@ -90,8 +92,10 @@ def since(lineage: Lineage, ancestor_id: int) -> Lineage:
 
 
 def left_out(newer: Lineage, ancestor: Generation) -> set[int]:
-    """Counters of the generations that a copy promoted as it was names no more, in what came after
-    the ancestor: it may have lost some of their writes, and have others (`Facts.lacking`)."""
+    """Return the counters that `--lose-data` promotions removed between `ancestor` and `newer`.
+
+    The replica may hold some writes of those generations and lack others (see `Facts.lacking`).
+    """
     chain = pairwise((*newer, ancestor))
     forced = [pair for pair in chain if pair[0].origin is Origin.DATA_LOST]
     return {
@@ -110,11 +114,11 @@ def answered_since(lineage: Lineage, ancestor_id: int) -> bool:
 
 
 def sole_and_answered(lineage: Lineage, node_id: int) -> bool:
-    """Whether the unbroken run of newest generations with the set {me} has acknowledged a write.
+    """Whether a write was acknowledged since `node_id` last became the only member of its set.
 
-    That makes this node a lone survivor (design §8): nobody else can have been given the volume
-    without an operator's word. Where a counter is left out, so was a generation with others in its
-    set (`Facts.lacking`): there the run is broken.
+    If so, the node is a sole survivor: no other node can have been promoted unless an operator
+    forced it. Only an unbroken run of newest generations counts. A gap in the counters ends the
+    run, because the removed generation had other members (see `Facts.lacking`).
     """
     for age, entry in enumerate(lineage):
         if entry.members != (node_id,) or entry.counter != lineage[0].counter - age:
@@ -133,15 +137,19 @@ def within(lineage: Lineage, wanted_id: int, from_id: int, to_id: int) -> bool:
 
 
 def extend(lineage: Lineage, newest: Generation, keep_ids: Iterable[int]) -> Lineage:
-    """Put a generation in front; age out entries that are older than all that must be kept."""
+    """Prepend `newest` to the lineage and drop old entries.
+
+    The newest `LINEAGE_KEPT` entries stay, and so does the span of entries named in `keep_ids`.
+    """
     assert not lineage or newest.counter == lineage[0].counter + 1, "lineage never goes back"
     grown = (newest, *lineage)
     needed = set(keep_ids)
     indexes = [index for index, entry in enumerate(grown) if entry.id in needed]
     if not indexes or len(grown) <= LINEAGE_KEPT:
         return grown[: max(LINEAGE_KEPT, max(indexes, default=0) + 1)]
-    # Between the newest ones and the ones that a peer may still show lie only generations that
-    # no peer was ever offered: nobody can ask for them. Their mark lives on in their successor.
+    # The generations between the recent ones and those that a peer may still show were never
+    # offered to a peer, so no handshake needs them. Drop them, and carry their `answered` mark over
+    # to their successor.
     recent = list(grown[:LINEAGE_KEPT])
     gap = grown[LINEAGE_KEPT : max(LINEAGE_KEPT, min(indexes))]
     if any(entry.answered for entry in gap):
@@ -150,5 +158,5 @@ def extend(lineage: Lineage, newest: Generation, keep_ids: Iterable[int]) -> Lin
 
 
 def mark_answered(lineage: Lineage, answered: bool = True) -> Lineage:
-    """Return the lineage with its current generation marked as answered, or as not."""
+    """Return the lineage with the current generation's `answered` mark set or cleared."""
     return (replace(lineage[0], answered=answered), *lineage[1:])

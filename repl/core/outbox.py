@@ -1,12 +1,14 @@
-"""What one turn of the core asks its engine to do, in the order in which it must happen.
+"""The effects that one turn of the core asks its engine to carry out.
 
-The ordering law: *commit → disk ∥ send → reply*. The core keeps it by never emitting an effect
-whose commit is not durable yet: a write to a cold extent is held inside the core until
-`metadata_done`, and only then appears under `disk` and `send`. So an engine may carry out the
-fields of one outbox in the order written here, start a commit in a thread, and go on with the next
-turn meanwhile; at most one commit is under way at a time.
+The ordering law is *commit → disk ∥ send → reply*: metadata is durable first, then the local write
+and the send to the peer run in parallel, and the client's reply comes last. The core keeps this
+order by not emitting an effect until the commit that it depends on is durable. For example, a write
+to a cold extent appears under `disk` and `send` only after `metadata_done`.
 
-Extents, never bytes: payloads stay in the engine's buffers, under the op that came with them.
+The engine can therefore carry out the fields in the order of `Outbox.__init__`, run the commit in a
+thread, and start the next turn meanwhile. At most one commit runs at a time.
+
+The core handles only offsets and lengths. Payloads stay in the engine's buffers, keyed by `Op`.
 """
 
 from __future__ import annotations
@@ -20,12 +22,15 @@ from repl.core.verdict import Verdict
 from repl.core.wire import Type
 from repl.events import Note
 
-#: Names one client request (or one received frame) for as long as it is in flight. Opaque here.
+#: Identifies a client request or a received frame while it is in flight. Opaque to the core.
 Op = Hashable
 
 
 class MapName(enum.Enum):
-    """Which bitmap a page belongs to. A dirty map's page also names its peer."""
+    """The bitmap that a page belongs to. `REMAINING` is the resync bitmap.
+
+    There is one `DIRTY` bitmap for each peer, so its pages also carry the peer's name.
+    """
 
     INTENTS = "intents"
     REMAINING = "remaining"
@@ -34,7 +39,7 @@ class MapName(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class MapPage:
-    """The bits of one page as they were when the commit was made."""
+    """The contents of one bitmap page at the time the commit was built."""
 
     map: MapName
     peer: str  # "" unless map is DIRTY
@@ -44,27 +49,31 @@ class MapPage:
 
 @dataclass(slots=True)
 class Commit:
-    """One metadata transaction. Its three steps are durable one after the other (FORMAT.md):
+    """One metadata transaction, in three steps that become durable in order (see FORMAT.md).
 
-    1. `pages` of dirty and remaining maps; 2. the superblock, if `facts` is given, with a new epoch
-    for every map in `emptied`; 3. `pages` of the intent map. A step with nothing to write is
-    skipped, so a commit that only sets intents costs one sync.
+    1. The `pages` of the dirty bitmaps and the resync bitmap.
+    2. The superblock, if `facts` is given, with a new epoch for every bitmap in `emptied`.
+    3. The `pages` of the intent bitmap.
+
+    A step with nothing to write is skipped, so a commit that only sets intents costs one sync.
     """
 
     number: int
     facts: Facts | None = None
     pages: list[MapPage] = field(default_factory=list)
-    #: Maps whose every older page must read as zero from this commit on: (map, peer).
+    #: (bitmap, peer) for each bitmap whose earlier pages must read as zero after this commit.
     emptied: list[tuple[MapName, str]] = field(default_factory=list)
 
 
-#: (op, kind, offset, length): a client's write or zeroing, to be done here; answer `disk_done(op)`.
+#: (op, kind, offset, length): a client's write or zeroing for the local disk. The engine reports
+#: completion with `disk_done(op)`.
 DiskJob = tuple[Op, "WriteKind", int, int]
-#: (peer, type, seq, offset, length, flags, payload): a received frame, to be applied here in this
-#: order; answer `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
+#: (peer, type, seq, offset, length, flags, payload): a received frame, to be applied in list order.
+#: The engine reports `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
 ApplyJob = tuple[str, Type, int, int, int, int, object]
-#: (chunk, offset, length, digest, peer): blocks to read for a resync; answer `chunk_read(...)`.
-#: Chunk numbers are never reused in one process, so that a late answer cannot be mistaken.
+#: (chunk, offset, length, digest, peer): blocks to read for a resync. The engine reports
+#: `chunk_read(...)`. A process never reuses a chunk number, so a late result cannot be mistaken for
+#: that of another chunk.
 CopyJob = tuple[int, int, int, bool, str]
 #: (type, seq, offset, length, generation, flags, source): a frame for a peer. `source` is the
 #: payload's bytes, None, or the `Op` (or chunk number) whose bytes at `offset` are the payload.
@@ -80,9 +89,10 @@ class WriteKind(enum.IntEnum):
 
 
 class Outbox:
-    """The effects of one turn; empty fields ask for nothing.
+    """The effects of one turn. An empty field requests nothing.
 
-    No dataclass: one is made each turn, and a generated initializer is never compiled.
+    This is not a dataclass: one may be created on every turn, and a generated `__init__` is not
+    compiled in the compiled build.
     """
 
     __slots__ = (
@@ -105,9 +115,8 @@ class Outbox:
     def __init__(self) -> None:
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
-        #: What was decided is answered before anything that a disk can hold up, or at which it can
-        #: fail. (Declared wide so that a checker can put a list of its own here in a compiled
-        #: build, too.)
+        #: Replies go out before any disk work, which could block or fail. The type is wider than
+        #: `list` so that a test checker can substitute its own sequence, even in a compiled build.
         self.replies: MutableSequence[Op] = []
         self.reads: list[Op] = []
         self.disk: list[DiskJob] = []
@@ -115,22 +124,22 @@ class Outbox:
         self.copies: list[CopyJob] = []
         #: Number of a sync of the backing to start after all of the above; 0 for none.
         self.sync = 0
-        #: Requests of abandoned clients of which nothing happened: release their payloads.
+        #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
-        #: Close every client connection without an answer: their clients re-send elsewhere.
+        #: Close every client connection without replying, so that the clients resend elsewhere.
         self.abandon_clients = False
         #: Connections to close: (peer, reason).
         self.drop: list[tuple[str, str]] = []
-        #: Answers to operators' requests: (request number, verdict).
+        #: Results of operators' commands: (command number, verdict).
         self.answers: list[tuple[int, Verdict]] = []
-        #: Events, and sentences for the log.
+        #: Events and log messages.
         self.notes: list[Note] = []
-        #: What status shows has changed.
+        #: Whether the volume's status has changed.
         self.changed = False
 
     @property
     def empty(self) -> bool:
-        """Whether nothing is asked for."""
+        """Whether the outbox requests nothing."""
         return not (
             self.send
             or self.disk
