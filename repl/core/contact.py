@@ -1,7 +1,8 @@
-"""Whom this node meets: node ids, contact tokens, and a copy that takes a former member's place.
+"""What a node records about each peer: its node id, contact tokens and last contact.
 
-Two nodes that meet store a common random token; nodes that meet again without one in common were
-restored from a backup, a snapshot or a clone (design §5, handshake step 1).
+At each handshake the two nodes store a shared random token. If they later have no token in common,
+one of them was restored from a backup, a snapshot or a clone. This module also handles members
+whose replica was replaced or that were removed from the configuration.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: Decisions by which two nodes do not come to know each other, so that `record` notes nothing.
+#: Handshake outcomes for which `record` stores neither the peer's id nor a token.
 UNRECORDED = frozenset({Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN})
-#: What a connection is at after a decision that moves no data and changes nothing on this side.
+#: The connection's phase after a decision that moves no data and needs no action on this node.
 WAITS_AT = {
     Action.REFUSE: Phase.REFUSED,
     Action.SPLIT_BRAIN: Phase.SPLIT_BRAIN,
@@ -32,10 +33,10 @@ WAITS_AT = {
     Action.AWAIT_PART: Phase.IDLE,
 }
 
-#: What this node's history is to that of a peer which made a generation without it.
+#: Relations of our lineage to the peer's in which the peer has a generation that we lack.
 _WENT_ON = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELATED})
 
-#: What helps where the peer refuses the connection, by the refusal's code.
+#: Advice for the operator when the peer refuses the connection, by refusal code.
 _MENDS = {
     "DISK_FULL": "make room under {volume}'s backing on {peer}; it comes back by itself",
     "REPLICA_REPLACED": (
@@ -50,28 +51,30 @@ _MEND_OTHERWISE = "compare the configurations of {node} and {peer}"
 
 
 def refusal_and_mend(session: Session) -> tuple[str, str]:
-    """Return that the peer refuses the connection, with its reason, and what helps."""
+    """Return a sentence that explains the peer's refusal to connect, and the suggested fix."""
     volume, peer = session.volume, session.name
     mend = _MENDS.get(session.refusal_code, _MEND_OTHERWISE)
     why = f"{peer} refuses the connection: {session.refusal}"
     return why, mend.format(volume=volume.name, node=volume.node, peer=peer)
 
 
-#: Generations of this node alone that an operator answers for.
+#: Origins of single-member generations that an operator forced and is responsible for.
 _BY_WORD = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
 def out_of_reach(session: Session, refusal: str = "", code: str = "") -> None:
-    """No connection came about. What the peer refused before says nothing of it now; `refusal` and
-    its code are what it said this time, if it said anything."""
+    """Record a failed connection attempt, replacing any earlier refusal as stale.
+
+    `refusal` and `code` are the peer's reason for this attempt, or empty if it gave none.
+    """
     session.refusal, session.refusal_code = refusal, code
 
 
 def without_bases(facts: Facts, peers: Container[str]) -> tuple[PeerRecord, ...]:
-    """Return the records with the bases void (G7) of all that are not among the volume's peers.
+    """Return the peer records, with the bitmap base voided for each peer not in `peers`.
 
-    Nobody notes what changes meanwhile for a peer that was taken out of the configuration: if it
-    comes back, everything is compared.
+    No dirty bits are kept for a peer that was removed from the configuration. If it is added again,
+    the bitmap-base rule then forces a full comparison.
     """
     return tuple(
         known if known.name in peers else replace(known, base_from=0, base_to=0)
@@ -97,16 +100,16 @@ def possibly_newer(facts: Facts) -> set[int]:
 
 
 def removed_members(volume: Volume) -> list[PeerRecord]:
-    """Return the members of the in-sync set that are no peers of the volume any more.
+    """Return the members of the in-sync set that are no longer configured as peers.
 
-    They were taken out of the configuration, or another node was put in their place. One of them
-    may be primary, and nobody can ask it: only an operator's word, by its name, makes up for that,
-    or that it gave its right to be promoted to this node.
+    Such a member was removed from the configuration or replaced by another node. It may be primary,
+    and this node cannot ask it. Promotion therefore needs `--peer-dead` with that member's name, or
+    a promotion grant from it.
     """
     facts = volume.facts
     sessions = volume.sessions.values()
     within_reach = {session.node_id for session in sessions}
-    # Shown, but not agreed on: the same node under another name.
+    # Also count ids seen in a hello but not yet recorded: the member may just have been renamed.
     within_reach |= {each.their_hello.node_id for each in sessions if each.their_hello is not None}
     members = possibly_newer(facts)
     return [
@@ -119,9 +122,9 @@ def removed_members(volume: Volume) -> list[PeerRecord]:
 
 
 def went_on(session: Session) -> bool:
-    """Whether the handshake that is going on has shown that the peer made a generation of its own.
+    """Whether the handshake in progress shows that the peer has a generation that we lack.
 
-    It may have been promoted in this node's place; what follows from it both sides decide.
+    The peer may have been promoted in this node's place. The handshake decides what follows.
     """
     mine, theirs = session.volume.facts, session.their_hello
     if session.phase is not Phase.GREETING or theirs is None or theirs.fresh or mine.fresh:
@@ -130,23 +133,27 @@ def went_on(session: Session) -> bool:
 
 
 def may_yet_say(session: Session, since_s: float) -> bool:
-    """Whether the handshake that goes on is worth waiting for: no slow disk makes a peer that went
-    on without this node one that is out of reach. `since_s`: the doubt began then."""
+    """Whether to keep waiting for the handshake in progress, in a wait begun at `since_s`.
+
+    A peer with a newer generation must not be taken for unreachable just because a slow disk delays
+    the handshake.
+    """
     if went_on(session):
         return True
     live, now, timeouts = session.live, session.volume.now, session.volume.timeouts
-    # A new connection has yet to be pinged for the first time.
+    # A new connection has not been pinged yet, so recent traffic also counts as a sign of life.
     there = live.answers or now - live.received_s < 2 * timeouts.ping_interval_s
     if session.phase is not Phase.GREETING or session.their_hello or not there:
         return False
-    # It may be storing at this moment that it is promoted, and says hello when it has.
+    # The peer may be committing its own promotion, and sends its hello only after that.
     return now - since_s < SYNC_PATIENCE * timeouts.peer_timeout_s
 
 
 def retires_member(session: Session, decision: Decision) -> bool:
-    """Go on without a member whose copy was replaced, before the new copy is met (G4).
+    """On a primary, drop a member whose replica was replaced before accepting the new replica.
 
-    A new disk under a configured name shows a new node id; the old id can never answer again.
+    A new disk under a configured name shows a new node id. The old id can never reply again, so the
+    peer-loss rule applies. Returns True if the caller must not continue the handshake.
     """
     volume = session.volume
     assert session.their_hello is not None
@@ -160,35 +167,38 @@ def retires_member(session: Session, decision: Decision) -> bool:
 
 
 def void_release(volume: Volume) -> None:
-    """The peer may have acknowledged writes alone since it gave this node the right to serve."""
+    """Void our promotion grant, because the peer may have acknowledged writes alone since."""
     if volume.facts.holds_release:
         volume.change_facts(holds_release=False)
         volume.commits.request()
 
 
 def went_on_without(volume: Volume) -> None:
-    """A peer said that it went on without this node, or that it serves, and no handshake decided
-    what follows from that."""
+    """Note that the peer is primary or continued without us, though no handshake completed."""
     volume.hearing.went_on = True
     void_release(volume)
 
 
 def taken_back(decision: Decision) -> bool:
-    """Whether one of the two nodes seems to have its disks of an earlier time."""
+    """Whether the decision suggests that one node's disks were restored to an earlier state."""
     return decision.rule == "no-common-contact"
 
 
 def _stand_back(volume: Volume) -> None:
-    """This node's disks are of a time before the peer's newest generation: whatever the record says
-    of this node's role and rights has ended since."""
+    """Mark this replica as outdated and not primary, because it was restored to an old state.
+
+    The disks predate the peer's newest generation, so the role and rights in the record are stale.
+    """
     volume.roles.resume_pending = False
     volume.change_facts(outdated=True, is_primary=False)
     volume.commits.request()
 
 
 def _ceased(volume: Volume) -> None:
-    """The peer went on without this node, and no copy gives way by itself: whoever restarts this
-    node later, out of that one's reach, is not to find a primary that resumes."""
+    """Clear the stored primary role of a superseded node when no automatic resolution exists.
+
+    Otherwise the node could be restarted later, out of the peer's reach, and resume as primary.
+    """
     volume.roles.resume_pending = False
     if volume.facts.is_primary:
         volume.change_facts(is_primary=False)
@@ -196,11 +206,14 @@ def _ceased(volume: Volume) -> None:
 
 
 def record(session: Session, decision: Decision, theirs: Hello) -> int:
-    """Note whom we met, and what that says of this copy; return the token that it offers, or 0."""
+    """Update the volume record, in memory, with the peer's identity and the handshake's result.
+
+    Returns the contact token to offer to the peer, or 0 if this node offers none.
+    """
     volume = session.volume
     facts = volume.facts
-    # A primary that is to give way may have answered somebody by the time it hears of that, and
-    # then it goes on.
+    # A primary peer that is due to discard its generation may acknowledge a write before it acts on
+    # the decision. It then keeps the generation and continues without this node.
     volume.hearing.went_on = decision.action in AWAITED and theirs.is_primary
     volume.hearing.meetings += 1
     if decision.action in UNRECORDED:
@@ -224,38 +237,41 @@ def record(session: Session, decision: Decision, theirs: Hello) -> int:
         known = replace(known, node_id=theirs.node_id, tokens=(), base_from=0, base_to=0)
     shown = 0 if theirs.fresh else theirs.lineage[0].id
     if within(facts.lineage, shown, known.base_from, known.base_to):
-        # Of all that it was offered it stored this. Else the lineage would keep every generation of
-        # a peer that is lost at each join, until no hello takes it.
+        # Narrow the bitmap base to the generation that the peer actually stored. Otherwise, if a
+        # peer is lost during every join, the lineage would keep each generation offered to it and
+        # eventually exceed the size limit of a hello.
         known = replace(known, base_from=shown, base_to=shown)
     token = 0
     if facts.node_id < theirs.node_id:
         token = _choose_token(session, known.tokens, theirs)
         if token not in known.tokens:
             known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
-    # What was given to this node is void where somebody may have gone on: a new copy has not.
+    # Our promotion grant is void if the peer may have continued without us. A fresh replica cannot
+    # have done so.
     holds_release = facts.holds_release and theirs.fresh
     volume.change_peer(known, holds_release=holds_release)
     return token
 
 
 def gives_way(session: Session) -> bool:
-    """Whether the peer is about to change what it is; both shake hands again after that."""
+    """Whether the peer is about to discard or start a generation, before a new handshake."""
     decision = session.decision
     return session.phase is Phase.IDLE and decision is not None and decision.action in AWAITED
 
 
 def began(session: Session, action: Action) -> None:
-    """Both sides act on the handshake. Nothing waits for this to be stored."""
+    """Record the contact when both nodes act on the handshake. Nothing waits for the commit."""
     known = session.volume.facts.peer(session.name)
     if known.contact_lost_s:
         session.last_away = (known.contact_lost_s, session.volume.wall_clock_s)
-    # The target of a resync lacks what the other one acknowledged since, and has yet to store that.
+    # A resync target still lacks writes that the source acknowledged, and has not yet stored that
+    # fact. Its time of last contact must stay as it is.
     if action not in (Action.RESYNC_TARGET, Action.FULL_TARGET):
         _made(session)
 
 
 def _made(session: Session) -> None:
-    """This copy lacks nothing that the peer has acknowledged so far."""
+    """Record contact with the peer: this replica has every write that the peer acknowledged."""
     session.met = session.volume.hearing.met = True
     known = session.volume.facts.peer(session.name)
     if known.contact_lost_s:
@@ -264,12 +280,13 @@ def _made(session: Session) -> None:
 
 
 def lost(session: Session) -> None:
-    """The connection is over: remember since when, if the two nodes had come to an understanding.
+    """Store the time of last contact when a connection ends.
 
-    That is when the peer was last asked something that it answered: after that it may have gone on
-    alone, long before this node noticed anything.
+    The time stored is when this node sent the last ping that the peer answered. The peer may have
+    continued degraded at any point after that, long before this node noticed.
 
-    One that never got so far says nothing about when the other's data was last known.
+    A connection that never reached `Session.met` is ignored, because it says nothing about when the
+    peer's data was last known.
     """
     volume = session.volume
     if session.met:
@@ -279,9 +296,13 @@ def lost(session: Session) -> None:
 
 
 def lost_at(session: Session) -> tuple[int | None, int | None]:
-    """Return (when contact was lost, or before when), as far as it is known; for people."""
+    """Return the time of last contact for display, as (time, upper bound).
+
+    If the time was not recorded, the upper bound is when the volume was opened. Both are None if
+    the peer is in contact or has never been seen.
+    """
     known = session.volume.facts.peer(session.name)
-    # A connection on which nothing was said yet is no contact: a hung node's kernel accepts, too.
+    # A connection without a handshake is not contact: a hung node's kernel still accepts TCP.
     if session.phase not in (Phase.DOWN, Phase.GREETING) or not known.node_id:
         return None, None
     if known.contact_lost_s:
@@ -290,15 +311,17 @@ def lost_at(session: Session) -> tuple[int | None, int | None]:
 
 
 def settled(session: Session) -> None:
-    """Both sides have every write, and have stored that."""
+    """Record that both replicas have every write and that both nodes have stored this."""
     _made(session)
     trust_newest_only(session)
 
 
 def trust_newest_only(session: Session) -> None:
-    """Both sides have stored the newest token: from now on no older one will do, so that an image
-    of an earlier contact is recognised. That has to be so before a map forgets the first block that
-    a copy has brought: the image lacks it again."""
+    """Forget the older contact token. Both nodes must have stored the newest one.
+
+    From then on, a disk image taken during an earlier contact is detected. This must happen before
+    a resync clears its first bitmap bit, because a restored image would lack that block again.
+    """
     volume = session.volume
     known = volume.facts.peer(session.name)
     if len(known.tokens) > 1:
@@ -307,11 +330,12 @@ def trust_newest_only(session: Session) -> None:
 
 
 def accept(session: Session, action: Action, token: int) -> None:
-    """The peer has decided, too. Remember the token that it offered; 0 is none.
+    """Handle the peer's DECISION: store its contact token (0 for none) and clear `released`.
 
-    It has stored that it holds no release of this node's any more. Until then this node warns
-    whoever promotes it that the peer may be promoted without a word. Where another node was put in
-    that peer's place, only an operator's word about it ends that.
+    If the peer recorded the handshake, it has also stored that it no longer holds our promotion
+    grant. Until then, `released` warns an operator who promotes this node that a plain command
+    could promote the peer too. If the grant's holder was replaced by another node in the
+    configuration, `released` stays set until an operator confirms that the holder is down.
     """
     volume = session.volume
     known = volume.facts.peer(session.name)
@@ -327,7 +351,8 @@ def _choose_token(session: Session, mine: tuple[int, ...], theirs: Hello) -> int
     volume = session.volume
     known_to_peer = theirs.tokens if theirs.known_peer_id == volume.facts.node_id else ()
     if mine and mine[0] not in known_to_peer[:1] and not theirs.fresh:
-        # The peer has not seen the newest yet: offer it again, make no other. (One that began anew
-        # had seen it, perhaps, and an image of that time is not to be taken for the new copy.)
+        # The peer has not stored our newest token, so offer it again instead of making another. A
+        # fresh peer does get a new token: its former replica may have stored the newest one, and an
+        # image of that replica must not pass for the new one.
         return mine[0]
     return volume.random_id()

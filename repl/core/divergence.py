@@ -1,8 +1,8 @@
-"""How two forked copies differ, as far as both sides' facts and maps tell: for people only.
+"""A report for operators on how two replicas in split-brain differ.
 
-While a connection is in split-brain, each side tells the other who uses its copy (FORK) and which
-blocks it changed (MAP), again whenever that changes. Nothing is decided on it. The amounts are
-upper bounds: a block that both sides wrote may hold the same bytes.
+While a connection is in split-brain, each node sends its list of clients (FORK) and its dirty
+bitmap (MAP), and sends updates when they change. No decision depends on this data. The byte counts
+are upper bounds, because a block that both nodes wrote may hold the same bytes.
 """
 
 from __future__ import annotations
@@ -19,39 +19,40 @@ from repl.core.wire import Fields, PeerError, Type
 if TYPE_CHECKING:
     from repl.core.session import Session
 
-#: The peer hears of changes this often.
+#: Interval between updates to the peer.
 TELL_INTERVAL_S = 2.0
-#: Names of clients on the wire: this many, each of at most this length.
+#: Limits of a FORK frame: the number of client names, and the length of each.
 CLIENTS_TOLD = 32
 CLIENT_NAME_MAX = 120
-#: Generations of one side that are shown: the first since the fork, and the newest.
+#: Most generations shown for each node: the first one after the fork, plus the newest ones.
 GENERATIONS_SHOWN = 24
 
 
 class Divergence:
-    """What this side has told the peer and heard from it, on one connection."""
+    """The split-brain details sent to the peer and received from it on one connection."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._volume = session.volume
         self._told_at_s = 0.0
-        #: Hashes of the map pages as they were sent, and the last FORK body.
+        #: Hashes of the bitmap pages as last sent, by page number. `_told` is the last FORK body.
         self._pages_told: dict[int, int] = {}
         self._told: dict[str, Any] | None = None
         mine = session.volume.maps.remaining
         self._their_map = BlockMap(mine.size_bytes, mine.block_shift, mine.page_bytes)
-        #: What the peer's last FORK said; None before the first, behind which its map is whole.
+        #: The peer's last FORK body, or None before the first. The peer sends its whole bitmap
+        #: before the first FORK.
         self._heard: dict[str, Any] | None = None
 
-    # The peer.
+    # Exchange with the peer.
 
     def tick(self, kept: bool, agreed: bool) -> None:
-        """Tell what changed, now and then."""
+        """Send an update if `TELL_INTERVAL_S` has passed since the last one."""
         if self._volume.now - self._told_at_s >= TELL_INTERVAL_S:
             self.tell(kept, agreed)
 
     def tell(self, kept: bool, agreed: bool) -> None:
-        """Send the pages of this side's map that are news, and who uses this copy."""
+        """Send the changed pages of the dirty bitmap, then FORK if anything changed."""
         volume, session = self._volume, self._session
         self._told_at_s = volume.now
         changed = volume.maps.dirty[session.name]
@@ -74,14 +75,14 @@ class Divergence:
             session.send_control(Type.FORK, body)
 
     def map_page(self, page_no: int, bits: bytes) -> None:
-        """A page of the peer's map."""
+        """Merge a page of the peer's dirty bitmap. Raises `PeerError` if it does not fit."""
         known = self._their_map
         if page_no >= known.page_count or len(bits) != known.page_bytes:
             raise PeerError("MAP: the page does not fit the volume")
         known.load_page(page_no, bits)
 
     def on_fork(self, fields: Fields) -> None:
-        """Who uses the peer's copy."""
+        """Store the peer's clients and its progress in resolving the split-brain."""
         self._heard = {
             "clients": fields.number("clients"),
             "client_names": list(fields.texts("client_names", CLIENTS_TOLD, CLIENT_NAME_MAX)),
@@ -90,10 +91,10 @@ class Divergence:
         }
         self._volume.outbox.changed = True
 
-    # People.
+    # The report for operators.
 
     def picture(self, kept: bool, agreed: bool) -> dict[str, Any]:
-        """Where the copies parted, what each side did since, and how much may differ."""
+        """Return the fork point, each node's history since then, and how many bytes may differ."""
         volume, session = self._volume, self._session
         mine, theirs = session.my_hello, session.their_hello
         assert mine is not None and theirs is not None
@@ -133,7 +134,7 @@ class Divergence:
             union = changed.copy()
             union.merge(self._their_map)
             differing = union.set_bytes
-        # Its mark is set where a client was answered: on the primary's side.
+        # Only the node that was primary has the generation's `answered` mark, so check both.
         twin = next(entry for entry in theirs.lineage if entry.id == ancestor.id)
         fork = replace(ancestor, answered=ancestor.answered or twin.answered)
         return {
@@ -144,7 +145,7 @@ class Divergence:
         }
 
     def _told_of(self, entries: Lineage, ancestor: Generation) -> dict[str, Any]:
-        """One side's generations since the fork, newest first, and how many are left out."""
+        """Describe one node's generations since the fork, newest first, and count those omitted."""
         since = lineage.since(entries, ancestor.id)
         shown = since
         if len(since) > GENERATIONS_SHOWN:

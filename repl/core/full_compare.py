@@ -1,20 +1,20 @@
-"""An operator's order to compare this whole copy with a peer's, by the peer's name (design §5).
+"""`replctl resync --full --from PEER`: compare this whole replica with the peer's.
 
-The copy gives up its claim durably: from then on it is inconsistent, nothing of it is trusted, and
-the next handshake makes it the target of a full comparison. Only blocks that differ are brought. It
-is refused where it could cost an acknowledged write as far as can be known: on a primary, towards a
-copy that is not whole, and on a copy that is newer than the other.
+The node durably invalidates its replica ("gives up its claim"): the replica becomes inconsistent
+and no block of it is trusted. The next handshake makes it the target of a full comparison, which
+copies only the blocks that differ. The command is refused where it is known to risk an acknowledged
+write: on a primary, if the source is not up-to-date, and if this replica is the newer one.
 
-Until the other copy has everything on stable storage, this one may hold what a loss of power there
-would take. So it stands back first, as a node does that leaves (`Comparison`): it stores that it
-agrees to be left behind and says so (LEAVE); the other side syncs and, if it is primary, stores
-that it goes on alone. Only what shows that this is done lets the claim be given up: LEAVE_STORED
-from a secondary, a generation without this node in the next hello of a primary. If neither comes,
-the order is refused, and the next handshake makes this copy a member like any other again.
+Until the source has synced, this replica may hold writes that a power loss there would destroy. So
+`Comparison` first hands over like a node that stops. It stores that it agrees to be dropped and
+sends LEAVE. The peer syncs and, if it is primary, stores a generation without this node. The
+replica is invalidated only on proof of that: LEAVE_STORED from a secondary, or the new generation
+in a primary's next hello. Without proof the command is refused, and the next handshake makes this
+replica an ordinary member again.
 
-Where the two copies do not even agree on having met (a restored backup, no common history) the
-handshake would refuse for ever; there this copy must become a new one, which is not the core's to
-do: `Ordered.BECOME_NEW` says so to whoever asked.
+If the nodes share no contact token or no history, as after a restore from backup, the handshake
+would refuse forever. This replica must then be reset to a fresh one. The core cannot do that, so
+`judge` returns `Ordered.BECOME_NEW` to its caller.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: Rules of the handshake that refuse two copies of one volume which a comparison makes one again.
+#: Handshake refusals between replicas of one volume that a reset and a full comparison resolve.
 RULES_BECOME_NEW = frozenset({"no-common-contact", "unrelated", "not-a-member"})
-#: An order is answered within this time: a sync on the other node, and a new connection, take less.
+#: Timeout of the command. It is long enough for a sync on the peer and a reconnect.
 PATIENCE_S = 20.0
 _COMPARABLE = frozenset({Phase.ESTABLISHED, Phase.TARGET, Phase.TARGET_STARTING, Phase.IDLE})
 
 
 class Ordered(enum.Enum):
-    """How the copy becomes the target of a comparison."""
+    """The way in which this replica becomes the target of a full comparison."""
 
     GIVE_UP_CLAIM = "this copy gives up its claim; it stays the copy that it is"
     BECOME_NEW = "this copy becomes a new one; the blocks in its backing stay"
 
 
 def judge(volume: Volume, peer: str) -> Ordered | Verdict:
-    """Return how the comparison comes about, or the refusal. No side effects."""
+    """Return how the comparison can be started, or the refusal. Has no side effects."""
     session = volume.sessions.get(peer)
     if session is None:
         known = ", ".join(volume.sessions) or "it has none"
@@ -112,7 +112,7 @@ def _source_bar(volume: Volume, session: Session) -> Verdict | None:
             session.decision.next_step if session.decision is not None else "",
         )
     state = session.peer_status.get("disk_state", "")
-    # A hello is about the time before: once established, only what the peer shows now counts.
+    # The hello predates any resync. Once established, only the peer's current status counts.
     if session.phase is not Phase.ESTABLISHED and (theirs.fresh or theirs.inconsistent):
         state = "inconsistent"
     if state in ("inconsistent", "failed", "outdated", "diskless"):
@@ -151,8 +151,11 @@ def _newer_bar(volume: Volume, session: Session, theirs: Hello) -> Verdict | Non
 
 
 def order(volume: Volume, number: int, peer: str, by: str) -> None:
-    """Carry it out if `judge` still finds it possible; answered when the claim is given up, or
-    refused, after `PATIENCE_S` at most."""
+    """Start the comparison if `judge` still allows it.
+
+    Command `number` gets its result once the replica is invalidated, or a refusal within
+    `PATIENCE_S`.
+    """
     found = judge(volume, peer)
     if found is Ordered.GIVE_UP_CLAIM:
         volume.roles.stand_back(number, Comparison(volume, volume.sessions[peer], by))
@@ -164,7 +167,7 @@ def order(volume: Volume, number: int, peer: str, by: str) -> None:
 
 
 class _Step(enum.Enum):
-    """How far the other side is known to do without this copy."""
+    """The progress of the handover that precedes the invalidation."""
 
     SETTLING = "this copy is still being settled"
     ASKED = "the release is being stored, or was sent"
@@ -172,27 +175,30 @@ class _Step(enum.Enum):
 
 
 class Comparison:
-    """The way from the order to the record; `Roles` polls it once a turn and ends it."""
+    """The steps from the command to the invalidation of this replica.
+
+    `Roles` polls it once a turn and ends it.
+    """
 
     def __init__(self, volume: Volume, session: Session, by: str) -> None:
         self._volume = volume
         self._session = session
         self._by = by
         self._step = _Step.SETTLING
-        #: The connection on which the other side is told: it has a receiver of its own.
+        #: Identifies the connection that carries LEAVE: each connection has its own `Receiver`.
         self._told_on = session.receiver
         self._until_s = volume.now + PATIENCE_S
 
     @property
     def stands_back(self) -> bool:
-        """Whether the other side was told, or is about to be, to do without this copy."""
+        """Whether LEAVE was sent to the peer, or is about to be."""
         return self._step is not _Step.SETTLING
 
     def poll(self) -> None:
-        """Take the step that waits for something, if it has come."""
+        """Run the next step if its condition is now met, or refuse the command on timeout."""
         session = self._session
         if self._volume.facts.inconsistent:
-            self._give_up_claim()  # it is no copy that anybody relies on
+            self._give_up_claim()  # no node relies on it, so no handover is needed
         elif self._step is _Step.SETTLING:
             self._stand_back()
         elif self._step is _Step.ASKED and session.receiver is not self._told_on:
@@ -207,7 +213,7 @@ class Comparison:
         if not session.connected:
             self._refuse(f"the connection to {session.name} ended before the copies were equal")
         elif self._volume.facts.holds_release:
-            # Two releases that cross would leave both with the right to be promoted.
+            # If two promotion grants crossed, both nodes could be promoted.
             self._refuse(f"{session.name} is being stopped")
         elif session.phase is Phase.ESTABLISHED and not roles.agreed:
             self._step = _Step.ASKED
@@ -217,7 +223,7 @@ class Comparison:
             self._refuse("this copy is still being settled")
 
     def _look_at(self, theirs: Hello) -> None:
-        """The first hello after the connection ended: is there a generation without this copy?"""
+        """Check the first hello after the disconnect for a generation that excludes this node."""
         facts, name = self._volume.facts, self._session.name
         alone = bool(theirs.lineage) and facts.node_id not in theirs.lineage[0].members
         behind = alone and lineage.relate(facts.lineage, theirs.lineage) is Relation.ANCESTOR
@@ -227,12 +233,12 @@ class Comparison:
             self._refuse(f"{name} was lost before it had stored that it goes on alone")
 
     def stored_there(self, session: Session) -> None:
-        """The peer, a secondary, has all that it applied on stable storage (LEAVE_STORED)."""
+        """Handle LEAVE_STORED: the peer, a secondary, has synced everything that it applied."""
         assert session is self._session and self._step is _Step.ASKED
         self._give_up_claim()
 
     def _refuse(self, reason: str) -> None:
-        """Nothing was given up; a new handshake takes back what was stored to stand back."""
+        """Refuse the command. The replica stays valid; the next handshake undoes the handover."""
         volume, name = self._volume, self._session.name
         if self._step is _Step.ASKED:
             self._session.drop("the order to compare this copy was not carried out")
@@ -243,9 +249,10 @@ class Comparison:
         volume.answer(volume.roles.end_comparison(), refused("RESYNC_SOURCE", reason, next_step))
 
     def _give_up_claim(self) -> None:
-        """Store that nothing of this copy is trusted, and answer; the next handshake does the rest.
+        """Durably invalidate this replica, then complete the command.
 
-        The connections end first: nothing that a peer sends now may make this copy trusted again.
+        The connections are closed first, so that no frame in flight can mark the replica as valid
+        again. The next handshake starts the comparison.
         """
         volume, peer = self._volume, self._session.name
         number = volume.roles.end_comparison()

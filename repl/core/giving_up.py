@@ -1,8 +1,9 @@
-"""The one record by which a copy gives up what it wrote since a fork (design §5).
+"""Rolling a diverged replica back to the last generation that it shares with its peer.
 
-It changes facts and maps in memory, and nothing else: the caller has found out that this side is
-the one, and commits it with the maps. Not a byte of data is touched; the next handshake finds an
-ancestor, and its copy begins only after a record of its own.
+The rollback changes only the volume record and the bitmaps, in memory. The caller must have
+established that this node is the one to roll back, and must commit the record together with the
+bitmaps. No data is touched. The next handshake sees this replica as an ancestor of the peer's, and
+the resync starts only after a further commit.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ if TYPE_CHECKING:
 
 
 def give_up_unanswered(session: Session) -> None:
-    """Handshake row "one side answered nothing": give up those generations, without a person."""
+    """Discard diverged generations that acknowledged no write, and step down.
+
+    The handshake orders this (`Action.YIELD`) without an operator. If a write was acknowledged
+    during the handshake, the connection is dropped instead, so that the nodes decide again.
+    """
     volume = session.volume
     ancestor = _fork_point(session)
     if lineage.answered_since(volume.facts.lineage, ancestor.id):
@@ -30,10 +35,10 @@ def give_up_unanswered(session: Session) -> None:
 
 
 def take_back(session: Session) -> None:
-    """Make the record, in memory.
+    """Roll the lineage back to the common ancestor and mark the replica inconsistent, in memory.
 
-    The current generation becomes the common ancestor. What this copy may have changed since, as
-    far as its own map knows, is counted as not its own any more.
+    Every block that this node may have changed since the fork goes into the resync bitmap. If the
+    dirty bitmap's base does not cover the ancestor, that is the whole volume.
     """
     volume = session.volume
     mine, theirs = volume.facts, session.their_hello

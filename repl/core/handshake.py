@@ -1,8 +1,10 @@
-"""The handshake: one pure function of both sides' facts (design §5).
+"""The handshake decision: a pure function of both nodes' hellos.
 
-`decide(mine, theirs)` says what this side does on the new connection. Called with its arguments
-exchanged it gives the mirror-image answer: `MIRROR` pairs the actions, and a test enumerates the
-input space. No rule here clears a dirty map: only a finished copy or comparison does (design §1.5).
+`decide(mine, theirs)` returns what this node does on a new connection. With the arguments swapped
+it returns the mirror image. `MIRROR` pairs the actions, and a test enumerates the input space.
+
+No rule here clears a dirty bitmap. Only a finished resync or comparison may do that, so that no
+difference between the replicas is silently forgotten.
 """
 
 from __future__ import annotations
@@ -16,7 +18,11 @@ from repl.core.lineage import Generation, Origin, Relation
 
 
 class Action(enum.Enum):
-    """What this side does. A settle compares, a resync copies by map, a full examines all."""
+    """What this node does after the handshake.
+
+    `SETTLE_*` is a crash-recovery resync, which compares the blocks that may differ by digest.
+    `RESYNC_*` copies the blocks marked in the bitmaps. `FULL_*` examines every block.
+    """
 
     REFUSE = "refuse"
     WAIT = "wait"
@@ -29,10 +35,12 @@ class Action(enum.Enum):
     RESYNC_TARGET = "resync-target"
     FULL_SOURCE = "full-source"
     FULL_TARGET = "full-target"
-    #: Discard this side's unanswered generations, then shake hands again; and its counterpart.
+    #: Discard this node's generations that acknowledged no write, then repeat the handshake. The
+    #: other node gets `AWAIT_YIELD`.
     YIELD = "yield"
     AWAIT_YIELD = "await-yield"
-    #: Go on under a generation of its own, then shake hands again; and its counterpart.
+    #: Start a generation without the peer, then repeat the handshake. The other node gets
+    #: `AWAIT_PART`.
     PART = "part"
     AWAIT_PART = "await-part"
 
@@ -63,14 +71,15 @@ SOURCE_ACTIONS = frozenset(
         Action.FULL_SOURCE,
     }
 )
-#: The other side changes what it is, and then both shake hands again; until then it may answer.
+#: Actions that wait for the peer to change its lineage and repeat the handshake. Until it has done
+#: so, the peer may still acknowledge writes.
 AWAITED = (Action.AWAIT_YIELD, Action.AWAIT_PART)
 TARGET_ACTIONS = frozenset(MIRROR[action] for action in SOURCE_ACTIONS)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What to do, the rule's stable name, and the sentence that log and status show."""
+    """The action to take, the stable name of its rule, and the text for the log and status."""
 
     action: Action
     rule: str
@@ -94,14 +103,15 @@ def _refuse(rule: str, sentence: str, next_step: str = "") -> Decision:
 
 
 def _comparison(mine: Hello, theirs: Hello) -> str:
-    """The way on where nothing known makes the two copies one: a person names the one to keep."""
+    """Return advice for replicas that need a full comparison from a source an operator picks."""
     command = f"replctl resync {mine.volume} --full --from"
     relation = lineage.relate(mine.lineage, theirs.lineage)
     older, newer = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
     plain = not (older.is_primary or newer.inconsistent)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT) and plain:
         return f"{older.node}'s copy is the older one; on {older.node}: {command} {newer.node}"
-    # One that lost power, or was restored as it was while in use, may lack what the other one has.
+    # Suggest keeping the other replica first if one lost power or was restored from an image taken
+    # while in use. That one may lack writes.
     first, second = (mine, theirs) if theirs.cache_lost and not mine.cache_lost else (theirs, mine)
     return (
         f"to keep {first.node}'s copy, on {second.node}: {command} {first.node}; "
@@ -173,8 +183,8 @@ def _contact(mine: Hello, theirs: Hello) -> Decision | None:
     met_theirs = theirs.known_peer_id == mine.node_id and bool(theirs.tokens)
     if not (met_mine or met_theirs):
         return None
-    # The node with the lower id makes the tokens, and stores each before it offers it: it knows the
-    # newest one of the other node, which may have yet to see its own.
+    # The node with the lower id creates the tokens and stores each before offering it. So it always
+    # knows the other node's newest token, while the other node may be one token behind.
     maker, taker = sorted((mine, theirs), key=lambda side: side.node_id)
     if met_mine and met_theirs and taker.tokens[0] in maker.tokens:
         return None
@@ -202,7 +212,7 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
         ancestor = lineage.common_ancestor(broken.lineage, whole_copy.lineage)
         assert ancestor is not None
         if not _answered_since(broken, whole_copy, ancestor):
-            # Whatever the newer generations hold, nobody was promised it.
+            # No client was promised any data in the newer generations, so they can be discarded.
             return Decision(
                 Action.YIELD if mine is broken else Action.AWAIT_YIELD,
                 "newer-answered-nothing",
@@ -236,7 +246,8 @@ def _history(mine: Hello, theirs: Hello) -> Decision:
     low, high = sorted((mine, theirs), key=lambda side: side.node_id)
     for primary, other in ((low, high), (high, low)):
         if _forced_beside(primary, other):
-            # `--lose-data` was wrong (design §8): this one holds all that it acknowledged.
+            # `--lose-data` was a mistake: the primary is alive and holds every write that it
+            # acknowledged, so it must not become a resync target.
             return Decision(
                 Action.PART if mine is primary else Action.AWAIT_PART,
                 "forced-beside-a-primary",
@@ -261,7 +272,7 @@ def _history(mine: Hello, theirs: Hello) -> Decision:
 
 
 def _forced_beside(primary: Hello, other: Hello) -> bool:
-    """Whether the other copy was promoted as it was, and this primary still counts on it."""
+    """Whether `other` was promoted with `--lose-data` while `primary` still relies on it."""
     ancestor = lineage.common_ancestor(primary.lineage, other.lineage)
     if not primary.is_primary or ancestor is None:
         return False
@@ -272,12 +283,12 @@ def _forced_beside(primary: Hello, other: Hello) -> bool:
 
 
 def base_is_valid(source: Hello, target: Hello) -> bool:
-    """G7: whether the source's dirty map for this target covers all that it may lack."""
+    """Whether the source's dirty bitmap covers all that the target may lack (bitmap-base rule)."""
     return base_covers(source, target, target.lineage[0].id)
 
 
 def base_covers(mine: Hello, theirs: Hello, generation_id: int) -> bool:
-    """G7: whether my dirty map for the other side holds all that changed since that generation."""
+    """Whether our dirty bitmap for the peer covers every change since `generation_id`."""
     return mine.known_peer_id == theirs.node_id and lineage.within(
         mine.lineage, generation_id, mine.base_from, mine.base_to
     )
@@ -321,7 +332,7 @@ def _is_settle_source(mine: Hello, theirs: Hello) -> bool:
     if mine.cache_lost != theirs.cache_lost:
         return not mine.cache_lost
     if None not in (mine.crashed, theirs.crashed) and mine.crashed != theirs.crashed:
-        # A failed sync may have taken from the crashed one what the other still has.
+        # The crashed node may have lost data in a failed sync that the other node still has.
         return not mine.crashed
     last_primary = mine.lineage[0].primary
     if last_primary in (mine.node_id, theirs.node_id):
@@ -330,11 +341,15 @@ def _is_settle_source(mine: Hello, theirs: Hello) -> bool:
 
 
 def _answered_since(one: Hello, other: Hello, ancestor: Generation) -> bool:
-    """Whether a write that this side holds may have been acknowledged since the fork.
+    """Whether `one` may hold a write that was acknowledged after `ancestor`.
 
-    The mark is with whoever was primary. If that was the other side, and it names the generation no
-    more, it answered under it and lost what it had answered (`Facts.lacking`). What neither side
-    names any more, each of them may have a part of.
+    That is so in three cases:
+
+    - A newer generation of `one` has the `answered` mark.
+    - `other` was primary of such a generation. Only the primary has the mark, and `other` removed
+      the generation from its lineage because it lost writes acknowledged under it
+      (`Facts.lacking`).
+    - Both nodes removed the same generation from their lineages. Each may hold a part of it.
     """
     newer = lineage.since(one.lineage, ancestor.id)
     if any(entry.answered or entry.primary == other.node_id for entry in newer):

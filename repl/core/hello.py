@@ -1,7 +1,7 @@
-"""The hello: everything about one side that the handshake decides on.
+"""The hello: everything that the handshake needs to know about one node.
 
-Both sides send one, and both compute `handshake.decide` over the same pair. It is built from facts
-that are stored durably (G3: nothing is given out before it is stored).
+Each node sends one, and both run `handshake.decide` on the same pair. A hello is built only from a
+durable volume record, because the sync-first rule forbids showing a generation before it is stored.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from repl.core.facts import Facts
 from repl.core.lineage import Generation, Lineage, Origin
 from repl.core.wire import Fields, PeerError
 
-#: Version of the hello's meaning, and of the frames that may follow it (PROTOCOL.md names what each
-#: one added). A side refuses a peer whose version differs by more than one.
+#: Version of the hello and of the frames that may follow it. PROTOCOL.md lists what each version
+#: added. A node refuses a peer whose version differs by more than one.
 PROTOCOL_VERSION = 2
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256
@@ -24,7 +24,7 @@ COUNTER_MAX = 1 << 48
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """One side's facts. `base_*` and `tokens` are this side's view of the other."""
+    """One node's state. `base_*` and `tokens` come from its record of the other node."""
 
     protocol: int
     node: str
@@ -36,15 +36,16 @@ class Hello:
     lineage: Lineage
     is_primary: bool
     cache_lost: bool
-    #: None: unknown, as of an older version, which does not look at the other side's either.
+    #: None if the sender is an older version, which also ignores this field in our hello.
     crashed: bool | None
     inconsistent: bool
     everything_suspect: bool
     outdated: bool
     known_zeroes: bool
-    #: Any block of this copy, or of the other as far as known here, may differ.
+    #: The sender's bitmaps or suspect write intents mark blocks that may differ.
     has_dirt: bool
-    #: The node id that this side remembers for the other, 0 if none, and what goes with it.
+    #: The node id that the sender has recorded for the other node, or 0. The next three fields
+    #: apply to that id.
     known_peer_id: int
     tokens: tuple[int, ...]
     base_from: int
@@ -54,7 +55,7 @@ class Hello:
 
     @property
     def fresh(self) -> bool:
-        """Whether this side holds no data generation yet."""
+        """Whether the sender's replica has no generation yet."""
         return not self.lineage
 
 
@@ -69,7 +70,7 @@ def build(
     has_dirt: bool,
     defers: bool = False,
 ) -> Hello:
-    """Describe this side for a connection with `peer`; `primary` is the role in force."""
+    """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     record = facts.peer(peer)
     return Hello(
         protocol=PROTOCOL_VERSION,
@@ -111,7 +112,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
 
 
 def generation_from_fields(fields: Fields) -> Generation:
-    """Parse and check a generation that a peer sent; raise `PeerError` on nonsense."""
+    """Parse a generation that a peer sent. Raises `PeerError` if it is invalid."""
     origin = fields.text("origin", 40)
     if origin not in {known.value for known in Origin}:
         raise PeerError(f"a generation has the unknown origin {origin!r}")
@@ -134,7 +135,7 @@ def generation_from_fields(fields: Fields) -> Generation:
 
 
 def lineage_from_fields(fields: Fields) -> Lineage:
-    """Parse a lineage, newest first; its counters must descend and its ids be distinct."""
+    """Parse a lineage. Raises `PeerError` unless its counters descend and its ids are distinct."""
     entries = tuple(generation_from_fields(item) for item in fields.objects("lineage", LINEAGE_MAX))
     for newer, older in pairwise(entries):
         if newer.counter <= older.counter:
