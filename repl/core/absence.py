@@ -1,15 +1,20 @@
-"""This node did not run for a while (stopped, suspended, starved): what it knew of others is old.
+"""Revalidation of a primary's peers after a process pause.
 
-Meanwhile a member of its set may have given it up and been promoted by an operator's word. So a
-primary that runs again answers nobody, reads included, before it has met each member anew: by the
-answer to a ping of now, or by a handshake that began now. What lies in its buffers from before
-proves nothing. It waits for a bounded time, longer while the peer answers pings and has yet to say
-hello, and as long as a handshake lasts in which the peer said that it went on; then it goes on like
-any primary whose peer is out of reach (G4). A node that is alone in its set and has
-answered somebody since waits for nobody: whoever was promoted in its place lacks what it
-acknowledged, and only a person can choose. One that has answered nobody yet can still give way; so
-can one whose generation is marked as answered while the answer is still on its way: it takes the
-mark back.
+While this process was stopped, suspended or starved of CPU, an operator may have declared it dead
+and promoted a member of its in-sync set. After a pause the primary therefore replies to no client
+request, reads included, until it has confirmed each member. Confirmation is the reply to a ping
+sent after the pause, or a handshake begun after it. Frames that were already in the socket buffers
+prove nothing.
+
+The wait is bounded by `meeting_s`. It is extended while the peer replies to pings but has not sent
+its hello, and throughout a handshake in which the peer showed a newer generation. After the wait,
+the peer-loss rule applies as for any unreachable peer.
+
+A primary that is the only member of its set, and has acknowledged a write since that became so,
+does not wait. Any node promoted in its place lacks that write, so only an operator can choose
+between the two. A primary that has acknowledged nothing yet can still discard its generation, so it
+does wait. If it has set the generation's `answered` mark but sent no reply under it yet, it clears
+the mark again.
 """
 
 from __future__ import annotations
@@ -28,39 +33,43 @@ if TYPE_CHECKING:
     from repl.core.volume import Volume
 
 _FREEZE = "absent"
-#: Procedures that end with this node as primary.
+#: Role changes that end with this node as primary.
 _BECOMING = (Task.ASKING, Task.PROMOTING)
-#: A busy machine or a slow disk explains a shorter absence, and one ping ends it: not worth a line.
+#: Only longer pauses emit an event. A busy machine or a slow disk explains a shorter one, and a
+#: single ping resolves it.
 LONG_S = 3.0
 
 
 class Absence:
-    """Whether this primary has to meet peers before it may answer."""
+    """The peers that this primary must confirm before it may reply to clients again."""
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self._back_at_s = self._doubtful_since_s = volume.now
-        #: Peers not met since: the number of the ping whose answer will do on the connection that
-        #: there was, or 0 where only a handshake will.
+        #: Peers not confirmed since the pause. Maps the peer's name to the number of the ping whose
+        #: reply confirms it on the existing connection, or to 0 if only a handshake can.
         self._unmet: dict[str, int] = {}
-        #: It happened while this node was becoming primary; 0 if none did.
+        #: Length of the longest pause during this node's promotion; 0 if there was none.
         self._away_before_s = 0.0
 
     @property
     def doubtful(self) -> bool:
-        """Whether nothing may be answered, and nobody given up, for now."""
+        """Whether any peer is unconfirmed.
+
+        While that is so, the primary must not reply to clients or remove a member from the set.
+        """
         return bool(self._unmet)
 
     @property
     def unmet(self) -> list[str]:
-        """The names of the peers that are waited for."""
+        """The names of the unconfirmed peers."""
         return list(self._unmet)
 
     def ended(self, away_s: float) -> None:
-        """This node runs again; the turn that begins is the first one for so long."""
+        """Handle a process pause of `away_s` seconds, at the start of the first turn after it."""
         volume = self._volume
         for session in volume.sessions.values():
-            # Its silence, or its lack of answers, was this node's own.
+            # The peer only seemed silent or slow, because this node was not listening.
             session.live.excuse(away_s)
             session.progress.excuse(away_s)
         volume.hearing.stood_still(away_s)
@@ -72,11 +81,15 @@ class Absence:
             self._away_before_s = max(self._away_before_s, away_s)
         self._doubt(away_s)
         if replies or reads:
-            # What a disk that hung amid a turn has said since was judged as if no time had passed.
+            # The local disk hung in the middle of a turn. These replies were approved with the
+            # clock value from before the hang, so they must be checked again.
             self.answer_late(replies, reads)
 
     def became_primary(self) -> None:
-        """What gave leave to that may be from before an absence, and another's by now."""
+        """Revalidate the peers if the process was paused during its promotion.
+
+        The evidence for the promotion predates the pause, and a peer may have become primary since.
+        """
         away_s, self._away_before_s = self._away_before_s, 0.0
         if away_s:
             self._doubt(away_s)
@@ -91,8 +104,8 @@ class Absence:
         if not volume.is_primary or not to_meet:
             return
         if self._unmet and away_s < SHORT_S:
-            # What it waited before counts: a busy machine stands still again and again, and would
-            # wait for ever for a peer that is dead.
+            # Keep the time already waited. A busy machine pauses repeatedly, and restarting the
+            # timer each time would make it wait forever for a dead peer.
             self._back_at_s += away_s
             self._doubtful_since_s += away_s
         else:
@@ -106,7 +119,7 @@ class Absence:
             volume.tell("NODE_WAS_ABSENT", text, away_s=round(away_s, 1))
 
     def answers_leave(self, replies: Sequence[Op]) -> None:
-        """The engine is about to send these: from now on their generation's mark stands."""
+        """Make the generation's `answered` mark final: the engine is about to send `replies`."""
         writes = self._volume.writes
         if writes.marked_ahead and replies:
             stored = self._volume.commits.stored.generation
@@ -114,28 +127,32 @@ class Absence:
                 writes.marked_ahead = 0
 
     def answer_late(self, replies: Iterable[Op], reads: Iterable[Op]) -> None:
-        """The engine stood still between the decision on these answers and their sending, on a disk
-        that hung or stopped itself: they are decided again, in the turn that begins now."""
+        """Resubmit replies and reads that were approved before a pause but not carried out.
+
+        The engine calls this if a hung disk or a stop of the process delayed it between the
+        approval and the sending. The requests are checked again in the turn that begins now.
+        """
         for op in replies:
             self._volume.writes.reply(op)
         for op in reads:
             self._volume.client_read(op)
 
     def answered(self, session: Session, number: int) -> None:
-        """The peer has answered this connection's ping with this number."""
+        """Handle the peer's reply to ping `number` of the current connection."""
         wanted = self._unmet.get(session.name, 0)
         if not wanted or number < wanted:
             return
         if session.phase in (Phase.GREETING, Phase.IDLE):
-            # It is there, but may have been promoted: only the end of the handshake tells.
+            # The peer is alive but may have been promoted. Only a completed handshake shows that.
             self._unmet[session.name] = 0
         else:
             self._met(session)
 
     def shook_hands(self, session: Session) -> None:
-        """A handshake with the peer was decided: it is known how both stand.
+        """Confirm the peer after a completed handshake.
 
-        On a connection of before the absence that may be old news, and the ping's answer counts.
+        If the connection predates the pause, the handshake may be stale. In that case only the
+        reply to the ping confirms the peer.
         """
         if self._unmet.get(session.name) == 0:
             self._met(session)
@@ -146,19 +163,20 @@ class Absence:
             self._go_on()
 
     def connection_ended(self, session: Session) -> None:
-        """What was asked on this connection will not be answered."""
+        """Require a handshake from an unconfirmed peer whose ping can no longer be answered."""
         if session.name in self._unmet:
             self._unmet[session.name] = 0
 
     def tick(self) -> None:
-        """Wait no longer than two nodes that can reach each other need to meet."""
+        """Stop waiting after `meeting_s`, the time that two reachable nodes need to reconnect."""
         volume = self._volume
         unmet = [volume.sessions[name] for name in self._unmet]
         greeting = any(contact.may_yet_say(session, self._doubtful_since_s) for session in unmet)
-        # The peer may have ended a connection long ago, and be there for a new one. Until the old
-        # one is dropped, as any on which nobody answers, it is not known to be out of reach.
+        # The peer may have closed the old connection long ago and be ready for a new one. It does
+        # not count as unreachable until that connection has timed out and been dropped.
         asked = any(self._unmet.values())
-        # Nor does this node greet anybody before it has stored that a mark is taken back.
+        # The timer also restarts while a cleared `answered` mark is being committed, because this
+        # node sends no hello before that.
         if volume.writes.taking_back or greeting or asked:
             self._back_at_s = volume.now
         if self._unmet and volume.now - self._back_at_s >= volume.timeouts.meeting_s:
@@ -166,7 +184,7 @@ class Absence:
             self.forget()
 
     def forget(self) -> None:
-        """The doubt ends, or this node is not primary any more."""
+        """End the revalidation, because it timed out or this node is no longer primary."""
         if self._unmet:
             self._unmet.clear()
             self._go_on()

@@ -1,7 +1,7 @@
-"""An operator's word that a copy of unknown origin is the volume's data (`volume adopt`).
+"""`replctl volume adopt`: declare a replica of unknown origin to be the volume's data.
 
-Only a fresh copy can be adopted, and only where no peer is known to hold the data: otherwise two
-copies would each claim to be the one.
+Only a fresh replica (one without a generation) can be adopted, and only if no peer is known to hold
+the data. Otherwise two replicas would each claim to be authoritative.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def adopt(volume: Volume, number: int) -> None:
-    """Make the first generation, with the set {me}, or answer why not."""
+    """Create the first generation with this node as its only member, or refuse the command."""
     if not volume.facts.fresh:
         verdict = refused(
             "ADOPT_NOT_NEEDED",

@@ -1,9 +1,11 @@
-"""Making a generation: G3 to G6 as procedures, at most one at a time (design §5).
+"""Generation changes: dropping a member, adding a member, promotion and the first generation.
 
-Every procedure goes sync → facts in memory → commit → announce, and looks again at who is connected
-at the moment it fixes the in-sync set. What waits (pending acknowledgements, held requests) is
-released only after the commit. `poll` is called once a turn and takes the steps that wait for
-others.
+One change runs at a time. Each syncs the local disk, updates the volume record in memory, commits
+it, and then announces the new generation. It checks again which peers are connected at the moment
+it fixes the in-sync set. Pending acknowledgements and held requests are released only after the
+commit.
+
+The rules named here are defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ Step = Callable[[], None]
 
 
 class Kind(enum.Enum):
-    """Which procedure is under way."""
+    """The kind of generation change in progress."""
 
     LOSE = "losing a peer"
     JOIN = "adding a peer"
@@ -38,32 +40,33 @@ class Kind(enum.Enum):
 
 
 class Changes:
-    """The generation change under way, if any."""
+    """The generation change in progress, if any."""
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self.kind: Kind | None = None
         self._step: Step | None = None
         self._joining: Session | None = None
-        #: How many syncs had ended when this procedure asked for its own.
+        #: The value of `Syncs.ended` when this change requested its sync.
         self._syncs_before = 0
 
     @property
     def busy(self) -> bool:
-        """Whether a generation is being made; hellos and further changes wait."""
+        """Whether a change is in progress. Hellos and further changes wait until it ends."""
         return self.kind is not None
 
     def poll(self) -> None:
-        """Take the step that waits for something, if it has come."""
+        """Run the pending step if its condition is now met. Called once a turn."""
         if self._step is not None:
             self._step()
 
-    # G4: go on without a member.
+    # The peer-loss rule: continue degraded without a member.
 
     def lose_unanswered(self, session: Session) -> None:
-        """A member did not answer in time: go on without it as soon as that is permitted (§8).
+        """Drop a member that timed out from the in-sync set, if a permit allows it.
 
-        Until then nothing is acknowledged, and the member may come back; this is asked again.
+        Without a permit, nothing is acknowledged and the member may still come back. The caller
+        retries on later ticks.
         """
         permit = self._volume.alone.permit(session)
         if permit:
@@ -71,18 +74,23 @@ class Changes:
             self.lose([session], permit)
 
     def part(self, session: Session) -> None:
-        """Handshake row "forced beside a primary": what was acknowledged here the other copy may
-        lack, although its history names it. From now on the two histories say so."""
+        """Start a generation without a peer that was force-promoted while this node was primary.
+
+        This is the handshake rule "forced-beside-a-primary". The peer's lineage names this node's
+        generation, but after `--lose-data` its replica may lack writes acknowledged under it. The
+        new generation makes the divergence visible in both lineages.
+        """
         if self.busy:
             session.drop("another change is under way: the handshake begins anew")
         else:
             self.lose([session], f"{session.name} was promoted as it was", agreed=True)
 
     def lose(self, lost: list[Session], permit: str, *, agreed: bool = False) -> None:
-        """Make the generation without these members, then release what waited for them.
+        """Create a generation without the `lost` members, then release the requests they held up.
 
-        Its mark says that it answered where replies wait for it, or where the peer itself agreed
-        to be left behind.
+        The generation starts with its `answered` mark set if write acknowledgements are waiting for
+        it, or if the peer `agreed` to be dropped. This node must be primary, with no other change
+        in progress.
         """
         assert self._volume.is_primary and not self.busy
         self.kind = Kind.LOSE
@@ -94,15 +102,17 @@ class Changes:
     def _lose_synced(self, lost: list[Session], permit: str, agreed: bool) -> None:
         volume = self._volume
         if any(map(contact.went_on, lost)):
-            # It is back, and was promoted in this node's place: the handshake decides.
+            # A lost peer is back with a newer generation, so it was promoted in this node's place.
+            # Leave the outcome to the handshake.
             self._end()
             return
-        # A second loss during the sync belongs to the same change.
+        # If another member disconnected during the sync, drop it in the same change.
         absent = [s for s in volume.member_sessions() if s in lost or not s.connected]
         gone = {session.node_id for session in absent}
         members = tuple(m for m in volume.facts.generation.members if m not in gone)
-        # Looked at now: the clients that waited when this began may have been closed since, and
-        # nobody is answered as long as this node does not know whether it was superseded.
+        # Check this only now, because the clients that were waiting at the start may have been
+        # disconnected since. Also, no write is acknowledged while this node is still checking
+        # whether it was superseded during a process pause.
         waits = (
             any(session.awaited_by(Waiter.WRITE) for session in absent)
             and not volume.absence.doubtful
@@ -120,10 +130,10 @@ class Changes:
             assert session.node_id not in members, "G4: it is waited for until that is stored"
             session.release_orphans()
 
-    # G5: add a peer whose copy has become equal.
+    # The join rule: add a peer whose replica has become identical.
 
     def join(self, session: Session) -> None:
-        """The copy is done and durable on both sides; make the peer a member."""
+        """Make the peer a member after its resync has finished and is durable on both nodes."""
         if self.busy:
             return
         volume = self._volume
@@ -131,17 +141,18 @@ class Changes:
             self._first_contact(session)
             return
         if session.is_member:
-            # Stored before, never confirmed, or the copy of a member that began anew: the same
-            # generation is announced again. From then on that one may be promoted and go on alone.
+            # Either the join was stored earlier but never confirmed, or a member's replica was
+            # resynced from scratch. Announce the same generation again. From then on the peer may
+            # be promoted and continue degraded, so our promotion grant is void.
             contact.void_release(volume)
             session.move(Phase.JOINING)
             announce = session.on_this_connection(lambda: self.announce(session))
             volume.commits.when_stored(volume.facts, announce)
             return
         if not volume.is_primary and promotion.join_bar(volume) is not None:
-            return  # a promotion, on an operator's word, says that nothing better is left
+            return  # an operator must first confirm, by promoting, that no newer replica is left
         if volume.full:
-            return  # nothing can be drained, and what needs no room goes on meanwhile
+            return  # disk full: writes cannot drain, and a freeze would block all other requests
         self.kind = Kind.JOIN
         self._joining = session
         session.move(Phase.JOINING)
@@ -169,7 +180,7 @@ class Changes:
         elif here[0] and session.durable_seq >= wanted:
             self._step = None
             assert not volume.maps.dirty[session.name].count, "G5: a peer joins with an empty map"
-            # From the sessions, not from the old set: ids of replaced disks are retired here.
+            # Build the set from the sessions, not the old set, to retire the ids of replaced disks.
             staying = {member.node_id for member in volume.member_sessions()}
             members = tuple(sorted({volume.facts.node_id, session.node_id, *staying}))
             self._extend(members, volume.facts.generation.primary, Origin.JOINED, "", False)
@@ -184,12 +195,13 @@ class Changes:
         self._end()
         if session.phase is Phase.JOINING:
             self.announce(session)
-        # Writes follow the announcement: the peer applies, and so acknowledges, none of them before
-        # it has stored that. Whatever else clients ask does not wait for its disk.
+        # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
+        # and the peer applies and acknowledges none until it has stored the generation. Other
+        # client requests need not wait for the peer's disk.
         self._volume.thaw("joining")
 
     def announce(self, session: Session) -> None:
-        """Give the stored current generation to a connected peer."""
+        """Send the stored current generation and its lineage to a connected peer."""
         facts = self._volume.commits.stored
         assert not facts.holds_release, "whoever has every write may go on without this node"
         body: dict[str, Any] = {
@@ -198,12 +210,15 @@ class Changes:
         }
         session.confirmed = False
         if session.node_id in facts.generation.members:
-            # A target that is no member takes note of it, and has nothing to confirm.
+            # Only a member must confirm. A resync target outside the set just notes the generation.
             session.live.unconfirmed_since_s = self._volume.now
         session.send_control(Type.GENERATION, body)
 
     def confirmed(self, session: Session, generation_id: int) -> None:
-        """The peer has stored the generation that was announced to it."""
+        """Handle GENERATION_STORED, and complete the peer's join if one is in progress.
+
+        Raises `PeerError` if the connection is in a phase that expects no confirmation.
+        """
         volume = self._volume
         if session.phase not in (Phase.JOINING, Phase.ESTABLISHED):
             raise PeerError("GENERATION_STORED: nothing was announced")
@@ -233,10 +248,10 @@ class Changes:
         volume.offer(session.name)
         volume.commits.request(lambda: self._join_stored(session), with_maps=True)
 
-    # First generation by an operator's word, or of a volume without peers.
+    # The first generation of an adopted replica, or of a volume without peers.
 
     def adopt(self, then: Step) -> None:
-        """This copy is the one: the first generation with the set {me}."""
+        """Create the first generation with this node as its only member, then call `then`."""
         assert self._volume.facts.fresh and not self.busy
         self.kind = Kind.CREATE
         self._sync(lambda: self._adopt_synced(then))
@@ -255,12 +270,15 @@ class Changes:
         )
         volume.change_facts(volume_id=volume.random_id(), lineage=(first,), known_zeroes=False)
 
-    # G6: promotion (`roles.py` found the evidence).
+    # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 
     def promote(
         self, origin: Origin, permit: str, then: Step, asked: Session | None = None
     ) -> None:
-        """Make the generation that names this node primary; `asked` has agreed to it."""
+        """Create the generation that names this node as primary, then call `then`.
+
+        `asked` is the peer that agreed to the promotion, if any.
+        """
         assert not self.busy
         self.kind = Kind.PROMOTE
         self._sync(lambda: self._promote_synced(origin, permit, then, asked))
@@ -271,23 +289,26 @@ class Changes:
         volume = self._volume
         staying = [] if origin is Origin.DATA_LOST else volume.established_members()
         if asked is not None and asked.is_member and asked not in staying:
-            # Its connection broke since it agreed: leaving it behind is for G4, and its permit. One
-            # that has stored that its copy is incomplete is no member any more.
+            # The peer agreed but is not established now, as after a broken connection. Keep it in
+            # the set, because dropping it takes the peer-loss rule and a permit. The exception is a
+            # peer that has stored that its replica is inconsistent.
             incomplete = asked.source is not None and asked.source.target_is_incomplete
             staying += [] if incomplete else [asked]
         me = volume.facts.node_id
         for session in volume.sessions.values():
             if session not in staying and session.phase is not Phase.SOURCE:
-                # What it leaves out gets this node's uncleared intents with the same commit.
+                # Add our uncleared write intents to the dirty bitmap of a peer that is left out.
+                # The same commit stores both the bitmap and the generation.
                 volume.intents.mark_all_in(volume.maps.dirty[session.name])
             if session not in staying:
-                # No member now: replies wait for a sync of this disk for a member's sake only.
+                # Acknowledgements wait for a local sync only to protect a member.
                 volume.writes.sync_first.pop(session.name, None)
         members = tuple(sorted({me, *(session.node_id for session in staying)}))
         current = volume.facts.generation
         unchanged = members == current.members == (me,) and current.primary == me
         if origin is not Origin.PROMOTED or not unchanged:
-            # G1 the other way round: where nothing changes, a lone node's lineage does not grow.
+            # Only a change of the set or the primary needs a new generation (the constant-set
+            # rule). Plain promotions of a lone node therefore do not grow its lineage.
             self._extend(members, me, origin, permit, False)
         volume.change_facts(
             is_primary=True,
@@ -302,7 +323,7 @@ class Changes:
         volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
 
     def _forget_doubts(self) -> None:
-        """`--lose-data`: this copy is the truth from now on, and no map of others is valid."""
+        """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
         volume = self._volume
         volume.change_facts(
             inconsistent=False,
@@ -328,17 +349,21 @@ class Changes:
                 self.announce(session)
         self._end(then)
 
-    # Shared.
+    # Shared steps.
 
     def _sync(self, then: Step) -> None:
-        """G3: own data is durable before the generation that rests on it is made."""
+        """Sync the local disk before a generation is created (the sync-first rule)."""
         self._syncs_before = self._volume.syncs.ended
         self._volume.syncs.request(then)
 
     def _extend(
         self, members: tuple[int, ...], primary: int, origin: Origin, permit: str, answered: bool
     ) -> None:
-        """Put a new generation in front, in memory (G1); what ages out is needed by nobody."""
+        """Prepend a new generation to the lineage, in memory.
+
+        This is the only way to change the in-sync set (the constant-set rule). Old generations age
+        out unless a peer's bitmap base needs them.
+        """
         volume = self._volume
         facts = volume.facts
         assert volume.syncs.ended > self._syncs_before, "G3: own data is durable first"
@@ -357,14 +382,19 @@ class Changes:
         keep = [identifier for peer in facts.peers for identifier in (peer.base_from, peer.base_to)]
         grown = extend(facts.lineage, newest, keep)
         if origin is Origin.DATA_LOST:
-            # A history names what its copy holds: a copy that has all of a generation which this
-            # one lacks is no older one, and is not overwritten without a person.
+            # A lineage may name only generations whose writes the replica holds, so remove the
+            # others. A peer that has all of such a generation then does not look merely older, and
+            # is not overwritten without an operator's decision.
             grown = (newest, *grown[1 + facts.lacking :])
-        # A release is about the set that it was given in.
+        # A promotion grant is valid only for the in-sync set in which it was given.
         volume.change_facts(lineage=grown, holds_release=False)
 
     def _end(self, then: Step = lambda: None) -> None:
-        """`then` comes before any handshake that waited: as a primary this node decides others."""
+        """Finish the change, call `then`, and resume the handshakes that waited.
+
+        `then` runs first because it may make this node primary, which changes how a handshake is
+        decided.
+        """
         self.kind = None
         self._step = None
         self._joining = None

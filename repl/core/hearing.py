@@ -1,9 +1,9 @@
-"""Has this node heard everybody within reach since it started, or stood still?
+"""Delay promotion after a start or a process pause.
 
-Its record may say that nobody else can have been given the volume. But that was so when it was
-written: its disks may have been taken back to an earlier time, and a node that did not run for a
-while may have been given up. So before a record counts as leave to serve, peers that can be reached
-get the time to say that they went on. Only looks.
+The volume record may say that no other node can have been promoted, but the record may be stale.
+The disks may have been restored from a backup, or a peer may have been promoted during the pause.
+Reachable peers therefore get `meeting_s` to report a newer generation, and longer while a handshake
+is in progress. This module only answers queries; its callers do the waiting.
 """
 
 from __future__ import annotations
@@ -18,52 +18,55 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: The peer was heard, and neither copies to this node nor will be asked to agree.
+#: Phases in which the handshake is over and the peer need not be waited for: it is not resyncing
+#: this node, and it is not an established member whose agreement is due.
 _HEARD = frozenset(
     {Phase.REFUSED, Phase.IDLE, Phase.SPLIT_BRAIN, Phase.SOURCE_STARTING, Phase.SOURCE}
 )
 
 
 def sole_survivor(volume: Volume) -> bool:
-    """Whether this node alone holds everything and has proof of it."""
+    """Whether the lineage proves that only this node holds every acknowledged write."""
     facts = volume.facts
     return lineage.sole_and_answered(facts.lineage, facts.node_id)
 
 
 class Hearing:
-    """Since when, and what has been heard."""
+    """What this node has learned from its peers since its start or its last long pause."""
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self._begin()
-        #: A peer said that it went on, and nothing came of that by which one copy gave way.
+        #: A peer reported a newer generation, and no rollback or resync has resolved that yet.
         self.went_on = False
-        #: How many handshakes were decided: what was said of a peer before may not hold after.
+        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
+        #: another.
         self.meetings = 0
 
     def _begin(self) -> None:
         self._since_s = self._volume.now
-        #: Whether this node has come to an understanding with a peer since then.
+        #: Whether this node has had contact with a peer (`Session.met`) since `_since_s`.
         self.met = False
         entries = self._volume.facts.lineage
-        #: A generation that is newer than this one was made since then, and is no old news.
+        #: The current generation at `_since_s`. Any later generation was made since, and is not
+        #: stale.
         self._old_id = entries[0].id if entries else 0
 
     def stood_still(self, away_s: float) -> None:
-        """This node did not run for so long."""
+        """Restart the wait after a process pause, or just extend it if the pause was short."""
         if away_s < SHORT_S:
             self._since_s += away_s
         else:
             self._begin()
 
     def survivor_goes_on(self) -> bool:
-        """Whether a lone survivor may be primary again by itself (design §8)."""
+        """Whether this node is the sole survivor and may resume as primary without an operator."""
         return sole_survivor(self._volume) and not (self.went_on or self.has_to_wait())
 
     def has_to_wait(self) -> bool:
-        """Whether a peer within reach may yet say that it went on without this node.
+        """Whether a reachable peer may still report a newer generation.
 
-        Two nodes that reach each other meet within `meeting_s`.
+        Two nodes that can reach each other connect within `meeting_s`.
         """
         volume = self._volume
         if volume.facts.generation.id != self._old_id:
@@ -81,7 +84,8 @@ class Hearing:
         if session.phase is Phase.DOWN:
             return in_time and not session.refusal
         if session.phase is Phase.GREETING:
-            # With the peer's hello here, this node decides when it has stored all and said its own.
+            # Once the peer's hello is here, the decision waits only for our own hello, which is
+            # sent when the volume record is stored.
             undecided = in_time if session.their_hello is None else session.my_hello is None
             return undecided or contact.may_yet_say(session, self._since_s)
         return session.phase not in _HEARD or contact.gives_way(session)

@@ -1,10 +1,12 @@
-"""Leave to go on alone: whom a primary asks before it acknowledges anything without its peer.
+"""Permits to continue degraded, which a primary needs to acknowledge writes without its peer.
 
-Design §8. The providers have one small interface, `Provider.ask`: it is asked again and again, and
-gives the words of a permit or nothing; while it gives nothing, the volume is frozen. The permit is
-stored with the generation that it is for (who, why; the generation has the time), and shown as
-long as it matters. Nobody is asked where the peer itself is the evidence: it left, its copy was
-replaced, or it has stored that its copy is incomplete; nor where nobody is answered by it.
+The primary calls `Provider.ask` repeatedly until it returns a permit. Until then the volume is
+frozen. The permit is a text that says who allowed this and why. It is stored in the new generation,
+which also records the time, and `status` shows it until the peer is in sync again.
+
+No provider is asked if the peer itself supplies the evidence: it left cleanly, its replica was
+replaced, or it has stored that its replica is inconsistent. Nor is one asked if no client request
+is waiting for the peer.
 """
 
 from __future__ import annotations
@@ -21,15 +23,15 @@ if TYPE_CHECKING:
     from repl.core.volume import Volume
 
 FREEZE = "no leave to go on alone"
-#: Permits shown at once; a node that was alone for years has many.
+#: The most permits that `status` shows. A node that has run degraded for years can have many.
 SHOWN_MAX = 8
-#: Origins of generations whose permit a person should know of while it matters.
+#: Origins of the generations whose permits `status` shows.
 _TOLD_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """May this primary leave the peer behind? For this generation, and no other."""
+    """A request to continue without `peer`, valid for one generation only."""
 
     peer: str
     generation_id: int
@@ -37,33 +39,37 @@ class Question:
 
 
 class Provider(Protocol):
-    """Who gives leave to go on alone."""
+    """A source of permits to continue degraded."""
 
-    #: What status says the volume waits for, and what a person can run; formats take the names.
+    #: The advice that `status` shows while the volume waits for a permit. A format string with the
+    #: fields `peer` and `volume`.
     next_step: str
 
     def ask(self, question: Question) -> str:
-        """Return the words of the permit, or "" as long as there is none."""
+        """Return the text of the permit, or "" if there is none yet."""
 
     def withdraw(self) -> None:
-        """The question is closed: the peer is back, or was left behind. A permit for it is void."""
+        """Close the request and void any permit for it: the peer is back or was dropped."""
 
 
 class Manual:
-    """The default: a primary goes on without its peer; the cut-off secondary waits for a person."""
+    """The default provider: the primary continues degraded at once.
+
+    This is safe because a disconnected secondary is not promoted without an operator.
+    """
 
     next_step = ""
 
     def ask(self, question: Question) -> str:
-        """Leave is given by the configuration."""
+        """Grant the permit, since the configuration allows it in advance."""
         return f"manual: {question.peer} did not answer"
 
     def withdraw(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, since this provider keeps no state."""
 
 
 class AskOperator:
-    """`alone = "ask"`: a person says it, for each generation anew."""
+    """The provider for `alone = "ask"`: an operator must permit each generation separately."""
 
     next_step = "bring {peer} back; or go on without it:  replctl continue {volume}"
 
@@ -71,43 +77,43 @@ class AskOperator:
         self._given: tuple[Question, str] | None = None
 
     def ask(self, question: Question) -> str:
-        """Leave is given if an operator said so to this very question."""
+        """Return the permit if an operator gave one for exactly this request."""
         if self._given is None or self._given[0] != question:
             return ""
         return self._given[1]
 
     def withdraw(self) -> None:
-        """What an operator said about one absence does not count for the next."""
+        """Forget the permit, so that it does not apply to the peer's next outage."""
         self._given = None
 
     def give(self, question: Question, by: str) -> None:
-        """An operator's word."""
+        """Record an operator's permit for this request."""
         words = f"{operator(by)} continued without {question.peer}, which did not answer"
         self._given = (question, words)
 
 
 class Alone:
-    """The question that is open, if any, and the freeze that goes with it."""
+    """The open request for a permit, if any, and the freeze that lasts while it is open."""
 
     def __init__(self, volume: Volume, provider: Provider) -> None:
         self._volume = volume
         self.provider = provider
         self.question: Question | None = None
-        #: When the freeze began, by the volume's clock and for people.
+        #: When the freeze began: on the volume's clock, and on the wall clock for display.
         self.since_s = 0.0
         self.since_wall_s = 0
         self._frozen_before_s = 0.0
-        #: An operator's request that is answered when its permit has taken effect.
+        #: The number of the `continue` command that waits for its permit to take effect, or 0.
         self._number = 0
 
     @property
     def frozen_s_total(self) -> float:
-        """How long the volume was frozen for want of a permit, since the start of the process."""
+        """Total seconds spent frozen waiting for permits since the process started."""
         now = self._volume.now - self.since_s if self.question is not None else 0.0
         return self._frozen_before_s + now
 
     def permit(self, session: Session) -> str:
-        """A member did not answer: return the permit to leave it behind, or "" and freeze."""
+        """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
         if not session.awaited_by(Waiter.WRITE, Waiter.FLUSH):
             return f"{session.name} did not answer, and nobody is answered by this"
         if session.source is not None and session.source.target_is_incomplete:
@@ -137,7 +143,7 @@ class Alone:
         volume.outbox.changed = True
 
     def poll(self) -> None:
-        """Called once a turn: end the freeze when nothing waits for an absent member any more."""
+        """End the freeze once no request waits for an absent member. Called once a turn."""
         if self.question is None:
             return
         volume = self._volume
@@ -168,7 +174,7 @@ class Alone:
         volume.outbox.changed = True
 
     def give(self, number: int, by: str) -> None:
-        """An operator says `continue`; answered when the permit has taken effect."""
+        """Handle `replctl continue`. The command completes when the permit has taken effect."""
         volume, provider = self._volume, self.provider
         refusal = self._refusal()
         if refusal is not None:
@@ -204,8 +210,10 @@ class Alone:
 
 
 def standing(volume: Volume) -> list[dict[str, Any]]:
-    """Return the permits that still matter, newest first: who let this history go on without a
-    node that has not been in the in-sync set since."""
+    """Return the permits that are still relevant, newest first, at most `SHOWN_MAX`.
+
+    A permit is relevant until all configured peers have been in the in-sync set again.
+    """
     facts = volume.facts
     peers = {record.node_id for record in facts.peers if record.name in volume.sessions}
     found: list[dict[str, Any]] = []

@@ -1,7 +1,7 @@
-"""May this node become primary? (design §8) One pure look at a volume, no side effects.
+"""The checks that decide whether this node may become primary. They have no side effects.
 
-The answer is what `promote` acts on and what status shows as `promotable`. "Needs agreement" means:
-granted, if the connected peer agrees when asked.
+`Roles.promote` acts on the result, and `status` shows it as `promotable`. A positive verdict may be
+conditional: if `Evidence.ask` is set, that peer must still agree.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from repl.core.volume import Volume
 
 
-#: Rules of the handshake by which two copies with data have nothing in common.
+#: Handshake rules which mean that both replicas hold data but have no common history.
 _NO_RELATION = frozenset({"other-volume", "unrelated"})
 #: Phases that last until an operator acts.
 _STUCK = frozenset({Phase.REFUSED, Phase.SPLIT_BRAIN, Phase.IDLE})
-#: Refusals that a handshake with the peer lifts.
+#: Refusal codes that a handshake with the peer can resolve.
 _LIFTED_BY_PEER = frozenset(
     {"PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED", "PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST"}
 )
@@ -32,30 +32,30 @@ _LIFTED_BY_PEER = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class PromoteRequest:
-    """What the operator said. `peer_dead` is the name of the node vouched for, or empty."""
+    """The options of a promote command. `peer_dead` names the node confirmed down, or is empty."""
 
     peer_dead: str = ""
     lose_data: bool = False
     accept_half_copied: bool = False
-    #: Who said it, for the record: "uid 0".
+    #: The operator who ran the command, such as "uid 0". It is recorded with the promotion.
     by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The verdict, and the peer that must agree before it holds (None if nobody)."""
+    """The verdict on a promotion, and the peer that must still agree to it, if any."""
 
     verdict: Verdict
     ask: Session | None = None
 
 
 def judge(volume: Volume, request: PromoteRequest) -> Evidence:
-    """Decide whether the copy may be served and whether no other primary can be at work."""
+    """Decide whether this replica may be served and no other primary can be active."""
     evidence = _judge(volume, request)
     code = evidence.verdict.code
     for session in volume.sessions.values():
         if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(session):
-            # The usual advice is to start the peer, but the peer runs.
+            # The usual advice is to start the peer, but this peer is already running.
             return Evidence(refused(code, *replacement.why_and_next(session)))
     return evidence
 
@@ -76,7 +76,7 @@ def _judge(volume: Volume, request: PromoteRequest) -> Evidence:
 
 
 def next_after_refusal(volume: Volume) -> str:
-    """Return what to run after the peer was asked to agree to a promotion and did not."""
+    """Return the command to suggest after the peer did not agree to a promotion."""
     for session in volume.sessions.values():
         if session.peer_status.get("role") == "primary":
             return f"on {session.name}: replctl demote {volume.name}"
@@ -129,7 +129,7 @@ def _barred(volume: Volume) -> Verdict | None:
 
 
 def after_failure(volume: Volume) -> str:
-    """What to do about a copy whose disk failed."""
+    """Return advice for the operator of a replica whose disk failed."""
     name, peers = volume.name, ", ".join(volume.sessions)
     if not volume.facts.alone:
         return (
@@ -144,8 +144,10 @@ def after_failure(volume: Volume) -> str:
 
 
 def last_resort(volume: Volume) -> str:
-    """What makes this copy, which is known to lack something, the one where no better one is left;
-    empty if it lacks nothing that is known."""
+    """Return the command that makes this replica authoritative if no better one is left.
+
+    Returns "" if the replica is not known to lack any data.
+    """
     facts, name = volume.facts, volume.name
     adopt, promote = f"replctl volume adopt {name}", f"replctl promote {name} --lose-data {name}"
     if facts.fresh:
@@ -166,15 +168,16 @@ def _lost_data_bar(volume: Volume, request: PromoteRequest) -> Verdict | None:
 
 
 def vouching_helps(volume: Volume) -> bool:
-    """Whether `--peer-dead` would be granted where a plain promotion is not, its peer away."""
+    """Whether `--peer-dead` would succeed where a plain promotion fails, with the peer away."""
     bar = _barred(volume) or _facts_bar(volume)
     return bar is None and not _evidence(volume).verdict.ok
 
 
 def vouching(volume: Volume, peers: str) -> str:
-    """When `--peer-dead` may be given where nothing else helps, and the command.
+    """Return advice that gives the `--peer-dead` command and the conditions for using it.
 
-    A peer that holds the right to be promoted could use it until the two have met again.
+    A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
+    operator must also ensure that the peer is not promoted.
     """
     lasting = ""
     if volume.facts.released:
@@ -190,13 +193,13 @@ def _copy_bar(volume: Volume) -> Verdict | None:
 
 
 def _may_not_be(volume: Volume, decision: Decision) -> bool:
-    """Whether the copy of a peer that is refused may be the one, and this copy not."""
+    """Whether the refused peer's replica may be the authoritative one instead of ours."""
     went_on = contact.taken_back(decision) and volume.hearing.went_on
     return went_on or decision.rule in _NO_RELATION
 
 
 def _session_bar(volume: Volume) -> Verdict | None:
-    """What a connection is at that forbids a promotion."""
+    """Return a refusal if the state of any connection forbids a promotion."""
     name = volume.name
     wait = f"replctl wait {name} --for promotable"
     for session in volume.sessions.values():
@@ -214,7 +217,8 @@ def _session_bar(volume: Volume) -> Verdict | None:
             )
         decision = session.decision
         if session.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
-            # One of the two copies was declared the one, perhaps by mistake; only people know.
+            # One replica was declared authoritative, perhaps by mistake. Only an operator knows
+            # which one is right.
             return refused(
                 "PROMOTE_PEER_REFUSED",
                 f"{session.name} has data under this name, too, and may be serving it: "
@@ -222,8 +226,8 @@ def _session_bar(volume: Volume) -> Verdict | None:
                 f"{decision.next_step}   (or, to go on without {session.name}:  "
                 f"replctl disconnect {name})",
             )
-        # One that has stored that its copy is incomplete is left out of the set, however long its
-        # copy takes.
+        # A peer that has stored that its replica is inconsistent does not block the promotion. It
+        # is left out of the in-sync set, however long its resync takes.
         incomplete = session.source is not None and session.source.target_is_incomplete
         settling = session.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
         if (settling and session.is_member) or session.phase is Phase.JOINING:
@@ -232,7 +236,7 @@ def _session_bar(volume: Volume) -> Verdict | None:
 
 
 def _facts_bar(volume: Volume) -> Verdict | None:
-    """What this copy is known to lack."""
+    """Return a refusal if the volume record shows that this replica may lack writes."""
     facts, name = volume.facts, volume.name
     wait = f"replctl wait {name} --for promotable"
     if facts.inconsistent:
@@ -259,8 +263,11 @@ def _facts_bar(volume: Volume) -> Verdict | None:
 
 
 def join_bar(volume: Volume) -> Verdict | None:
-    """What forbids this node, without a primary, to take a new member into its set: with that one
-    it would be in sync by every word, and what others acknowledged without it, forgotten."""
+    """Return a refusal if this node must not add a member to its set while no node is primary.
+
+    After the join, both replicas would appear fully in sync. That would hide any writes that other
+    nodes acknowledged without this one.
+    """
     if removed := [known.name for known in contact.removed_members(volume)]:
         return _removed_bar(volume, removed)
     return _facts_bar(volume)
@@ -302,8 +309,11 @@ def _removed_bar(volume: Volume, removed: list[str]) -> Verdict:
 
 
 def _refuses_alive(session: Session) -> bool:
-    """Whether the peer refused the last connection for another reason than its copy's disk, of
-    which it says itself whether it had gone on."""
+    """Whether the peer refused the last connection for a reason other than its disk.
+
+    A refusal for a failed or full disk is excluded, because it states whether the peer had
+    continued without this node.
+    """
     return bool(session.refusal) and session.refusal_code not in ("DISK_FAILED", "DISK_FULL")
 
 
