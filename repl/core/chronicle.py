@@ -1,8 +1,8 @@
-"""What the core tells people of: the words of its events, and what was told already.
+"""The wording of the core's events, and the state that suppresses repeats.
 
-Each function is called where something has happened, and tells it once: a peer that refuses at
-every attempt is an event the first time and a line of the log after that. Nothing here decides or
-changes anything of the replication. Codes and severities are `repl/events.py`'s.
+Each function is called where something happened and reports it once. For example, a peer that
+refuses every connection attempt causes an event the first time and at most a log line after that.
+Nothing here affects replication. Event codes and severities are defined in `repl.events`.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ _ORIGINS: dict[Origin, str] = {
 
 @dataclass(slots=True)
 class Told:
-    """What was told of one peer."""
+    """The events already emitted about one peer."""
 
-    #: The refusal, or the rule of a handshake that came to nothing.
+    #: The last reported refusal, or the rule of a handshake that ended in refusal or split-brain.
     refusal: str = ""
     split: bool = False
     stalled: bool = False
-    #: When the copy in progress began, if that was told.
+    #: Start time of the running resync, if RESYNC_STARTED was emitted for it.
     copy_began_s: float | None = None
 
 
-# What is stored.
+# Changes to the stored volume record.
 
 
 def stored(volume: Volume, old: Facts, new: Facts) -> None:
-    """A commit is durable: tell what it changed."""
+    """Emit events for the changes that a commit has just made durable."""
     if new.lineage and (old.lineage[:1] or (None,))[0] != new.generation:
         before = old.lineage[0] if old.lineage else None
         if before is None or before.id != new.generation.id:
@@ -93,7 +93,7 @@ def _set_changed(volume: Volume, before: Generation | None, new: Facts) -> None:
 
 
 def promoted(volume: Volume, request: PromoteRequest, evidence: str) -> None:
-    """A promotion is stored: by what evidence, and on whose word."""
+    """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
     fields: dict[str, Any] = {
         "evidence": evidence,
         "generation": volume.facts.generation.counter,
@@ -108,11 +108,11 @@ def promoted(volume: Volume, request: PromoteRequest, evidence: str) -> None:
     volume.tell("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)
 
 
-# A peer's connection.
+# Peer connections.
 
 
 def decided(session: Session, decision: Decision) -> None:
-    """The handshake ended in a decision."""
+    """Report a handshake's decision. A repeated refusal or split-brain is only logged."""
     volume, told = session.volume, session.told
     text = f"handshake with {session.name}: {decision.rule}: {decision.sentence}"
     fields = {"peer": session.name, "rule": decision.rule, "action": decision.action.value}
@@ -130,7 +130,7 @@ def decided(session: Session, decision: Decision) -> None:
 
 
 def refused(session: Session) -> None:
-    """The peer said goodbye with a reason, before any handshake."""
+    """Report that the peer refused the connection with GOODBYE, unless the reason is unchanged."""
     if session.told.refusal != session.refusal:
         session.told.refusal = session.refusal
         text = f"{session.name} refuses the connection: {session.refusal}"
@@ -140,7 +140,10 @@ def refused(session: Session) -> None:
 def connection_ended(
     session: Session, was: Phase, reason: str, progress: Progress, *, broken: bool
 ) -> None:
-    """A connection is over; `broken` if what arrived made no sense."""
+    """Report the end of a connection, and of any resync that was running on it.
+
+    `broken` means that the peer's data was corrupt or violated the protocol.
+    """
     volume, name, told = session.volume, session.name, session.told
     text = f"connection to {name} ended ({was.value}): {reason}"
     if broken:
@@ -164,7 +167,7 @@ def connection_ended(
 
 
 def in_sync(session: Session) -> None:
-    """Both copies are equal, and both sides have stored it."""
+    """Report that the replicas are identical and that both nodes have stored this."""
     volume, name, told = session.volume, session.name, session.told
     if told.copy_began_s is not None:
         took_s = round(volume.now - told.copy_began_s, 1)
@@ -187,7 +190,7 @@ def in_sync(session: Session) -> None:
 
 
 def slowness_changed(session: Session, debt: Debt) -> None:
-    """The peer has become slow, or prompt again."""
+    """Report that the peer has become slow, or has recovered."""
     volume, name = session.volume, session.name
     if not session.live.said_slow:
         volume.tell("PEER_PROMPT", f"{name} answers as it should again", peer=name)
@@ -197,11 +200,11 @@ def slowness_changed(session: Session, debt: Debt) -> None:
     volume.tell("PEER_SLOW", text, peer=name, what=debt.what, for_s=for_s, limit_s=limit_s)
 
 
-# A copy.
+# Resyncs.
 
 
 def copy_started(session: Session, total_bytes: int, *, source: bool) -> None:
-    """A copy or comparison of so many bytes begins."""
+    """Report the start of a resync or comparison that covers `total_bytes`."""
     volume, name = session.volume, session.name
     session.told.copy_began_s = volume.now
     decision = session.decision
@@ -214,7 +217,10 @@ def copy_started(session: Session, total_bytes: int, *, source: bool) -> None:
 
 
 def look_at_copy(session: Session) -> None:
-    """Called now and then: tell a stall once, and its end. A pause was told by who ordered it."""
+    """Report when a resync stalls and when it moves again. Called on every tick.
+
+    An operator's pause is not reported as a stall, because the command has its own event.
+    """
     why, told = why_stalled(session), session.told
     stalled = bool(why) and not why.startswith("paused")
     if stalled == told.stalled:

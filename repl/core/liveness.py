@@ -1,7 +1,7 @@
-"""How long a connected peer has owed an answer: silence, frames unapplied, syncs and generations.
+"""Timing of a connected peer's outstanding requests: pings, writes, syncs and confirmations.
 
-Times are the volume's clock, in seconds. One object a connection; it decides nothing, `upkeep.py`
-does.
+Each connection has one `Liveness`. It only measures; `Upkeep` decides when to drop the peer. Times
+are in seconds on the volume's clock unless they are named as wall-clock times.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from repl.core.wire import PeerError
 if TYPE_CHECKING:
     from repl.core.timeouts import Timeouts
 
-#: A sync, or storing a generation, may take this many times longer than an ordinary answer.
+#: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
 SYNC_PATIENCE = 6
-#: A peer that has used up this part of its time is shown as slow.
+#: A peer is shown as slow once a request has used this fraction of its timeout.
 SLOW_PART = 0.4
-#: A peer that was slow is said to be prompt again when it was it for this long.
+#: A slow peer is reported as recovered after it has not been slow for this long.
 PROMPT_S = 2.0
 
 
 class Debt(NamedTuple):
-    """One thing that the peer owes: for how long, of how long it may take, and the part used up."""
+    """An outstanding request: its description, age, timeout, and the fraction of that used."""
 
     what: str
     for_s: float
@@ -32,50 +32,51 @@ class Debt(NamedTuple):
 
 
 class Liveness:
-    """Since when the peer owes what."""
+    """The start times of the requests outstanding on one connection."""
 
     def __init__(self, now_s: float, wall_s: int = 0) -> None:
         self.received_s = now_s
         self.pinged_s = now_s
-        #: By the wall clock: the peer has answered something that was sent then. Only that tells
-        #: when it still counted on this connection; what merely arrives may be long under way.
+        #: Wall-clock send time of the last ping that the peer answered. Only a reply proves when
+        #: the peer still relied on this connection; any other frame may have been sent long ago.
         self.answered_wall_s = wall_s
-        #: Since when the oldest numbered frame, the oldest SYNC, an announced generation wait.
+        #: Start of the wait for the peer to apply the oldest numbered frame, to finish the oldest
+        #: SYNC, and to confirm an announced generation. None if nothing is outstanding.
         self.unapplied_since_s: float | None = None
         self.unsynced_since_s: float | None = None
         self.unconfirmed_since_s: float | None = None
-        #: Since when it was asked to agree to this node's promotion, or to be given up.
+        #: When the peer was asked to agree to our promotion, or to discard its diverged writes.
         self.unagreed_since_s: float | None = None
         self._pings = 0
         self._pongs = 0
-        #: When the pings without an answer were sent, also by the wall clock; None for one that
-        #: this node slept over.
+        #: Send times of the unanswered pings, as (volume clock, wall clock). The first is None if
+        #: this process was paused since, which makes the round-trip time meaningless.
         self._asked_s: deque[tuple[float | None, int]] = deque()
-        #: How long the last ping took to come back; None before the first.
+        #: Round-trip time of the last ping; None before the first reply.
         self.round_trip_s: float | None = None
-        #: Whether it was told that this peer is slow, and when it was slow last.
+        #: Whether the peer is currently reported as slow. `_slow_s` is when it was last slow.
         self.said_slow = False
         self._slow_s = now_s
 
     def pinged(self) -> int:
-        """A ping goes out; return its number."""
+        """Count an outgoing ping and return its number."""
         self._pings += 1
         return self._pings
 
     def ponged(self) -> int:
-        """The oldest unanswered ping is answered; return its number."""
+        """Count a PONG and return the number of its ping. Raises `PeerError` if none is due."""
         if self._pongs == self._pings:
             raise PeerError("PONG: nobody pinged")
         self._pongs += 1
         return self._pongs
 
     def ping_sent(self, now_s: float, wall_s: int = 0) -> None:
-        """Note the time of a ping."""
+        """Record the send time of a ping."""
         self.pinged_s = now_s
         self._asked_s.append((now_s, wall_s))
 
     def pong_came(self, now_s: float) -> None:
-        """The oldest ping whose time was noted is answered."""
+        """Update the round-trip time and `answered_wall_s` from the oldest unanswered ping."""
         if self._asked_s:
             sent_s, self.answered_wall_s = self._asked_s.popleft()
             if sent_s is not None:
@@ -83,7 +84,10 @@ class Liveness:
 
     @property
     def answers(self) -> bool:
-        """Whether any ping of this connection was answered: a hung node's kernel accepts, too."""
+        """Whether the peer has answered any ping on this connection.
+
+        The connection alone proves nothing, because a hung node's kernel still accepts TCP.
+        """
         return self._pongs > 0
 
     def has_answered(self, ping: int) -> bool:
@@ -91,7 +95,7 @@ class Liveness:
         return self._pongs >= ping
 
     def excuse(self, away_s: float) -> None:
-        """Do not blame the peer for time in which this node could not listen."""
+        """Exclude a pause of this process from the time that the peer has taken."""
         self.received_s += away_s
         if self.unapplied_since_s is not None:
             self.unapplied_since_s += away_s
@@ -104,12 +108,12 @@ class Liveness:
         self._asked_s = deque((None, wall_s) for _, wall_s in self._asked_s)
 
     def used_up(self, now_s: float, timeouts: Timeouts) -> tuple[float, float]:
-        """Return the worst debt in seconds, and which part of its time it has used up (1: all)."""
+        """Return the `worst` request's age in seconds and the fraction of its timeout used."""
         debt = self.worst(now_s, timeouts)
         return debt.for_s, debt.part
 
     def worst(self, now_s: float, timeouts: Timeouts) -> Debt:
-        """Return the debt that has used up most of its time."""
+        """Return the outstanding request that has used the largest fraction of its timeout."""
         timeout_s = timeouts.peer_timeout_s
         patience_s = SYNC_PATIENCE * timeout_s
         silent_s = now_s - self.received_s
@@ -130,7 +134,7 @@ class Liveness:
         )
 
     def slowness_changed(self, now_s: float, debt: Debt) -> bool:
-        """Note whether the peer is slow; return whether that is news."""
+        """Update whether the peer counts as slow, and return whether that changed."""
         if debt.part >= SLOW_PART:
             self._slow_s = now_s
             news, self.said_slow = not self.said_slow, True
@@ -141,13 +145,17 @@ class Liveness:
         return False
 
     def slow_s(self, now_s: float, timeouts: Timeouts) -> float | None:
-        """Return how long the peer has owed an answer if that is worth showing, else None."""
+        """Return the age of the `worst` request if it makes the peer slow, else None."""
         debt_s, used_up = self.used_up(now_s, timeouts)
         return debt_s if used_up >= SLOW_PART else None
 
 
 def _silence_part(silent_s: float, timeouts: Timeouts) -> float:
-    """A peer that is asked nothing owes no word before it is pinged."""
+    """Return the fraction of the timeout that the peer's silence has used.
+
+    The first ping interval does not count, because an idle peer has nothing to send until it is
+    pinged.
+    """
     limit_s, ping_s = timeouts.peer_timeout_s, timeouts.ping_interval_s
     if silent_s > limit_s or limit_s <= ping_s:
         return silent_s / limit_s

@@ -1,9 +1,11 @@
-"""What holds a copy back by order of an operator: a pause, and a limit of its rate.
+"""The resync throttle: an operator's pause and rate limit.
 
-Either side may hold a copy back: what the target wishes reaches the source with its STATUS frames,
-and the stricter wish counts. Resyncs and full comparisons are held back; a settle never is, since
-writes wait for it and it is short. Mirrored writes are no copy: they flow on. A wish lives as long
-as the process, not the connection; `repl/node` gives it to the next process.
+Either node can throttle a resync. The target's settings reach the source in STATUS frames, and the
+stricter setting applies. The throttle covers bitmap resyncs and full comparisons. It never covers a
+crash-recovery resync, which is short and which client writes wait for. Replication of client writes
+is not throttled either.
+
+The settings outlive a connection. `repl.node` passes them on to the next worker process.
 """
 
 from __future__ import annotations
@@ -17,25 +19,25 @@ from repl.core.wire import Fields, PeerError
 if TYPE_CHECKING:
     from repl.core.volume import Volume
 
-#: A limited copy may catch up on this much time that it did not use.
+#: A rate-limited resync may save up at most this many seconds of unused budget.
 BURST_S = 0.25
-#: The largest limit that is understood; more is no limit.
+#: The largest rate limit accepted. A larger one in a peer's STATUS is a protocol error.
 RATE_BYTES_PER_S_MAX = 1 << 60
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What one side wants. `rate_bytes_per_s` 0 is no limit; `by` says whose word it was."""
+    """One node's throttle settings. A rate of 0 means no limit, and `by` names the operator."""
 
     paused: bool = False
     rate_bytes_per_s: int = 0
     by: str = ""
-    #: Wall-clock time of the pause, for people.
+    #: Wall-clock time at which the resync was paused, for display.
     since_s: int = 0
 
 
 class Pacing:
-    """This side's wish for all copies of a volume, and the budget of those it is the source of."""
+    """This node's throttle settings for a volume, and the byte budget of its outgoing resyncs."""
 
     def __init__(self, wish: Wish, now_s: float) -> None:
         self.own = wish
@@ -43,33 +45,33 @@ class Pacing:
         self._filled_s = now_s
 
     def limit(self, theirs: Wish) -> int:
-        """The stricter of both sides' limits in bytes per second, 0 for none."""
+        """Return the stricter of both nodes' limits in bytes per second, or 0 for no limit."""
         return min(
             (w.rate_bytes_per_s for w in (self.own, theirs) if w.rate_bytes_per_s), default=0
         )
 
     def may_read(self, theirs: Wish, now_s: float) -> bool:
-        """Whether the next chunk of a copy may be read now."""
+        """Refill the budget, and return whether the next resync chunk may be read now."""
         if self.own.paused or theirs.paused:
             return False
         limit = self.limit(theirs)
         if not limit:
-            # What unlimited copies used is no debt of a limit that comes later.
+            # Bytes read without a limit must not count against a limit that is set later.
             self._budget_bytes, self._filled_s = 0.0, now_s
             return True
         passed_s, self._filled_s = now_s - self._filled_s, now_s
         most = limit * BURST_S
         self._budget_bytes = min(most, self._budget_bytes + limit * passed_s)
-        # A chunk may be larger than the burst: it goes into debt, and the next one waits for that.
+        # A chunk may exceed the burst size. The budget then goes negative and delays the next one.
         return self._budget_bytes > 0
 
     def spent(self, count_bytes: int) -> None:
-        """A chunk of so many bytes is being read (negative: it turned out to be a hole)."""
+        """Charge a chunk to the budget. A negative count refunds a chunk that was a hole."""
         self._budget_bytes -= count_bytes
 
 
 def wish_to_json(wish: Wish) -> dict[str, Any]:
-    """Return a wish as the fields that a STATUS frame carries."""
+    """Return the throttle settings as the fields of a STATUS frame."""
     return {
         "paused": wish.paused,
         "rate_bytes_per_s": wish.rate_bytes_per_s,
@@ -79,7 +81,10 @@ def wish_to_json(wish: Wish) -> dict[str, Any]:
 
 
 def wish_from(fields: Fields) -> Wish:
-    """Read a peer's wish from its STATUS; one of an older version has none."""
+    """Parse the peer's throttle settings from STATUS. An older version sends none.
+
+    Raises `PeerError` if the rate exceeds `RATE_BYTES_PER_S_MAX`.
+    """
     if not fields.has("paused"):
         return Wish()
     rate = fields.number("rate_bytes_per_s")
@@ -91,7 +96,7 @@ def wish_from(fields: Fields) -> Wish:
 
 
 def order(volume: Volume, number: int, wish: Wish) -> None:
-    """An operator's new wish: it holds from now on, and connected peers are told."""
+    """Apply an operator's new throttle settings and send them to the connected peers."""
     before, volume.pacing.own = volume.pacing.own, wish
     name, who = volume.name, operator(wish.by)
     if wish.paused != before.paused:
@@ -110,7 +115,7 @@ def order(volume: Volume, number: int, wish: Wish) -> None:
 
 
 def _stricter(volume: Volume) -> str:
-    """Say what the other side orders that is stricter than this side's wish."""
+    """Describe the peers' settings that are stricter than ours, for the command's result."""
     own, said = volume.pacing.own, ""
     for session in volume.sessions.values():
         theirs = session.their_wish

@@ -1,24 +1,25 @@
-"""How far a copy is, how fast it goes and when it will be done. Never lies, may be silent.
+"""Progress, rate and ETA of a resync. An ETA that would be unreliable is omitted.
 
-Fed with what was finished and when, by the volume's clock, which never goes back but may jump. What
-remains is not remembered here: the map of the copy knows it, and new dirt makes it grow, while what
-is done never shrinks. Pure arithmetic; why a copy stands still is `stalls.py`'s business.
+Times come from the volume's clock, which never goes back but may jump forward. The count of
+finished bytes never shrinks. The remaining amount is not kept here: it comes from the resync's
+bitmap, and grows when more blocks become dirty. This module only does arithmetic; `why_stalled`
+explains why a resync is not moving.
 """
 
 from __future__ import annotations
 
-#: A rate is taken over at least this long: bits are cleared in bursts, with each durable watermark.
+#: The shortest sampling interval. Bits are cleared in bursts, as the durable watermark advances.
 SAMPLE_S_MIN = 1.0
-#: The moving average forgets about this much of the past; before it has that much, it is the mean.
+#: Time constant of the rate's moving average. Until this much time has passed, the mean is used.
 WINDOW_S = 10.0
-#: No forecast before the rate was watched this long.
+#: No ETA is given until the rate has been measured for this long.
 WATCHED_S_MIN = 5.0
-#: A copy of which nothing moved for this long is stalled, and says why.
+#: A resync without progress for this long is reported as stalled, with the reason.
 STALLED_AFTER_S = 10.0
 
 
 class Progress:
-    """One copy on one connection."""
+    """The progress of one resync on one connection."""
 
     __slots__ = (
         "_begun_bytes",
@@ -36,32 +37,32 @@ class Progress:
         self.begin(now_s)
 
     def begin(self, now_s: float) -> None:
-        """The work begins, or goes on after a pause: the rate of before means nothing now."""
+        """Reset the rate measurement when the resync starts, or resumes after being paused."""
         self.rate_bytes_per_s = 0.0
-        #: Mean distance of a sample from the rate: a wild one forbids a forecast.
+        #: Mean deviation of the samples from the rate. If it exceeds the rate, no ETA is given.
         self._spread = 0.0
         self._moved_s = self._begun_s = self._measured_s = now_s
         self._begun_bytes = self._measured_bytes = self.done_bytes
 
     def done(self, count_bytes: int, now_s: float) -> None:
-        """So many bytes are copied, or were found equal, for good."""
+        """Count bytes that were durably copied or found to be identical."""
         assert count_bytes >= 0, "what is done is never undone"
         self.done_bytes += count_bytes
         if count_bytes:
             self._moved_s = now_s
 
     def moved(self, now_s: float) -> None:
-        """Something of the copy was answered, though nothing of it is finished by that."""
+        """Record resync activity that finished no bytes, so that it does not count as a stall."""
         self._moved_s = now_s
 
     def excuse(self, away_s: float) -> None:
-        """This process was away: no time in which a copy could have moved."""
+        """Exclude a process pause from the rate and from the stall timer."""
         self._moved_s += away_s
         self._begun_s += away_s
         self._measured_s += away_s
 
     def measure(self, now_s: float) -> None:
-        """Look at the rate; called every fraction of a second."""
+        """Update the rate if a full sampling interval has passed. Called on every tick."""
         passed_s = now_s - self._measured_s
         if passed_s < SAMPLE_S_MIN:
             return
@@ -77,16 +78,19 @@ class Progress:
         self._measured_s, self._measured_bytes = now_s, self.done_bytes
 
     def still_s(self, now_s: float) -> float:
-        """For how long nothing of the copy has moved."""
+        """Return the seconds since the resync last made progress."""
         return max(0.0, now_s - self._moved_s)
 
     def is_stalled(self, now_s: float) -> bool:
-        """Whether nothing moved for so long that a person should know why."""
+        """Whether the resync has made no progress for `STALLED_AFTER_S`."""
         return self.still_s(now_s) >= STALLED_AFTER_S
 
     def forecast(self, remaining_bytes: int, now_s: float) -> dict[str, int | float | None]:
-        """Return the public `resync` object for what remains now. `eta_s` is None where nobody can
-        tell: too early, nothing moves, or the rate is too uneven."""
+        """Return the `resync` object of the status, given the bytes that remain.
+
+        `eta_s` is None if it is too early to tell, the resync is stalled, or the rate is too
+        uneven.
+        """
         rate = 0.0 if self.is_stalled(now_s) else self.rate_bytes_per_s
         watched = self._measured_s - self._begun_s >= WATCHED_S_MIN
         told = watched and rate >= 1 and self._spread <= rate
