@@ -51,8 +51,8 @@ class Facts:
     #: Current generation first; empty while fresh.
     lineage: Lineage = ()
     is_primary: bool = False
-    #: Writes that were applied but not synced may have been lost in a power failure. See
-    #: `Volume.open`.
+    #: Writes that were applied but not synced may have been lost in a power failure. Set at open if
+    #: the last close was not clean and the boot id has changed or is unknown.
     cache_lost: bool = False
     #: The process ended without a clean stop since the replicas were last known to be identical. A
     #: sync may have failed in that process without the failure being stored.
