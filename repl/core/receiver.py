@@ -1,8 +1,11 @@
-"""What a peer's stream does to this node's copy: apply in order, acknowledge, make durable.
+"""The incoming replication stream: apply a peer's frames, acknowledge them and sync them.
 
-Frames are taken strictly in the order in which they came. A frame that needs a commit first (a cold
-extent, a new generation, the start of a resync) holds all behind it. The target side of a settle or
-a resync lives here too; the source side is `source.py`.
+Frames are processed strictly in arrival order. Some frames need a metadata commit first: a write to
+an extent without a write intent, a new generation, or the start of a resync. Such a frame holds
+back all later ones until the commit is durable.
+
+This module is also the target side of every resync; `Source` is the other side. In identifiers,
+"settle" means a crash-recovery resync, whose target is not marked inconsistent.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ from repl.core.wire import DIGEST_BYTES, PAYLOAD_BYTES_MAX, Fields, Frame, PeerE
 if TYPE_CHECKING:
     from repl.core.session import Session
 
-#: As many unsynced frames start a sync without being asked (background watermark), whatever their
-#: size: the sender remembers each of them, which is 20 MiB of memory.
+#: Start a background sync after this many unsynced frames, whatever their size. The sender
+#: remembers each frame until it is durable here, and this many take 20 MiB of its memory.
 BACKGROUND_SYNC_FRAMES = 1 << 17
-#: While more comes, intents are cleared and progress is stored after so much of a copy: each time
-#: costs a commit, and the extents in which clients write are cold again.
+#: While resync frames keep arriving, clear write intents and store progress only once per this many
+#: bytes. Each time costs a commit, and the extents that clients write to need new intents.
 REST_BYTES = 512 << 20
 
 _RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
@@ -38,23 +41,23 @@ _TARGET: Final = Phase.TARGET
 
 
 class Receiver:
-    """One connection's incoming stream. Dies with the connection."""
+    """The incoming stream of one connection. Each connection gets a new receiver."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._volume = session.volume
         self._inbox: deque[Frame] = deque()
         self._held = False
-        #: A frame whose intents are to be committed at the end of this turn.
+        #: The held frame whose write intents are to be committed at the end of this turn.
         self._cold: ApplyJob | None = None
-        #: While a frame waits for that: of how many behind it the intents are marked, too.
+        #: While a frame waits for that commit: how many inbox frames have their intents marked too.
         self._marked_ahead = 0
         self._awaits_intents = False
         self._started = False
         self._last_seq = 0
-        #: Number of the last frame handed to the engine; a sync asked for now covers it.
+        #: Sequence number of the last frame given to the data path. A sync requested now covers it.
         self._queued_seq = 0
-        #: The number that the newest sync covers.
+        #: The sequence number that the most recently requested sync covers.
         self._sync_seq = 0
         self.applied_seq = 0
         self._durable_seq = 0
@@ -62,11 +65,12 @@ class Receiver:
         self._unsynced = Unsynced()
         #: Id of the generation that numbered frames must carry.
         self._generation_id = 0
-        #: Resynced ranges that leave the remaining map when they are durable.
+        #: Resynced ranges as (seq, offset, length). Each is cleared from the resync bitmap
+        #: (`maps.remaining`) once it is durable.
         self._brought: deque[tuple[int, int, int]] = deque()
-        #: What became durable of the copy since its intents were cleared.
+        #: Resynced bytes that have become durable since write intents were last cleared in full.
         self._unrested_bytes = 0
-        #: The source's map pages arrive here before START.
+        #: START announced a full resync, so no bitmap pages are sent back to the source.
         self._whole = False
         self._ended = False
         self._settling = False
@@ -74,15 +78,18 @@ class Receiver:
     # Input.
 
     def frame(self, frame: Frame) -> None:
-        """Take a frame of the stream; it is processed now or behind those that are held."""
+        """Process a frame now, or queue it behind a held frame.
+
+        Raises `PeerError` if the frame breaks the protocol.
+        """
         self._inbox.append(frame)
         self._process()
 
     def writes(self, frames: list[Frame], first: int) -> int:
-        """Take the WRITE frames that follow one another from `first` on, all checks done once.
+        """Accept consecutive WRITE frames from index `first` on. This is the fast path.
 
-        Return the index behind those that were taken: it is `first` where something is unusual, and
-        such a frame goes through `frame`, which says what is wrong with it.
+        Return the index after the last accepted frame, or `first` if none was accepted. The caller
+        passes any unusual frame to `frame`, which processes it or reports what is wrong.
         """
         session, volume = self._session, self._volume
         if self._held or self._inbox or not session.receiving:
@@ -114,38 +121,44 @@ class Receiver:
         return index
 
     def applied(self, seq: int) -> None:
-        """The engine has applied (or compared) this frame; called in ascending order."""
+        """Record that the data path has applied or compared frame `seq`. Call in sequence order."""
         assert seq == self.applied_seq + 1, "frames are applied in their order"
         self.applied_seq = seq
 
     def brought(self, seq: int, offset: int, length: int) -> None:
-        """A resynced range is equal now; it leaves the remaining map once durable."""
+        """Record a resynced range, to be cleared from the resync bitmap once `seq` is durable."""
         self._brought.append((seq, offset, length))
         self._session.progress.moved(self._volume.now)
 
     def ended(self) -> None:
-        """The connection is gone: nothing of it may act any more."""
+        """Discard queued frames and disable pending callbacks, because the connection has ended."""
         self._ended = True
         self._inbox.clear()
         if self._cold is not None:
-            self._volume.commit_intents(_nobody_waits)  # they are marked already
+            self._volume.commit_intents(_nobody_waits)  # its intents are already marked
         if (self._started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
 
     @property
     def _alive(self) -> bool:
-        """Whether what waits may still act: on a failed copy it could say that all is whole."""
+        """Whether pending callbacks may still act.
+
+        After a disk failure they must not, because they could record the replica as up-to-date.
+        """
         return not (self._ended or self._volume.failed)
 
     @property
     def backlog(self) -> int:
-        """Frames whose payloads are still needed: one that waits for a commit, and all behind."""
+        """The number of frames whose payloads are still needed: a held frame and all later ones."""
         return len(self._inbox) + self._held
 
     # Output at the end of a turn.
 
     def acknowledge(self) -> None:
-        """Send one cumulative ACK if there is news, and a background sync if much is unsynced."""
+        """Send a cumulative ACK if a watermark has moved, and start a background sync if due.
+
+        Called at the end of each turn. It also requests the intent commit for a held frame.
+        """
         if self._awaits_intents:
             self._commit_intents()
         news = (self.applied_seq, self._durable_seq)
@@ -164,9 +177,9 @@ class Receiver:
         return self._unsynced.is_much
 
     def sync(self) -> None:
-        """Make everything applied until now durable, then tell the peer."""
+        """Request a sync of all frames queued so far. A later ACK reports them as durable."""
         self._unsynced.clear()
-        # The engine starts a sync only after it has carried out everything queued before it.
+        # The data path starts a sync only after it has carried out everything queued before it.
         seq = self._sync_seq = self._queued_seq
         self._volume.syncs.request(lambda: self._synced(seq))
 
@@ -182,7 +195,7 @@ class Receiver:
         volume, remaining = self._volume, self._volume.maps.remaining
         before_bytes = remaining.set_bytes
         if self._session.phase is Phase.TARGET:
-            # The source sends nothing before it has stored this contact.
+            # The source sends no data until it has stored this handshake's contact token.
             contact.trust_newest_only(self._session)
         while self._brought and self._brought[0][0] <= seq:
             _, offset, length = self._brought.popleft()
@@ -193,9 +206,16 @@ class Receiver:
             self._rest_at(seq)
 
     def _rest_at(self, seq: int) -> None:
-        """A copy that nobody may serve needs no intents where it is durable: what its source may
-        still lose is marked there. Else all that a long copy brings would stay marked to its end,
-        and be looked at again after every interruption. A settle's target is a copy, and waits."""
+        """Clear the write intents of an inconsistent replica for frames durable up to `seq`.
+
+        An inconsistent replica is never served, so it needs no intents for durable data. Writes
+        that the source could still lose are covered by the source's own intents. Without this,
+        every extent of a long resync would stay marked until the end, and would be compared again
+        after each interruption.
+
+        The target of a crash-recovery resync is still a valid replica, so it keeps its intents
+        until that resync ends.
+        """
         enough = seq == self._last_seq or self._unrested_bytes >= REST_BYTES
         if enough:
             self._unrested_bytes = 0
@@ -239,18 +259,21 @@ class Receiver:
         self._hold_for_intents(job)
 
     def _hold_for_intents(self, job: ApplyJob) -> None:
-        """Neither this frame nor any behind it goes on before its extents are durable intents."""
+        """Hold this frame and all later ones until the write intents of its extents are durable."""
         self._hold()
         self._awaits_intents = True
         self._cold = job
 
     def _commit_intents(self) -> None:
-        """Commit them at the end of a turn, with those of all frames that wait behind: else random
-        writes to extents at rest would pay for a commit each."""
+        """Request one commit for the intents of the held frame and of all frames behind it.
+
+        Runs at the end of a turn. Without this batching, random writes to cold extents would cost
+        one commit each.
+        """
         volume, ready = self._volume, True
         for frame in islice(self._inbox, self._marked_ahead, None):
             kind, seq, offset, length, _generation, _flags, _payload = frame
-            # Whether it may be applied at all is judged in its turn.
+            # The frame is validated later, when `_process` reaches it.
             writes = kind in _WITH_PAYLOAD or kind in _ZEROING
             if writes and 0 < length <= volume.size_bytes - offset:
                 ready &= volume.intents.touch(offset, length, seq, self._ahead_extents(kind))
@@ -262,9 +285,12 @@ class Receiver:
             volume.commit_intents(_nobody_waits)
 
     def _ahead_extents(self, kind: Type) -> int:
-        """How many extents a stream of such frames marks ahead: many for a copy that nobody may
-        serve. What is marked in vain leaves with the next sync; a crash before that has it
-        compared. Clients' writes are not in order: they would fill the room for hot extents."""
+        """Return how many extents to mark ahead of a sequential stream of this frame type.
+
+        A resync to an inconsistent replica marks many. Intents that turn out to be unneeded are
+        cleared after a later sync; a crash before that only causes their extents to be compared.
+        Client writes mark few: they are not sequential, and would use up the intent slots.
+        """
         copied = kind in _RESYNC and self._volume.facts.inconsistent
         return AHEAD_OF_A_COPY_EXTENTS if copied else AHEAD_EXTENTS
 
@@ -309,7 +335,7 @@ class Receiver:
         try:
             self._process()
         except PeerError as error:
-            # A commit's turn, not the frame's: nobody above knows which peer this is about.
+            # This runs in a commit's callback, where no caller knows which peer to disconnect.
             self._session.broke_protocol(error)
 
     def _unnumbered(self, frame: Frame) -> None:
@@ -339,13 +365,13 @@ class Receiver:
             raise PeerError(f"{kind.name}: not a frame of the stream")
 
     def _clear_intents(self, seq: int) -> None:
-        # design §6: only what is durable on this disk too.
+        # Clear an intent only if its writes are durable on this disk as well as on the primary's.
         if self._volume.is_primary or seq > self._durable_seq:
             return
         if self._session.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
             self._volume.commits.request()
 
-    # The target's side of a copy.
+    # The target side of a resync.
 
     def _map_page(self, frame: Frame) -> None:
         _kind, _seq, page_no, _length, _generation, _flags, payload = frame
@@ -374,8 +400,8 @@ class Receiver:
         if not settle:
             self._volume.roles.resume_pending = False
         if not settle and self._generation_id:
-            # Durable before any frame is applied: this copy is inconsistent from now on. (A first
-            # contact names no generation: both copies are new and equal.)
+            # The replica is inconsistent from now on, and that must be durable before any frame is
+            # applied. At first contact START names no generation: both replicas are new and equal.
             volume.change_facts(
                 inconsistent=True,
                 source_generation=self._generation_id,
@@ -391,7 +417,7 @@ class Receiver:
         if not self._whole:
             for page_no in remaining.set_pages():
                 session.send(Type.MAP, offset=page_no, source=remaining.page(page_no))
-        # Before READY, so that a pause is known there when the copy begins.
+        # Send STATUS before READY, so that the source knows of a pause before the resync begins.
         self._volume.send_status()
         session.send_control(Type.READY, {"whole": self._whole})
         session.progress.begin(self._volume.now)
@@ -426,7 +452,8 @@ class Receiver:
             volume.change_facts(source_generation=entries[0].id)
             volume.commits.request(self._noted)
             return
-        # Who has told the peer to do without this copy stands to that, whatever crossed it.
+        # Our LEAVE may have crossed this announcement on the wire. Keep `released` set, because the
+        # peer will still act on that LEAVE.
         released = volume.facts.released and volume.roles.stands_back
         volume.change_facts(
             lineage=entries,
@@ -442,7 +469,7 @@ class Receiver:
             known_zeroes=False,
         )
         if session.phase is Phase.TARGET:
-            # The source made everything durable here before it announced this (G5).
+            # By the join rule, the source announces this only when all it sent is durable here.
             volume.intents.clear_suspects()
             volume.commits.empty(MapName.REMAINING)
             volume.commits.empty(MapName.DIRTY, session.name)
@@ -481,14 +508,14 @@ class Receiver:
         self._release()
 
     def _noted(self) -> None:
-        """The generation of a primary whose set this copy has yet to join is known here."""
+        """Resume the stream after storing the id of a generation that this node has yet to join."""
         if self._alive:
             self._volume.roles.agreement_ended(self._session)
             self._release()
 
 
 def _nobody_waits() -> None:
-    """What was marked ahead is asked for again in its turn."""
+    """Do nothing. A frame whose intents were marked ahead checks them again when processed."""
 
 
 def _size(payload: object) -> int:

@@ -1,11 +1,11 @@
-"""A peer that comes back without its history: a new disk, or one that was not mounted at boot.
+"""Handling of a peer that returns blank: its disk is new, or was not mounted at boot.
 
-Its former replica may have acknowledged writes after contact was lost. The blank replica cannot
-know that, so its consent is no evidence. The rule: a secondary does not accept the blank replica
-until an operator has confirmed that the former one is gone.
+The peer's former replica may have acknowledged writes after contact was lost. The blank replica
+cannot know that, so its consent is no evidence. A secondary therefore does not accept the blank
+replica until an operator has confirmed that the former one is gone.
 
 The secondary refuses the connection and records nothing about it. If the former disk comes back,
-the two nodes therefore resync by their dirty bitmaps as if nothing had happened.
+the two nodes resync by their dirty bitmaps as if nothing had happened.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def awaits_confirmation(session: Session) -> bool:
 
 
 def refuse(session: Session) -> None:
-    """Close the connection and tell the peer why. Emits an event the first time only."""
+    """Close the connection and tell the peer why. Emit an event the first time only."""
     volume = session.volume
     if not session.shows_replacement:
         session.shows_replacement = True

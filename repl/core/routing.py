@@ -1,7 +1,7 @@
-"""Which part of the core a peer's frame is for.
+"""Dispatch of a peer's frames to the parts of the core that handle them.
 
-Frames of the ordered stream go through the receiver, which takes them strictly in their order and
-may hold them; the others act at once. Raises `PeerError` for what breaks the protocol.
+Frames of the ordered stream go to `Receiver`, which processes them strictly in order and may hold
+them back. All other frames take effect at once. A protocol violation raises `PeerError`.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _STREAM = frozenset(
         Type.LEAVE,
     }
 )
-#: Those of them that carry a JSON object.
+#: The stream frames whose payload is a JSON object.
 _STREAM_OBJECTS = frozenset({Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE})
 
 
 def route(volume: Volume, peer: str, frames: list[Frame]) -> None:
-    """Take the verified frames of one wake-up from a peer, in their order."""
+    """Dispatch, in order, the checksum-verified frames that one wake-up read from a peer."""
     session = volume.sessions[peer]
     index, count = 0, len(frames)
     while index < count and session.phase is not _DOWN:
@@ -85,7 +85,7 @@ def _route(volume: Volume, session: Session, frame: Frame) -> None:
 
 
 _BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
-#: Only while both sides know that they are in a split-brain.
+#: These frames are valid only while both nodes know that they are in a split-brain.
 _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})
 _SPLIT_OBJECTS = frozenset({Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER})
 

@@ -1,8 +1,11 @@
-"""One peer of a volume: its connection's phase, the handshake, and the stream sent to it.
+"""The state of one peer: connection phase, handshake and outgoing stream.
 
-The session outlives its connections: between them it keeps what waits for the peer. Sequence
-numbers, watermarks and the phase belong to one connection and die with it. What arrives from the
-peer's own stream is `receiver.py`'s, copying towards it `source.py`'s.
+A session outlives its connections. Between them it keeps the writes and flushes that wait for the
+peer. Sequence numbers, watermarks and the phase belong to one connection and are reset with it.
+`Receiver` handles the peer's incoming stream, and `Source` a resync to the peer.
+
+A "member" is a node in the in-sync set. The rules that comments name, such as the join rule, are
+defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -44,28 +47,29 @@ class Session:
         self.name = name
         self.phase = Phase.DOWN
         self._in_mirroring_phase = self._in_receiving_phase = False
-        #: The facts in memory and the stored ones that `is_member` saw, and what it found.
+        #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
         self._judged: tuple[Facts | None, Facts | None, bool] = (None, None, False)
-        #: When the peer was last established, or said that it had gone on, by the volume's clock.
+        #: When the peer was last established or joining, or last showed a newer generation, on the
+        #: volume's monotonic clock. `reconnect_grace_s` counts from here.
         self.down_since_s = volume.now
-        #: Wall-clock times between which the peer was last away, None if it never was; for people.
+        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
         self.last_away: tuple[int, int] | None = None
-        #: Since when an acknowledgement waits for this member, which is not settled.
+        #: Since when an acknowledgement has waited for this member while it is not established.
         self.needed_since_s: float | None = None
-        #: G5: whether the peer's next join has to wait.
+        #: The rejoin backoff: whether the peer's next join has to wait.
         self.probation = Probation(volume.now)
-        #: Payload bytes of copies and digests sent since the start, without mirrored writes.
+        #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
         self.resync_sent_bytes = 0
         self.decision: Decision | None = None
-        #: What was told of this peer, so that a repetition is told to the log only.
+        #: The events already emitted about this peer. A repetition only goes to the log.
         self.told = chronicle.Told()
         #: Connections that ended because the peer's bytes were damaged or broke the protocol.
         self.broken_connections = 0
-        #: Why the peer refused the last connection, and its code; empty once it says hello.
+        #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
         self.refusal = self.refusal_code = ""
         #: This node refused the peer's last hello, which showed a replica without history.
         self.shows_replacement = False
-        #: Acknowledgements that wait for this member while it is away or being settled.
+        #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
         self.orphans: list[Write] = []
         self._orphan_barriers: list[Barrier] = []
         self._reset()
@@ -75,11 +79,11 @@ class Session:
         self.their_hello: Hello | None = None
         self._decided = False
         self._decision_sent = False
-        #: The handshake of this connection came to something that both sides recorded.
+        #: This connection's handshake reached an agreement that both nodes recorded.
         self.met = False
         self._their_decision: tuple[str, int] | None = None
         self.source: Source | None = None
-        #: What this connection does about a split-brain; None unless there is one.
+        #: The split-brain resolution on this connection. None unless there is a split-brain.
         self.split: SplitBrain | None = None
         self.receiver = Receiver(self)
         self.progress = Progress(self.volume.now)
@@ -87,48 +91,49 @@ class Session:
         self.acked_seq = 0
         self.durable_seq = 0
         self._sync_asked_seq = 0
-        #: What was sent when the last checkpoint was due.
+        #: The value of `sent_seq` when the last checkpoint was due.
         self._rested_seq = 0
-        #: Writes that wait for this member's ack, and ranges beyond its durable watermark;
-        #: `writes.replicate` fills both.
+        #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
+        #: sent beyond the peer's durable watermark. `replicate` fills both.
         self.awaiting: deque[tuple[int, Write]] = deque()
         self.recent: deque[tuple[int, int, int]] = deque()
         self._barriers: deque[tuple[int, Barrier]] = deque()
-        #: The peer has stored the current generation (it shows it, or confirmed it).
+        #: The peer has stored the current generation: it showed it in HELLO, or confirmed it.
         self.confirmed = False
         self.peer_status: dict[str, str] = {}
-        #: How the peer wants copies to be held back.
+        #: The peer's resync settings: pause and rate limit.
         self.their_wish = Wish()
         self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
         self.token_renewal = TokenRenewal(self)
 
-    # What the rest of the core asks.
+    # Queries for the rest of the core.
 
     @property
     def connected(self) -> bool:
-        """Whether a connection exists, whatever it is good for."""
+        """Whether a connection exists, in any phase."""
         return self.phase is not Phase.DOWN
 
     @property
     def shows_data(self) -> bool:
-        """Whether the connected peer has said that it holds a generation of the volume."""
+        """Whether the peer's HELLO on this connection showed a generation of the volume."""
         return self.their_hello is not None and not self.their_hello.fresh
 
     @property
     def node_id(self) -> int:
-        """The peer's node id as last shown, 0 if never."""
+        """The peer's node id on record, or 0 before the first agreed handshake."""
         return self.volume.facts.peer(self.name).node_id
 
     @property
     def is_member(self) -> bool:
-        """Whether the peer is in the in-sync set: the stored one, or the one being stored.
+        """Whether the peer is in the in-sync set, either the stored one or the one being stored.
 
-        A peer that is being left out is waited for until the generation without it is durable, one
-        that joins from the moment its generation is made (G2, G4, G5).
+        Writes wait for a peer that is being removed until the generation without it is durable (the
+        peer-loss rule). They wait for a joining peer as soon as its generation is created (the join
+        rule). Together these keep the all-members rule while the set changes.
         """
         facts, stored = self.volume.facts, self.volume.commits.stored
         if facts is not self._judged[0] or stored is not self._judged[1]:
-            # Both are immutable: what they say needs to be looked at once.
+            # Both records are immutable, so the result holds until one of them is replaced.
             me = self.node_id
             member = any(each.lineage and me in each.generation.members for each in (facts, stored))
             self._judged = facts, stored, member
@@ -146,38 +151,42 @@ class Session:
 
     @property
     def settled(self) -> bool:
-        """Whether the peer has all that this node has, so that its watermark covers everything."""
+        """Whether the peer is established, so that its durable watermark covers all our data."""
         return self.phase is Phase.ESTABLISHED
 
     def move(self, phase: Phase) -> None:
-        """Take a step of the table in `states.py`."""
+        """Enter `phase`. The transition must be in `PHASE_TRANSITIONS`."""
         check_transition(self.phase, phase)
         self.phase = phase
         self._in_mirroring_phase = phase in MIRRORING
         self._in_receiving_phase = phase in RECEIVING
         self.volume.outbox.changed = True
 
-    # Connection life.
+    # Connection life cycle.
 
     def up(self) -> None:
-        """A connection exists; nothing of an earlier one is left in this node's engine."""
+        """Start the handshake on a new connection.
+
+        The data path must hold nothing from an earlier connection.
+        """
         assert self.phase is Phase.DOWN
         self._reset()
         self.move(Phase.GREETING)
         self.greet()
 
     def greet(self) -> None:
-        """Send the hello once all facts are stored and no generation is being made.
+        """Send HELLO once the volume record is stored and no generation change is in progress.
 
-        It does not wait for what else is being stored, as under load there always is something.
+        This does not wait for commits of bitmaps or intents: under load, one is always pending.
         """
         volume = self.volume
         if self.phase is not Phase.GREETING or self.my_hello or volume.changes.busy:
             return
         if self.shows_replacement:
-            return  # its hello comes first: else it would report a handshake at every attempt
+            # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
+            return
         if volume.writes.disk_owes:
-            return  # `ClientWrites.disk_done` greets when the disk lets go of the last of them
+            return  # `ClientWrites.disk_done` calls this again after the last abandoned write
         if volume.facts is not volume.commits.stored:
             volume.commits.request(self.greet)
             return
@@ -186,8 +195,10 @@ class Session:
         self._try_decide()
 
     def down(self, reason: str, *, broken: bool = False) -> None:
-        """The connection ended (`broken`: what arrived made no sense): what the peer may have lost
-        becomes dirty for it."""
+        """End the connection, and mark every write that the peer may have lost as dirty for it.
+
+        `broken` means that the peer's bytes were damaged or violated the protocol.
+        """
         if self.phase is Phase.DOWN:
             return
         volume = self.volume
@@ -201,7 +212,7 @@ class Session:
         if returns:
             self.down_since_s = volume.now
         dirty = volume.maps.dirty[self.name]
-        # Frames that the engine was not given yet are discarded: they were not acknowledged.
+        # Discard the frames that the data path has not been given yet. They were not acknowledged.
         volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != self.name]
         for _seq, offset, length in self.recent:
             dirty.mark(offset, length)
@@ -230,7 +241,7 @@ class Session:
         self.down(reason, broken=broken)
 
     def on_this_connection(self, act: Callable[[], None]) -> Callable[[], None]:
-        """Wrap what is to be done later, so that it never happens on another connection."""
+        """Wrap a callback so that it does nothing once the current connection has ended."""
         receiver = self.receiver
 
         def guarded() -> None:
@@ -240,7 +251,7 @@ class Session:
         return guarded
 
     def broke_protocol(self, error: PeerError) -> None:
-        """What the peer sent earlier turns out to be wrong: drop it, in whatever turn this is."""
+        """Drop the peer for a protocol violation found after the turn that delivered the frame."""
         self.drop(f"it broke the protocol: {error}", broken=True)
 
     # Handshake.
@@ -260,7 +271,7 @@ class Session:
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:
-        """The peer's facts arrived."""
+        """Handle the peer's HELLO. Raises `PeerError` if it is unexpected or invalid."""
         if self.phase is not Phase.GREETING or self.their_hello is not None:
             raise PeerError("HELLO: not expected now")
         self.refusal = self.refusal_code = ""
@@ -312,7 +323,7 @@ class Session:
             self.broke_protocol(error)
 
     def on_decision(self, fields: Fields) -> None:
-        """The peer's decision arrived; it must be the mirror image of this side's."""
+        """Handle the peer's DECISION, which must be the mirror image of this node's."""
         if self.phase is not Phase.GREETING or self._their_decision is not None:
             raise PeerError("DECISION: not expected now")
         self._their_decision = fields.text("action"), fields.number("token")
@@ -348,12 +359,14 @@ class Session:
             self.source = Source(self, action)
             self.source.start()
         elif volume.is_primary:
-            # design §5, ancestor row: a primary here acknowledged nothing that the other lacks.
+            # This node is to be the target. As its generation is an ancestor of the peer's, it has
+            # acknowledged nothing that the peer lacks, and can safely step down.
             volume.roles.step_down(f"{self.name} has newer writes; this node becomes its target")
         else:
             contact.began(self, action)
             self.move(Phase.TARGET_STARTING)
-        if self.connected and action not in AWAITED:  # last: who steps down answers nobody before
+        # This can release client replies, so it comes last: a step-down must happen before it.
+        if self.connected and action not in AWAITED:
             volume.absence.shook_hands(self)
 
     # The stream to the peer.
@@ -369,7 +382,7 @@ class Session:
     ) -> None:
         """Queue a frame; its payload is `source` (see `SendJob`)."""
         volume = self.volume
-        # Nothing is given out under a generation that is not stored (G3).
+        # The sync-first rule: a frame carries only a generation that is already stored.
         generation = volume.commits.generation_id
         job: SendJob = (kind, seq, offset, length, generation, flags, source)
         jobs = volume.outbox.send.get(self.name)
@@ -379,19 +392,22 @@ class Session:
             jobs.append(job)
 
     def ping(self) -> int:
-        """Make the peer show that it lives; return the ping's number."""
+        """Send a PING and return its number."""
         self.live.ping_sent(self.volume.now, self.volume.wall_clock_s)
         self.send(Type.PING)
         return self.live.pinged()
 
     def rested(self) -> Callable[[], None]:
-        """Note what is sent by now; return how to tell the peer that everything sent until the
-        last call is durable. It does nothing on another connection."""
+        """Mark a checkpoint, and return a callback that sends CLEAR_INTENTS to the peer.
+
+        The callback covers the frames sent before the previous call of this method. It does nothing
+        once this connection has ended.
+        """
         seq, self._rested_seq = self._rested_seq, self.sent_seq
         return self.on_this_connection(lambda: self.clear_intents_there(seq))
 
     def clear_intents_there(self, seq: int) -> None:
-        """Everything up to this number is durable on both sides: the peer may clear intents."""
+        """Let the peer clear its intents up to `seq`, which must be durable on both nodes."""
         self.send(Type.CLEAR_INTENTS, seq)
 
     def send_control(self, kind: Type, body: dict[str, Any]) -> None:
@@ -415,7 +431,10 @@ class Session:
         return seq
 
     def require_durable(self, barrier: Barrier, *, settled: bool = True) -> None:
-        """Tell the barrier when all that was sent until now is durable there, and it is settled."""
+        """Notify `barrier` once everything sent so far is durable on the peer.
+
+        Unless `settled` is false, the peer must also be established.
+        """
         if settled and not self.settled:
             self._keep_waiting(barrier)
         else:
@@ -424,15 +443,19 @@ class Session:
             self.release_durable()
 
     def release_durable(self) -> None:
-        """Tell barriers whose frames are durable there. A flush of nothing waits until it knows the
-        generation under which that would be an answer; upkeep is none."""
+        """Complete the barriers that the peer's durable watermark has passed.
+
+        All but checkpoint barriers also wait until the peer has stored the current generation.
+        Otherwise a flush with no pending writes could be acknowledged under a generation that the
+        peer has never seen.
+        """
         while self._barriers and self._barriers[0][0] <= self.durable_seq:
             if not self.confirmed and self._barriers[0][1].waiter is not Waiter.UPKEEP:
                 break
             self._barriers.popleft()[1].peer_done(self.name)
 
     def _keep_waiting(self, barrier: Barrier) -> None:
-        """The peer is not settled: a client's flush waits for it, upkeep does not."""
+        """Keep a barrier until the peer is established again, but abandon a checkpoint barrier."""
         if barrier.waiter is Waiter.UPKEEP:
             self.volume.upkeep.checkpoint_given_up()
         else:
@@ -440,7 +463,10 @@ class Session:
             self.need()
 
     def awaited_by(self, *waiters: Waiter) -> bool:
-        """Whether a client's request waits for this member to answer, or to leave the set."""
+        """Return whether a client write, or a barrier of the given kinds, waits for this member.
+
+        The wait ends when the member is established again or is removed from the in-sync set.
+        """
         if self.volume.writes.silent:
             return False
         return bool(self.orphans) or any(each.waiter in waiters for each in self._orphan_barriers)
@@ -454,7 +480,10 @@ class Session:
             self.send(Type.SYNC, self.sent_seq)
 
     def on_ack(self, applied: int, durable: int) -> None:
-        """Cumulative: the peer has applied, and made durable, everything up to these numbers."""
+        """Handle a cumulative ACK with the peer's applied and durable watermarks.
+
+        Raises `PeerError` if one moves backwards, or unless `durable <= applied <= sent_seq`.
+        """
         if not (self.acked_seq <= applied <= self.sent_seq) or not (
             self.durable_seq <= durable <= applied
         ):
@@ -470,7 +499,7 @@ class Session:
                 writes.one_done(awaiting.popleft()[1])
         if durable > self.durable_seq:
             self.durable_seq = durable
-            # Under load a newer sync is always asked for; each one that ends is an answer.
+            # Under load a newer sync is always outstanding, so each finished one resets the timer.
             ended = durable >= self._sync_asked_seq
             self.live.unsynced_since_s = None if ended else self.volume.now
             while self.recent and self.recent[0][0] <= durable:
@@ -480,7 +509,7 @@ class Session:
             self.source.acked(applied, durable)
 
     def on_status(self, fields: Fields) -> None:
-        """What the peer shows of itself, and how it wants copies to be held back."""
+        """Handle STATUS: record the peer's role, disk state and resync settings."""
         self.peer_status = {
             "role": fields.text("role", 40),
             "disk_state": fields.text("disk_state", 40),
@@ -492,7 +521,7 @@ class Session:
     # The peer entered or left the set.
 
     def release_orphans(self) -> None:
-        """What waited for this peer waits no more: it is equal now, or it left the set."""
+        """Release the waiting writes and barriers: the peer is in sync again, or left the set."""
         self.needed_since_s = None
         orphans, self.orphans = self.orphans, []
         for write in orphans:
@@ -505,7 +534,7 @@ class Session:
                 barrier.peer_done(self.name)
 
     def forget_waiters(self) -> None:
-        """Nothing that waits for this peer will be answered any more."""
+        """Drop all writes and barriers that wait for this peer, without completing them."""
         self.orphans.clear()
         self._orphan_barriers.clear()
         self.needed_since_s = None
@@ -513,12 +542,18 @@ class Session:
         self._barriers.clear()
 
     def need(self) -> None:
-        """An acknowledgement waits for this member while it is not settled (G4 begins so)."""
+        """Record that an acknowledgement waits for this member, which is not established.
+
+        This starts the peer-loss rule: see `Upkeep.look_for_losses`.
+        """
         if self.needed_since_s is None:
             self.needed_since_s = self.volume.now
 
     def established(self) -> None:
-        """Both copies are equal and both sides have stored it."""
+        """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
+
+        The peer has stored it too, or will before it applies any later frame.
+        """
         self.move(Phase.ESTABLISHED)
         chronicle.in_sync(self)
         self.source = None

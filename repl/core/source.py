@@ -1,11 +1,16 @@
-"""The source's side of a settle, a resync or a full copy (design §7, Resync).
+"""The source side of a resync: by dirty bitmap, full, or for crash recovery ("settle").
 
-Blocks known to differ are copied; blocks that may differ are compared by digest first, for as long
-as that finds equal ones; holes travel as holes. The work goes in ascending runs within a window of
-bytes, while the primary's own writes go on being mirrored. A chunk is read only where no write is
-in flight and is dropped if one starts before it is queued. Before the end the maps are looked at
-again: no cursor is trusted. A dirty bit is cleared only when the target's durable watermark has
-passed the copy or the equal digest.
+Blocks known to differ are copied. Blocks that may differ are first compared by digest, as long as
+enough of them turn out equal. Holes are sent as holes. The work proceeds in ascending runs within a
+window of bytes, while client writes continue to be mirrored.
+
+Three rules keep this safe:
+
+- A chunk is read only where no write is in flight. It is discarded if an overlapping write starts
+  before the chunk is queued for sending.
+- A dirty bit is cleared only when the target's durable watermark has passed the frame with the
+  block's data or its matching digest.
+- The dirty bitmap is checked again before the end. No cursor is trusted.
 """
 
 from __future__ import annotations
@@ -28,36 +33,41 @@ if TYPE_CHECKING:
 #: Bytes that may be read or sent and not yet acknowledged.
 WINDOW_BYTES = 4 << 20
 CHUNK_BYTES = PAYLOAD_BYTES_MAX
-#: Clients that write wait behind what is on its way, and for the processor: beside them a copy has
-#: this part of the window, in chunks that are this part of the longest. It goes on all the same.
+#: Client writes queue behind resync data and compete with it for the CPU. While clients write, the
+#: window and the maximum chunk size are divided by these factors. The resync never stops entirely.
 BESIDE_WINDOW_PART = 4
 BESIDE_CHUNK_PART = 2
-#: So long after a write there may be another one.
+#: Clients count as writing for this long after their last write.
 BESIDE_S = 0.1
-#: Where more than this share of what was compared lately differs, comparing costs more than it
-#: saves: the rest is copied, but for one chunk in so many that finds out whether that has changed.
+#: If more than this share of the recently compared blocks differs, comparing costs more than it
+#: saves. Chunks are then copied outright. One in `COMPARE_ONE_IN` is still compared, to detect when
+#: the share drops again.
 DIFFERING_SHARE_MAX = 0.5
 COMPARE_ONE_IN = 16
-#: Bytes between two commits that persist what is done.
+#: Bytes between two commits that store the resync's progress.
 PERSIST_BYTES = 256 << 20
 
 
 @dataclass(slots=True)
 class _Chunk:
-    """Blocks being read. A write into `offset..offset+length` makes it stale; one into the rest of
-    `offset..reach` (the contiguous work behind it) forbids to treat that as part of a hole."""
+    """A range of blocks that is being read.
+
+    `reach` is the end of the contiguous work that follows the chunk. A write into the chunk makes
+    it stale. A write between the chunk's end and `reach` only shortens `reach`, so that a hole
+    found in the chunk is not extended over that write.
+    """
 
     offset: int
     length: int
     reach: int
     compare: bool
     stale: bool = False
-    #: Keeps writes out while a block is read that was written again at every attempt.
+    #: Keeps writes out during the read. Used for a block that was overwritten at every attempt.
     reservation: Reservation | None = None
 
 
 class Source:
-    """The work towards one peer on one connection."""
+    """One resync to one peer, on one connection."""
 
     def __init__(self, session: Session, action: Action) -> None:
         self._session = session
@@ -68,25 +78,25 @@ class Source:
         self._compare = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._dirty = self._volume.maps.dirty[session.name]
         self._chunks: dict[int, _Chunk] = {}
-        #: Reservations asked for and not given back, granted or not.
+        #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
-        #: Digest frames without an answer: number → (offset, length).
+        #: DIGEST frames that await a reply: sequence number → (offset, length).
         self._asked: dict[int, tuple[int, int]] = {}
-        #: Ranges equal at the target once it is durable up to the number.
+        #: Ranges as (seq, offset, length) that are in sync once the target is durable up to seq.
         self._equal: deque[tuple[int, int, int]] = deque()
         self._cleared_durable = 0
-        #: Blocks that only the dirty map knows of (`keep_marked`), until the target is durable up
-        #: to the number.
+        #: Blocks whose intents were cleared early (`keep_marked`). They must stay in the dirty
+        #: bitmap until the target is durable up to `_kept_seq`.
         self._kept = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._kept_seq = 0
-        #: Sent frames that are not acknowledged: (number, bytes of the window).
+        #: Unacknowledged frames: (sequence number, bytes of the window that the frame takes).
         self._window: deque[tuple[int, int]] = deque()
         self._window_bytes = 0
-        #: A chunk's length: shorter where writes keep making chunks stale, down to one block.
+        #: The current chunk size. It shrinks, down to one block, while writes make chunks stale.
         self._chunk_bytes = CHUNK_BYTES
         #: When a client wrote last.
         self._written_s = -BESIDE_S
-        #: Of the blocks compared lately, by chunks; the newest one counts for a quarter.
+        #: Moving average of the share of differing blocks per chunk. The newest has weight 1/4.
         self._differing_share = 0.0
         self._not_compared = 0
         self._persist_bytes = 0
@@ -94,14 +104,14 @@ class Source:
         self._working = False
         self._finishing = False
         self._here_durable = False
-        #: Number up to which the target must be durable before the end.
+        #: The sequence number up to which the target must be durable before the resync can end.
         self._target_durable = 0
         self.total_bytes = 0
 
     # Start.
 
     def start(self) -> None:
-        """Tell the target what begins, and which blocks it must count as not its own."""
+        """Send START. For a resync by dirty bitmap, first send the bitmap's pages."""
         session, volume = self._session, self._volume
         their_hello = session.their_hello
         assert their_hello is not None
@@ -123,7 +133,7 @@ class Source:
         )
 
     def map_page(self, page_no: int, bits: bytes) -> None:
-        """A page of the target's union arrived: those blocks are compared."""
+        """Load a page of the target's resync bitmap. Its blocks will be compared by digest."""
         if self._answered or page_no >= self._compare.page_count:
             raise PeerError("MAP: no map is expected now")
         if len(bits) != self._compare.page_bytes:
@@ -131,7 +141,7 @@ class Source:
         self._compare.load_page(page_no, bits)
 
     def ready(self, fields: Fields) -> None:
-        """The target has stored its part; the work begins when this node has, too."""
+        """Handle READY: the target has stored its state. Begin once our record is stored too."""
         session, volume = self._session, self._volume
         if session.phase is not Phase.SOURCE_STARTING or self._answered:
             raise PeerError("READY: not expected now")
@@ -170,7 +180,7 @@ class Source:
     # Work.
 
     def advance(self) -> None:
-        """Ask for as many reads as the window has room for, or end."""
+        """Request as many reads as fit in the window, or start finishing if no work is left."""
         if not self._working or self._finishing:
             return
         window_bytes = WINDOW_BYTES
@@ -192,10 +202,10 @@ class Source:
 
     @property
     def target_is_incomplete(self) -> bool:
-        """Whether the target has stored, before anything was sent, that its copy is no copy now.
+        """Whether the target marked itself inconsistent, durably, before any data was sent.
 
-        Such a copy may be held back by an operator's pause or rate limit; a settle may not, since
-        writes wait for it.
+        Only such a resync obeys an operator's pause or rate limit. A crash-recovery resync does
+        not, because client writes wait for it.
         """
         working = self._session.phase is Phase.SOURCE
         return working and self.action in (Action.RESYNC_SOURCE, Action.FULL_SOURCE)
@@ -230,7 +240,7 @@ class Source:
             reach = min(last << shift, todo.size_bytes)
             end = min(start + self._chunk_bytes, reach)
             if self._volume.writes.applying(start, end):
-                # Someone writes there: look further on, come back when it is done.
+                # A client write is in flight here. Skip the range; a later call picks it up.
                 position = (end + (1 << shift) - 1) >> shift
                 continue
             todo.clear(start, end - start)
@@ -239,7 +249,7 @@ class Source:
         return None
 
     def write_launched(self, offset: int, length: int) -> None:
-        """A client write goes out: chunks being read under it are not to be sent any more."""
+        """Invalidate the chunks being read that a newly launched client write overlaps."""
         self._written_s = self._volume.now
         end = offset + length
         for chunk in self._chunks.values():
@@ -249,10 +259,14 @@ class Source:
                 chunk.reach = chunk.offset + chunk.length
 
     def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
-        """The engine has read a chunk: a hole up to `hole_end`, or (0) data it holds ready."""
+        """Send a chunk that the data path has read, or retry it if it is stale.
+
+        If `hole_end` is not 0, the chunk lies in a hole that ends there. Otherwise the data path
+        holds the data ready, or passes its `digests` for a comparison.
+        """
         chunk = self._chunks.pop(number, None)
         if chunk is None:
-            return  # asked for on an earlier connection
+            return  # requested on an earlier connection
         if chunk.reservation is not None:
             self._reserved.remove(chunk.reservation)
         if chunk.stale:
@@ -278,11 +292,11 @@ class Source:
         self.advance()
 
     def _again(self, chunk: _Chunk) -> None:
-        """A write made the chunk stale: try shorter ones, at last one block behind the writes."""
+        """Retry a stale chunk at a smaller size. For a single block, reserve its range first."""
         block_bytes = 1 << self._copy.block_shift
         todo = self._compare if chunk.compare else self._copy
-        # A write that waits for this very peer holds its range until this copy has ended: nothing
-        # of the copy may wait in line with it.
+        # A write that waits for this peer holds its range until the resync ends. A reservation
+        # queued behind it would deadlock, so make none while such writes exist.
         if chunk.length > block_bytes or self._session.orphans:
             self._chunk_bytes = max(block_bytes, chunk.length // 4 // block_bytes * block_bytes)
             todo.mark(chunk.offset, chunk.length)
@@ -293,7 +307,7 @@ class Source:
         self._volume.writes.reserve(retry.reservation)
 
     def ended(self) -> None:
-        """The connection is gone: let all writes in again."""
+        """Release all reservations, because the connection has ended."""
         reserved, self._reserved = self._reserved, []
         for reservation in reserved:
             self._volume.writes.release(reservation)
@@ -302,13 +316,14 @@ class Source:
         length = max(chunk.length, end - chunk.offset)
         for other in self._chunks.values():
             if other.offset < chunk.offset + length and chunk.offset < other.reach:
-                # Asked for before this hole was known, it would send some of it again. (Chunks are
-                # read in any order.)
+                # The other chunk was requested before this hole was known, and would send part of
+                # it again. Reads complete in any order.
                 other.reach = max(other.offset + other.length, min(other.reach, chunk.offset))
         for todo in (self._copy, self._compare):
             todo.clear(chunk.offset, length)
         if self.target_is_incomplete:
-            # Nothing had to be read: the limit is for disks and the link.
+            # Refund the chunk. The rate limit protects the disks and the link, and a hole loads
+            # neither.
             self._volume.pacing.spent(-chunk.length)
         hello = self._session.their_hello
         assert hello is not None
@@ -328,7 +343,7 @@ class Source:
         self._persist_bytes += window_bytes
 
     def different(self, seq: int, bits: bytes) -> None:
-        """The target compared a chunk: bit n set means that its n-th block differs."""
+        """Handle DIFFERENT, the reply to a digest: bit n is set if the chunk's block n differs."""
         asked = self._asked.pop(seq, None)
         if asked is None:
             raise PeerError("DIFFERENT: it answers no digest")
@@ -350,14 +365,14 @@ class Source:
         self.advance()
 
     def acked(self, applied: int, durable: int) -> None:
-        """The target's watermarks moved: the window opens, dirty bits go."""
+        """Handle the target's new watermarks: free window space and clear durable dirty bits."""
         window = self._window
         while window and window[0][0] <= applied:
             self._window_bytes -= window.popleft()[1]
             self._session.progress.moved(self._volume.now)
         if self._kept.count and durable >= self._kept_seq:
             self._kept.clear_all()
-        # Answers to digests come in any order relative to copies; look at each.
+        # Replies to digests interleave with copied chunks, so `_equal` is not sorted. Scan it all.
         if self._equal and durable > self._cleared_durable:
             self._cleared_durable = durable
             left: deque[tuple[int, int, int]] = deque()
@@ -374,8 +389,11 @@ class Source:
         self.advance()
 
     def keep_marked(self) -> None:
-        """Intents are cleared although the target may still lose what was mirrored to it: until it
-        cannot, the dirty map has those blocks. They are compared before the end."""
+        """Mark as dirty the mirrored writes that are not yet durable on the target.
+
+        Call this before clearing intents without waiting for the target's sync, since the target
+        could still lose those writes. The blocks are compared before the resync ends.
+        """
         for _seq, offset, length in self._session.recent:
             self._kept.mark(offset, length)
         self._kept_seq = self._session.sent_seq
@@ -386,7 +404,7 @@ class Source:
         self._dirty.clear(offset, length)
         self._session.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
 
-    # What it waits for, as far as `stalls.py` cannot see it.
+    # Wait states that `why_stalled` cannot see from the session.
 
     @property
     def reading(self) -> bool:
@@ -395,18 +413,18 @@ class Source:
 
     @property
     def waits_for_writes(self) -> bool:
-        """Whether a block waits until writes in flight let it be read."""
+        """Whether a block is reserved for reading, which waits for overlapping writes to finish."""
         return bool(self._reserved)
 
     @property
     def waits_for_own_sync(self) -> bool:
-        """Whether all is copied and this node's disk has to make it durable."""
+        """Whether everything has been sent and the final local sync is still outstanding."""
         return self._finishing and not self._here_durable
 
     # End.
 
     def _finish(self) -> None:
-        """Nothing is left to look at: make it durable on both sides, then settle or join."""
+        """Request a sync on both nodes, now that no work is left. `try_end` does the rest."""
         self._finishing = True
         session = self._session
         self._target_durable = session.sent_seq
@@ -419,14 +437,14 @@ class Source:
         self._here_durable = True
 
     def try_end(self) -> None:
-        """Called every turn: end when both sides are durable and no bit is left."""
+        """End the resync if both nodes have synced and no dirty bit is left. Called every turn."""
         session = self._session
         if not self._finishing or not self._here_durable or session.phase is not Phase.SOURCE:
             return
         if session.durable_seq < self._target_durable:
             return
         if self._dirty.count:
-            # Dirtied or left behind meanwhile: no cursor is trusted, look again.
+            # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
             self._finishing = False
             self._compare.merge(self._dirty)
             self.advance()
@@ -451,7 +469,7 @@ class Source:
         if session.source is self and session.phase is Phase.JOINING:
             session.send(Type.SETTLED)
             if session.name in sync_first:
-                # It is not stored there yet; what is sent from now on is applied after that.
+                # The peer has not stored the end yet, but will before it applies any later frame.
                 sync_first[session.name] = session.sent_seq
             session.established()
             session.clear_intents_there(self._target_durable)

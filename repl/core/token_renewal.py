@@ -1,11 +1,11 @@
-"""Renew the contact token while a connected pair replicates writes.
+"""Renewal of the contact token while a connected pair replicates writes.
 
-A contact token tells a node from a restored image of it (`contact.py`). A connection can last for
-months. Without renewal, a snapshot taken during that time would show the current token, and its
-missing writes would go unnoticed.
+A contact token is a random number that both nodes store at a handshake. It distinguishes a node
+from a restored image of that node. A connection can last for months. Without renewal, a snapshot
+taken during that time would show the current token, and its missing writes would go unnoticed.
 
-The node with the lower id makes the tokens. The steps are those of the handshake, so a crash
-between any two of them leaves a token in common:
+The node with the lower id, the maker, creates the tokens. The steps are those of the handshake, so
+a crash between any two of them leaves a token in common:
 
 1. The maker stores (new, old) and sends the new token.
 2. The peer stores the new token and confirms it.
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 #: The shortest time between two renewals. Each costs three metadata commits for the pair.
 RENEWAL_INTERVAL_S = 2.0
-#: The maker sends a token once it is established; the peer may still be storing that.
+#: Phases in which a token is accepted. The maker sends one as soon as it is established, when the
+#: peer may still be storing the end of the resync.
 _TAKING: Final = frozenset({Phase.ESTABLISHED, Phase.JOINING, Phase.TARGET})
 
 
@@ -38,7 +39,7 @@ class TokenRenewal:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        #: Numbered frames, of both directions, before the last renewal.
+        #: The count of numbered frames, sent plus applied, at the last renewal.
         self._frames = 0
         self._due_s = 0.0
         #: The token that the peer has not confirmed yet, or 0.

@@ -1,8 +1,8 @@
-"""Frames between peers ⇄ bytes: versioned, checksummed, length-checked (PROTOCOL.md).
+"""Encoding and decoding of peer frames, with version, checksum and length checks.
 
 Every frame is a 48-byte header and a payload of at most `PAYLOAD_BYTES_MAX`. Data frames carry raw
-blocks, which this module never copies; control frames carry one JSON object. Pure functions: the
-sockets are in `repl/link`.
+blocks, which this module never copies. Control frames carry one JSON object. PROTOCOL.md specifies
+the format. These are pure functions; the sockets are in `repl.link`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any, Final, NamedTuple
 
 from crc32c import crc32c
 
-#: What is final here costs compiled code no look-up by its name, several of which each frame needs.
+#: In the compiled build, `Final` saves a lookup by name. Each frame needs several of these values.
 MAGIC: Final = b"RF"
 VERSION: Final = 1
-#: The one declared limit for both ends.
+#: The payload limit, for both sender and receiver.
 PAYLOAD_BYTES_MAX = 256 << 10
 #: A longer range of zeroes is sent as several frames, so that acknowledgements show progress.
 ZERO_BYTES_MAX = 64 << 20
-#: ZERO and RESYNC_ZERO frames with this flag let the receiver give the range's space back.
+#: On ZERO and RESYNC_ZERO frames: the receiver may deallocate the range (punch a hole).
 FLAG_PUNCH = 1
 HEADER: Final = struct.Struct(">2sBBIQQQQII")
 HEADER_BYTES: Final = 48
@@ -39,11 +39,14 @@ NUMBER_MAX = (1 << 63) - 1
 
 
 class PeerError(Exception):
-    """The peer broke the protocol: its connection is dropped, and the sentence says why."""
+    """A protocol violation by the peer. The caller drops the connection; the message says why."""
 
 
 class Type(enum.IntEnum):
-    """Frame types. Below 16: handshake and control; from 16: the ordered stream."""
+    """Frame types: handshake and control below 16, the data stream and split-brain from 16.
+
+    The number does not decide whether a frame is processed in stream order; `route` does.
+    """
 
     HELLO = 1
     DECISION = 2
@@ -77,7 +80,7 @@ class Type(enum.IntEnum):
     DISCARDED = 30
 
 
-#: Frames that take a number in the stream and are acknowledged by it.
+#: Frames that carry a sequence number, which an ACK acknowledges.
 NUMBERED = frozenset({Type.WRITE, Type.ZERO, Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _JSON_TYPES = frozenset(
     {
@@ -99,7 +102,7 @@ _JSON_TYPES = frozenset(
 _WRITE: Final = Type.WRITE
 _ACK: Final = Type.ACK
 _TYPES: Final = {int(kind): kind for kind in Type}
-#: Types whose payload is the data that `length` covers, and types that have none.
+#: In `_DATA_TYPES` the payload is `length` bytes of data. `_BARE_TYPES` have no payload.
 _DATA_TYPES = frozenset({Type.WRITE, Type.RESYNC_WRITE})
 _BARE_TYPES = frozenset(
     {
@@ -152,7 +155,7 @@ def encode_header(
 
 
 def decode_header(buffer: bytes | bytearray | memoryview, start: int = 0) -> Header:
-    """Parse and bound-check a header; the checksum is checked once the payload is there."""
+    """Parse a header and check its bounds, or raise `PeerError`. `verify` checks the checksum."""
     magic, version, kind, payload_bytes, seq, offset, length, generation, flags, checksum = (
         HEADER.unpack_from(buffer, start)
     )
@@ -172,7 +175,8 @@ def decode_header(buffer: bytes | bytearray | memoryview, start: int = 0) -> Hea
     else:
         fits = not payload_bytes or known not in _BARE_TYPES
     if not fits:
-        # Refused now: a length that was damaged on its way would be waited for until a timeout.
+        # Reject it now. With a corrupt length, the reader would wait for the payload until a
+        # timeout.
         raise PeerError(f"a {known.name} frame announces {payload_bytes} bytes, which cannot be")
     return Header(known, payload_bytes, seq, offset, length, generation, flags, checksum)
 
@@ -183,7 +187,7 @@ def verify(
     payload: bytes | memoryview,
     start: int = 0,
 ) -> None:
-    """Raise `PeerError` unless the checksum covers header (at `start` in `buffer`) and payload."""
+    """Raise `PeerError` unless the checksum matches the header (at `start`) and the payload."""
     checksum = _crc32c(memoryview(buffer)[start : start + _UNCHECKED_BYTES])
     if header.payload_bytes:
         checksum = _crc32c(payload, checksum)
@@ -192,17 +196,20 @@ def verify(
 
 
 def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame], int]:
-    """Return the verified frames that lie whole between `start` and `end`, and where the rest
-    begins. Payloads are slices of `buffer`. Raises `PeerError` for a broken one."""
+    """Decode and verify the complete frames in `buffer[start:end]`.
+
+    Return the frames and the offset of the first unconsumed byte. Payloads are slices of `buffer`.
+    Raises `PeerError` for a damaged frame.
+    """
     frames: list[Frame] = []
     write, ack = _WRITE, _ACK
-    payload_bytes: int  # compiled code reckons with it by itself then
+    payload_bytes: int  # lets the compiled build use native integer arithmetic
     while end - start >= HEADER_BYTES:
         magic, version, kind, payload_bytes, seq, offset, length, generation, flags, checksum = (
             _unpack_header(buffer, start)
         )
         known = write
-        # The two of every write, the rest with care.
+        # Fast path for WRITE and ACK, which every write needs. `decode_header` checks the rest.
         if magic != MAGIC or version != VERSION:
             known = decode_header(buffer, start).type
         elif kind == ack and not payload_bytes:
@@ -231,7 +238,7 @@ def encode_control(kind: Type, body: dict[str, Any], generation: int = 0) -> byt
 
 
 def encode_body(body: dict[str, Any]) -> bytes:
-    """Return a control frame's payload; too large a body is our bug."""
+    """Return a control frame's payload. An oversized body is a bug in this node, and asserts."""
     payload = json.dumps(body, separators=(",", ":")).encode()
     assert len(payload) <= PAYLOAD_BYTES_MAX, len(payload)
     return payload
@@ -250,12 +257,12 @@ def decode_body(kind: Type, payload: bytes | memoryview) -> dict[str, Any]:
 
 
 def _writable(text: str) -> bool:
-    """Whether a text can go to a log: no half of a surrogate pair."""
+    """Return whether a text can be written to a log, that is, has no lone surrogate."""
     return not any(0xD800 <= ord(letter) < 0xE000 for letter in text)
 
 
 class Fields:
-    """Typed access to the fields of a control body; a missing or wrong one is the peer's error."""
+    """Typed access to a control frame's fields. A missing or invalid one raises `PeerError`."""
 
     __slots__ = ("_body", "_kind")
 
@@ -264,32 +271,32 @@ class Fields:
         self._body = body
 
     def has(self, name: str) -> bool:
-        """Whether the field is there: one that older versions do not send."""
+        """Return whether the field is present. Use it for fields that older versions omit."""
         return name in self._body
 
     def number(self, name: str) -> int:
-        """A whole number from 0 to 2**63 - 1."""
+        """Return an integer from 0 to 2**63 - 1."""
         value = self._body.get(name)
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
             raise self._wrong(name, "a whole number")
         return value
 
     def flag(self, name: str) -> bool:
-        """A boolean."""
+        """Return a boolean."""
         value = self._body.get(name)
         if type(value) is not bool:
             raise self._wrong(name, "true or false")
         return value
 
     def text(self, name: str, longest: int = 500) -> str:
-        """A string of at most `longest` characters."""
+        """Return a string of at most `longest` characters."""
         value = self._body.get(name)
         if not isinstance(value, str) or len(value) > longest or not _writable(value):
             raise self._wrong(name, f"a text of at most {longest} characters")
         return value
 
     def numbers(self, name: str, most: int = 4096) -> tuple[int, ...]:
-        """A list of at most `most` whole numbers."""
+        """Return a list of at most `most` integers, each from 0 to 2**63 - 1."""
         value = self._body.get(name)
         if (
             not isinstance(value, list)
@@ -300,7 +307,7 @@ class Fields:
         return tuple(value)
 
     def texts(self, name: str, most: int, longest: int) -> tuple[str, ...]:
-        """A list of at most `most` strings of at most `longest` characters."""
+        """Return a list of at most `most` strings of at most `longest` characters."""
         value = self._body.get(name)
         if (
             not isinstance(value, list)
@@ -312,7 +319,7 @@ class Fields:
         return tuple(value)
 
     def objects(self, name: str, most: int = 4096) -> list[Fields]:
-        """A list of at most `most` objects."""
+        """Return a list of at most `most` objects."""
         value = self._body.get(name)
         if (
             not isinstance(value, list)
