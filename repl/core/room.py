@@ -1,9 +1,12 @@
-"""Room among the hot extents: which client writes wait until intents of other extents are cleared.
+"""Admission of client writes to the limited intent slots ("room" in identifiers).
 
-A bounded number of extents is hot at a time (`intents.HOT_EXTENTS_MAX`). Of a write that waits here
-nothing has happened but that it claimed its range, so that whatever overlaps it comes behind it. A
-write to extents that are all hot waits for nobody, unless that kept the first that waits here from
-ever finding room: then all wait, what is in flight comes to its end, and everything can be cleared.
+At most `HOT_EXTENTS_MAX` extents are hot, that is, hold a write intent for recent writes. A write
+that needs more slots than are free waits here until other intents are cleared. A waiting write has
+only claimed its byte range, so that overlapping writes queue behind it.
+
+A write whose extents are all hot normally bypasses the queue. Such writes could starve the first
+waiter. So if a round of clearing frees too few slots for it, all new writes wait. The writes in
+flight then finish, and every intent can be cleared.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Room:
-    """The writes that wait for room, in their order."""
+    """The queue of writes that wait for intent slots, in arrival order."""
 
     def __init__(self, intents: Intents) -> None:
         self._intents = intents
@@ -28,11 +31,11 @@ class Room:
 
     @property
     def wanted(self) -> int:
-        """How many extents the first one needs; 0 if none waits."""
+        """The number of slots that the first waiting write needs, or 0 if the queue is empty."""
         return self._missing(self.waiting[0]) if self.waiting else 0
 
     def takes(self, write: Write) -> bool:
-        """Whether a write that comes now is admitted; else it waits, and counts as waiting."""
+        """Return True if a new write is admitted now. Otherwise queue it and return False."""
         missing = self._missing(write)
         if missing:
             admitted = not self.waiting and self._intents.has_room(missing)
@@ -43,7 +46,7 @@ class Room:
         return admitted
 
     def made(self, admit: Callable[[Write], None]) -> None:
-        """Intents were cleared, durably: admit those that waited, as far as there is room."""
+        """Admit waiting writes while slots are free. Call once cleared intents are durable."""
         while self.waiting:
             missing = self._missing(self.waiting[0])
             if missing and not self._intents.has_room(missing):
@@ -53,7 +56,7 @@ class Room:
         self._closed = False
 
     def clear(self) -> None:
-        """Nobody waits any more."""
+        """Drop all waiting writes."""
         self.waiting.clear()
         self._closed = False
 

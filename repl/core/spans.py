@@ -1,7 +1,7 @@
-"""The byte ranges of writes in flight, which never overlap each other.
+"""The byte ranges of the writes in flight, which never overlap each other.
 
-A write that overlaps one in flight waits, so that all nodes apply overlapping writes in one order
-(design §7). Two sorted lists make a test or a change cost a bisection.
+A write that overlaps one in flight waits, so that all nodes apply overlapping writes in the same
+order. Starts and ends are kept in two sorted lists, so each lookup is one binary search.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ class Spans:
         return len(self._starts)
 
     def claim(self, start: int, end: int) -> bool:
-        """Add a range unless it shares a byte with one that is there; return whether it was added.
+        """Add a range unless it overlaps an existing one. Return whether it was added.
 
-        What this adds never overlaps: two neighbours are looked at before.
+        The ranges are disjoint and sorted, so only the two neighbours need checking.
         """
         starts, ends = self._starts, self._ends
         index = bisect_right(starts, start)

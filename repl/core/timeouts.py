@@ -1,20 +1,21 @@
-"""How long is waited for what (design §7). Only the numbers; `upkeep.py` and others compare."""
+"""The core's timeouts and process-pause thresholds. `Upkeep` and others enforce them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final
 
-#: A longer pause between two turns is this node's own absence. Far below what anybody needs to
-#: notice it and to promote a peer in its place; the price of a false alarm is one ping.
+#: A longer gap between two turns counts as a process pause. This is far less than the time needed
+#: to notice the pause and promote a peer instead. A false alarm costs one ping.
 AWAY_S: Final = 0.5
-#: Connecting and shaking hands go on over a shorter one: it takes nothing of the time to meet.
+#: A process pause shorter than this does not interrupt connecting or a handshake. The wait for
+#: peers (`meeting_s`) is extended by its length instead of starting again.
 SHORT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """All in seconds; the configuration's `[timeouts]` gives them."""
+    """Timeouts in seconds, from the `[timeouts]` section of the configuration."""
 
     peer_timeout_s: float = 5.0
     reconnect_grace_s: float = 1.0

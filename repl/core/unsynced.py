@@ -1,23 +1,24 @@
-"""How much was written and may not be on the disk yet: a background sync is due at a limit."""
+"""Accounting of data written since the last sync, to decide when a background sync is due."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Unsynced data that starts a sync without being asked (design §7): the kernel's cache stays well
-#: below where it makes writers wait, and little is copied again after the loss of a node.
+#: Start a background sync at this much unsynced data. It keeps the page cache well below the
+#: kernel's write throttling, and limits how much is resynced after the loss of a node.
 BACKGROUND_SYNC_BYTES = 512 << 20
-#: The same where a copy is received. Its disk has work all the time then, instead of much at the
-#: end. A metadata commit that a client's write waits for meets a sync more often, but a short one.
+#: The limit on a resync target. It keeps the disk busy throughout, instead of leaving a large sync
+#: for the end. A metadata commit that a client write waits for then collides with a sync more
+#: often, but that sync is short.
 COPY_SYNC_BYTES = 32 << 20
 _EXTENT_SHIFT: Final = 20
 
 
 class Unsynced:
-    """Counts what was written since a sync began.
+    """The amount of data written since the last sync began.
 
-    What is written again before it reached the disk goes there once, so it counts once, as exactly
-    as whole extents of 1 MiB can tell: writing the same places all day is no reason to sync.
+    Data that is overwritten in the page cache reaches the disk only once, so it counts once, to a
+    precision of 1 MiB extents. Rewriting the same few blocks therefore never triggers a sync.
     """
 
     __slots__ = ("_extents", "_written_bytes")
@@ -31,12 +32,12 @@ class Unsynced:
         first, last = offset >> _EXTENT_SHIFT, (offset + length - 1) >> _EXTENT_SHIFT
         self._extents.add(first)
         if last > first:
-            # A zeroing may cover terabytes, and as many as make a sync due are enough.
+            # A zeroing may cover terabytes. Record only enough extents to make a sync due.
             last = min(last, first + (BACKGROUND_SYNC_BYTES >> _EXTENT_SHIFT))
             self._extents.update(range(first + 1, last + 1))
 
     def clear(self) -> None:
-        """Forget all: a sync covers it."""
+        """Reset the count, because a sync covers everything written so far."""
         self._written_bytes = 0
         self._extents.clear()
 

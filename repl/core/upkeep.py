@@ -1,6 +1,7 @@
-"""What the clock starts: timeouts, pings, G4, background watermarks, intent checkpoints.
+"""A volume's timers: timeouts, pings, peer loss, background syncs and intent checkpoints.
 
-`tick` is called every fraction of a second and compares times; it never sleeps and owns no timer.
+`Upkeep.tick` is called several times a second and compares timestamps. It never sleeps and owns no
+real timer. This module also frees intent slots ("room" in identifiers) when they run short.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: Intents of extents at rest are cleared this often.
+#: The interval between checkpoints, which clear the write intents of idle extents.
 CHECKPOINT_INTERVAL_S = 2.0
-#: A receiver makes what it applied durable at least this often, unasked.
+#: A receiver syncs the frames it has applied at least this often, even without a SYNC request.
 WATERMARK_INTERVAL_S = 5.0
 
 
@@ -31,18 +32,18 @@ class Upkeep:
         self.synced_at_s = volume.now
         self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
         self._checkpointing = False
-        #: What `make_room` waits for.
+        #: The barrier that `make_room` is waiting for, if any.
         self._room: Barrier | None = None
-        #: The number of the last write when the last checkpoint was due: an extent that was not
-        #: written since is at rest.
+        #: The number of the last write when the previous checkpoint was due. An extent that has not
+        #: been written since is idle.
         self._rested_number = 0
 
     def checkpoint_given_up(self) -> None:
-        """The checkpoint under way will never be told its end: the next one begins anew."""
+        """Abandon the current checkpoint, whose barrier will never complete, so another can run."""
         self._checkpointing, self._room = False, None
 
     def tick(self) -> None:
-        """Do whatever is due at the volume's present time."""
+        """Run everything that is due at `volume.now`."""
         volume = self._volume
         volume.absence.tick()
         for session in volume.sessions.values():
@@ -81,7 +82,7 @@ class Upkeep:
             session.receiver.sync()
 
     def look_for_losses(self) -> None:
-        """G4: go on without a member that did not answer, if that is permitted."""
+        """Apply the peer-loss rule: continue without an unresponsive member, if permitted."""
         volume = self._volume
         if not volume.is_primary or volume.changes.busy or volume.failed:
             return
@@ -97,14 +98,15 @@ class Upkeep:
                 return
 
     def _given_up(self, session: Session) -> bool:
-        """G4 begins when an answer is needed and the connection had its time to come back."""
+        """Return whether a member that an acknowledgement waits for has run out of time."""
         timeouts, now = self._volume.timeouts, self._volume.now
         assert session.needed_since_s is not None
         if contact.went_on(session):
             return False
         if session.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
-            # It is back and being settled: that may take a while, but not for ever. A copy of which
-            # nothing is trusted may take hours, and gets no more than a connection that broke.
+            # The peer has reconnected and is being resynced. A crash-recovery resync gets an extra
+            # `peer_timeout_s`. Resyncing an inconsistent replica may take hours, so that gets no
+            # more time than a broken connection.
             limit = timeouts.reconnect_grace_s
             if session.source is None or not session.source.target_is_incomplete:
                 limit += timeouts.peer_timeout_s
@@ -112,10 +114,10 @@ class Upkeep:
         return now - session.down_since_s >= timeouts.reconnect_grace_s
 
     def _checkpoint(self) -> None:
-        """Clear intents at rest, once everything is durable wherever it must be (design §6).
+        """Clear the intents of idle extents once their data is durable here and on all members.
 
-        Extents that were written since the last time stay hot: clearing them would cost their next
-        write a commit. Where nothing rests, nothing is synced.
+        Extents written since the previous checkpoint stay hot, because clearing them would cost
+        their next write a commit. If there is no idle or suspect extent, nothing is synced.
         """
         volume, intents = self._volume, self._volume.intents
         if volume.changes.busy or self._checkpointing or not volume.is_primary or volume.failed:
@@ -133,7 +135,11 @@ class Upkeep:
         )
 
     def _nothing_is_copied(self) -> bool:
-        """A settle or a resync clears bits as it goes; its end clears the suspects."""
+        """Return whether all members are established and no other peer may be resyncing.
+
+        A checkpoint must wait otherwise. A resync clears dirty bits as it goes, and clears the
+        suspect intents itself when it ends.
+        """
         return all(
             session.settled if session.is_member else not session.connected or session.split
             for session in self._volume.sessions.values()
@@ -150,7 +156,7 @@ class Upkeep:
             return
         outside = [session for session in volume.sessions.values() if not session.is_member]
         for session in outside:
-            # Covered by dirty bits, which the same commit persists before it clears intents.
+            # Dirty bits take over from the intents. The commit stores them before it clears any.
             volume.intents.mark_suspects_in(volume.maps.dirty[session.name])
         volume.intents.clear_suspects()
         cleared = volume.intents.clear_up_to(number)
@@ -158,15 +164,17 @@ class Upkeep:
             clear()
         self._cleared(cleared, with_maps=bool(outside))
 
-    # Room among the hot extents.
+    # Freeing intent slots.
 
     def make_room(self) -> None:
-        """Clear the hot extents that were written longest ago, whatever else is going on.
+        """Free intent slots by clearing the least recently written hot extents.
 
-        Unlike a checkpoint this does not wait for a copy, for a change or for a member that is
-        away, since clients wait for it: what a peer lacks or may lose is in its dirty map, or this
-        waits until it is durable there, and one commit stores that map and clears the intents.
-        Suspects stay: the end of the copy, or a checkpoint, clears them.
+        Clients wait for this. So unlike a checkpoint, it does not wait for a resync, a generation
+        change or a disconnected member. That is safe because each write that a peer lacks or could
+        lose is either in its dirty bitmap, or is made durable on the peer first. A single commit
+        stores the bitmap and clears the intents.
+
+        Suspect intents stay. The end of the resync, or a checkpoint, clears them.
         """
         volume = self._volume
         if self._checkpointing or volume.intents.clearing or not volume.is_primary or volume.failed:
@@ -188,7 +196,10 @@ class Upkeep:
         volume.syncs.request(barrier.local_done)
 
     def _pass_hung_targets(self, barrier: Barrier) -> None:
-        """Clients do not wait for the disk of a node that is no member, beyond a peer's time."""
+        """Stop waiting for a non-member resync target whose sync exceeds `peer_timeout_s`.
+
+        Its disk must not block clients. Its unsynced writes go into the dirty bitmap instead.
+        """
         volume = self._volume
         for session in volume.sessions.values():
             since_s, source = session.live.unsynced_since_s, session.source
@@ -207,7 +218,7 @@ class Upkeep:
         seq = session.sent_seq
 
         def tell() -> None:
-            # What waits for room on this disk is not durable here: it stays marked on both nodes.
+            # A write that waits for free space here is not durable. Both nodes keep its intent.
             if session.settled and not self._volume.full:
                 session.clear_intents_there(seq)
 
@@ -218,7 +229,8 @@ class Upkeep:
         self._checkpointing, self._room = False, None
         if not volume.is_primary:
             return
-        # What the first that waits needs; one that needs more than there is takes what is over.
+        # Free enough slots for the first waiting write. If it needs more than the limit, free all
+        # that can be freed; it is then admitted beyond the limit.
         wanted = min(volume.writes.room.wanted, intents.limit)
         cleared = intents.make_room(number, min(intents.limit // 2, intents.limit - wanted))
         for clear in clear_there:
@@ -226,7 +238,10 @@ class Upkeep:
         self._cleared(cleared, with_maps=True)
 
     def _cleared(self, extents: int, *, with_maps: bool) -> None:
-        """So many intents were cleared in memory: there is room when they are on disk too."""
+        """Commit `extents` intents that were cleared in memory, then admit waiting writes.
+
+        Their slots count as free only when the commit is durable.
+        """
         volume, intents = self._volume, self._volume.intents
         intents.clearing += extents
 

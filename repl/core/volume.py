@@ -1,9 +1,12 @@
-"""One replicated volume: the core's only public object (design §4).
+"""One replicated volume: the only public object of the core.
 
-Method calls in, one `Outbox` out per turn. Pure: time comes with `turn(now_s)`, randomness with the
-constructor, and nothing here knows what a payload holds. The parts: `writes.py` (client requests),
-`session.py`, `receiver.py` and `source.py` (a peer), `changes.py` (generations), `roles.py` (who is
-primary), `commits.py` (what is durable). README.md in this folder is the contract in prose.
+The data path (the "engine") calls methods to report what happened, and takes one `Outbox` of
+effects per turn. The core is pure: `turn` supplies the time, the constructor supplies randomness,
+and no payload is ever inspected. The package's README.md describes this contract.
+
+The main parts are `ClientWrites` (client requests), `Session`, `Receiver` and `Source` (a peer),
+`Changes` (generations), `Roles` (which node is primary) and `Commits` (durable metadata). The rules
+that comments name are defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from repl.core.wire import Frame, Type, encode_body
 from repl.core.writes import ClientWrites
 from repl.events import Note, event
 
-#: Looked up every turn: an attribute of an enumeration costs several times more.
+#: An alias for use in every turn: looking up an enum member is several times slower.
 _DOWN: Final = Phase.DOWN
 
 
@@ -67,11 +70,13 @@ class Volume:
         self.wall_clock_s = self.opened_wall_s = wall_clock_s
         self.timeouts = timeouts or Timeouts()
         self.outbox = Outbox()
-        #: Why the local copy failed; empty while it is good.
+        #: Why the local replica failed. Empty while it is healthy.
         self.failed = ""
-        #: Which write finds no room on the backing's filesystem; empty while none waits for room.
+        #: Describes the write that found the backing's filesystem full. Empty while none is
+        #: waiting.
         self.full = ""
-        #: Who holds the export, as the engine last said; for people, here and on the peer.
+        #: The export's clients, as last reported by the data path. Shown here and on the peer;
+        #: `leave` also checks whether there are any.
         self.client_names: list[str] = []
         self.is_primary = False
         #: An operator has just discarded this node's former replica in favour of the peer's.
@@ -100,8 +105,8 @@ class Volume:
         lost = not facts.clean and bool(facts.lineage) and facts.boot_id != boot_id
         if not boot_id and not facts.clean:
             lost = True
-        # A first open after an unclean close: intents that a crash left are dirty for every peer
-        # that is not a member; a member is settled with.
+        # After an unclean close, the remaining write intents become dirty bits for every peer
+        # outside the in-sync set. Members get a crash-recovery resync instead.
         self.change_facts(
             clean=False,
             boot_id=boot_id,
@@ -122,7 +127,7 @@ class Volume:
     # A turn.
 
     def turn(self, now_s: float, wall_clock_s: int) -> None:
-        """Begin a turn: the time, by a monotonic and by the wall clock."""
+        """Begin a turn at the given monotonic and wall-clock times, and detect a process pause."""
         assert now_s >= self.now, "time never goes back"
         away_s, self.now = now_s - self.now, now_s
         self.wall_clock_s = wall_clock_s
@@ -130,8 +135,10 @@ class Volume:
             self.absence.ended(away_s)
 
     def take(self) -> Outbox:
-        """End a turn: take steps that waited for this turn's inputs, and return all effects. An
-        empty outbox is not the caller's to keep: it serves the next turn."""
+        """End the turn: run the steps that waited for its inputs, and return all effects.
+
+        The caller must not keep an empty outbox, because the next turn reuses it.
+        """
         self.changes.poll()
         self.roles.poll()
         if self.alone.question is not None:
@@ -142,7 +149,7 @@ class Volume:
                 if session.source is not None:
                     session.source.try_end()
             if session.phase is not _DOWN and not self.failed:
-                # What a failed copy has applied or synced last is nothing to rely on.
+                # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
         if self.writes.room.waiting:
             self.upkeep.make_room()
@@ -151,7 +158,7 @@ class Volume:
         box = self.outbox
         box.commit = self.commits.take(self.facts)
         if self.failed:
-            # Nothing reaches a copy that failed, whatever was on its way to it; nobody is answered.
+            # After a disk failure, cancel all queued I/O to the replica and all client replies.
             self.writes.never_done([op for op, *_ in box.disk])
             box.forget += [*box.replies, *box.reads]
             box.apply, box.disk, box.copies, box.replies, box.reads = [], [], [], [], []
@@ -163,14 +170,14 @@ class Volume:
         return box
 
     def tick(self) -> None:
-        """Look at the clock: timeouts, pings, G4, background watermarks, checkpoints."""
+        """Run the timers: timeouts, pings, peer loss, background syncs and intent checkpoints."""
         self.upkeep.tick()
 
-    # Client requests (only while this node serves; the engine asks `serving`).
+    # Client requests. The data path checks `serving` before it submits them.
 
     @property
     def serving(self) -> bool:
-        """Whether client requests are accepted (they may still wait, frozen)."""
+        """Whether client requests are accepted. They still wait while the volume is frozen."""
         return self.is_primary and not self.failed
 
     @property
@@ -179,55 +186,60 @@ class Volume:
         return not self.is_primary or bool(self._freezes or self.failed)
 
     def client_write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
-        """A write, trim or zeroing inside the volume, its payload complete."""
+        """Accept a write, trim or zeroing. It must be in bounds and have its whole payload."""
         if self.is_primary and not self.failed:
             self.writes.write(op, kind, offset, length, fua)
         else:
             self._refuse_client(op)
 
     def client_flush(self, op: Op) -> None:
-        """A flush: all that was answered before must be durable on every member."""
+        """Accept a flush, which makes all acknowledged writes durable here and on every member."""
         if self.serving:
             self.writes.flush(op)
         else:
             self._refuse_client(op)
 
     def client_read(self, op: Op) -> None:
-        """A read; it comes back under `Outbox.reads` when it may be done."""
+        """Accept a read. It appears in `Outbox.reads` when the data path may perform it."""
         if self.serving:
             self.writes.read(op)
         else:
             self._refuse_client(op)
 
     def forget(self, op: Op) -> None:
-        """A request whose client will get no answer: its payload and place are given back."""
+        """Drop a request without a reply, so that the data path frees its payload and its slot."""
         self.outbox.forget.append(op)
 
     def _refuse_client(self, op: Op) -> None:
-        """A request where nothing is served: silence and a closed connection, never an error."""
+        """Drop a request that arrives while this node is not serving, and close the clients.
+
+        Never reply with an error: that would turn the client's filesystem read-only, whereas a
+        closed connection makes the client send the request again.
+        """
         self.outbox.abandon_clients = True
         self.forget(op)
 
     def disk_done(self, op: Op) -> None:
-        """The write of this op is in the local backing."""
+        """Record that the write of `op` has reached the local backing."""
         self.writes.disk_done(op)
 
     # Results of this node's own disk.
 
     def sync_done(self, number: int) -> None:
-        """The backing is durable as of the start of this sync."""
-        if not self.failed:  # else nothing rests on it: no generation is made of a failed copy
+        """Record that everything written before sync `number` began is durable."""
+        if not self.failed:  # a failed replica must not create a generation based on this sync
             self.upkeep.synced_at_s = self.now
             self.syncs.done(number)
 
     def metadata_done(self, number: int) -> None:
-        """The commit is durable."""
+        """Record that commit `number` is durable."""
         self.commits.done(number)
 
     def disk_failed(self, reason: str) -> None:
-        """A read, write or sync of the backing failed: this copy is failed, for good (design §7).
+        """Mark the replica as failed, permanently, after a read, write or sync error.
 
-        Nothing is acknowledged any more. The mark is stored if possible, an in-sync peer is told.
+        No request is acknowledged from now on. The failure is stored if possible. Then established
+        peers get a LEAVE, and the others are disconnected.
         """
         if self.failed:
             return
@@ -237,13 +249,13 @@ class Volume:
         )
         self.roles.disk_failed()
         self.outbox.abandon_clients = self.is_primary
-        self.writes.take_back_mark()  # a generation that answered nobody gives way to a good copy
+        self.writes.take_back_mark()  # an unmarked generation can yield to a healthy replica
         self.writes.abandon()
         self.is_primary = False
         self.failed = reason
         self.commits.request(self._failure_stored)
         if self._closing is not None:
-            self.commits.request(self._closing)  # its sync may be the one that failed
+            self.commits.request(self._closing)  # the stop's sync may be the one that failed
             self._closing = None
 
     def _failure_stored(self) -> None:
@@ -254,11 +266,11 @@ class Volume:
                 session.drop(f"the local copy failed: {self.failed}")
 
     def no_space(self, reason: str) -> None:
-        """The backing takes no new blocks: nothing is lost, and what needs room waits (design §7).
+        """Handle a full backing filesystem. No data is lost, and the replica is not failed.
 
-        A primary's write stays in flight until the engine reports it done. A receiver lets go of
-        its peers instead, so that the primary goes on without this copy: nothing behind the frame
-        that found no room is applied, and that frame is not acknowledged.
+        On a primary, the write stays in flight until the data path reports it done. A secondary
+        disconnects its peers instead, so that the primary continues degraded. It does not
+        acknowledge the frame that did not fit, and applies no later frame.
         """
         if self.full or self.failed:
             return
@@ -272,14 +284,14 @@ class Volume:
         self.outbox.changed = True
 
     def space_back(self) -> None:
-        """Nothing waits for room any more."""
+        """Record that no write waits for free space any more."""
         if self.full:
             self.full = ""
             self.tell("DISK_HAS_ROOM", "the local copy has room again")
             self.outbox.changed = True
 
     def _dismiss(self, peer: str) -> None:
-        """Say why this copy takes no connection now, as the last frame on one."""
+        """Queue a GOODBYE that tells the peer that the local disk has failed or is full."""
         if self.failed:
             code, sentence = "DISK_FAILED", f"its copy failed: {self.failed[:400]}"
         else:
@@ -288,17 +300,17 @@ class Volume:
         self.outbox.send.setdefault(peer, []).append((Type.GOODBYE, 0, 0, 0, 0, 0, body))
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
-        """A `CopyJob` is done: `hole_end` > 0 if the chunk is a hole up to there."""
+        """Report a finished `CopyJob`. If `hole_end` > 0, the chunk is in a hole ending there."""
         source = self.sessions[peer].source
         if source is not None:
             source.chunk_read(number, hole_end, digests)
 
     def applied(self, peer: str, seq: int) -> None:
-        """A frame of the peer's stream is in the local backing."""
+        """Record that frame `seq` of the peer's stream has reached the local backing."""
         self.sessions[peer].receiver.applied(seq)
 
     def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None:
-        """A DIGEST frame was compared: bit n of `different` says that its n-th block differs."""
+        """Report a compared DIGEST frame. Bit n of `different` is set if its block n differs."""
         session = self.sessions[peer]
         session.receiver.applied(seq)
         session.send(Type.DIFFERENT, seq, offset, length, 0, different)
@@ -313,7 +325,7 @@ class Volume:
     # Peers.
 
     def peer_up(self, peer: str) -> None:
-        """A connection to the peer exists; nothing of an earlier one is left in the engine."""
+        """Report a new connection. The data path must hold nothing from an earlier one."""
         if self.failed or (self.full and not self.is_primary):
             self._dismiss(peer)
             self.outbox.drop.append((peer, "the local copy takes nothing"))
@@ -321,30 +333,33 @@ class Volume:
         self.sessions[peer].up()
 
     def peer_down(self, peer: str, reason: str, *, broken: bool = False) -> None:
-        """The connection to the peer ended; `broken` if its bytes were damaged."""
+        """Report the end of a connection. `broken` means that its bytes were damaged."""
         self.sessions[peer].down(reason, broken=broken)
 
     def peer_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Verified frames arrived, in order. Raises PeerError for one that breaks the protocol:
-        drop the peer. Those before it count."""
+        """Process a peer's checksum-verified frames, in order.
+
+        Raises `PeerError` for a frame that breaks the protocol; the caller must then drop the peer.
+        The frames before it have taken effect.
+        """
         routing.route(self, peer, frames)
 
     # Operators.
 
     def promote(self, number: int, request: PromoteRequest) -> None:
-        """Ask for promotion; the verdict comes under `Outbox.answers` with this number."""
+        """Request promotion. The verdict appears in `Outbox.answers` under `number`."""
         self.roles.promote(number, request)
 
     def demote(self, number: int, *, drop_clients: bool) -> None:
-        """Ask for demotion; clients that hold the export are the engine's to check first."""
+        """Request demotion. The caller must first check for clients that hold the export."""
         self.roles.demote(number, drop_clients=drop_clients)
 
     def adopt(self, number: int) -> None:
-        """Declare this fresh copy the one: a first generation with the set {me}."""
+        """Make this fresh replica authoritative: create a first generation with only this node."""
         adopting.adopt(self, number)
 
     def resolve(self, number: int, keep: str) -> None:
-        """End a split-brain: the copy on node `keep` is kept, the other one gives up its own."""
+        """Resolve a split-brain: keep the replica on node `keep`, and roll back the other."""
         splitbrain.order(self, number, keep)
 
     def leave(self, number: int) -> None:
@@ -357,10 +372,10 @@ class Volume:
         self.roles.leave(number, resume=has_clients or self.roles.resume_pending)
 
     def close(self, then: Callable[[], None]) -> None:
-        """End a clean stop: sync, then the last commit, which says that the close was clean."""
+        """Finish a clean stop: sync, commit the record as cleanly closed, then call `then`."""
         self.writes.go_silent()
         if self.failed:
-            # The mark that this copy failed must outlive the process; nothing else can be synced.
+            # The record of the failure must be durable before the exit. The data cannot be synced.
             self.commits.request(then)
         else:
             self._closing = then
@@ -374,10 +389,10 @@ class Volume:
             self.change_facts(clean=True, is_primary=resume)
             self.commits.request(then, with_maps=True)
 
-    # What the parts ask of the whole.
+    # Services for the parts of the core.
 
     def change_facts(self, **changes: Any) -> None:
-        """Change the record in memory; ask `commits` where something needs it durable."""
+        """Change the volume record in memory. The caller requests a commit if it needs one."""
         self.facts = replace(self.facts, **changes)
 
     def change_peer(self, record: PeerRecord, **changes: Any) -> None:
@@ -388,12 +403,19 @@ class Volume:
             self.facts = changed
 
     def set_base(self, peer: str, generation_id: int) -> None:
-        """G7: the peer has confirmed storing this generation; 0 makes its map's base void."""
+        """Set the base of the peer's dirty bitmap to a generation that the peer has stored.
+
+        0 invalidates the base. By the bitmap-base rule, the bitmap is valid only for a peer whose
+        generation lies between `base_from` and `base_to`.
+        """
         record = self.facts.peer(peer)
         self.change_peer(replace(record, base_from=generation_id, base_to=generation_id))
 
     def offer(self, peer: str) -> None:
-        """G7: the current generation goes, or may have gone, to this peer."""
+        """Extend the base of the peer's dirty bitmap to the current generation.
+
+        The bitmap-base rule requires this once the peer may have received that generation.
+        """
         record = self.facts.peer(peer)
         self.change_peer(replace(record, base_to=self.facts.generation.id))
 
@@ -403,7 +425,7 @@ class Volume:
         return self._chunk_number
 
     def commit_intents(self, then: Callable[[], None]) -> None:
-        """Call `then` once the extents that are `coming` now are durable intents."""
+        """Commit the write intents now in `intents.coming`, and call `then` once durable."""
         extents = tuple(self.intents.coming)
 
         def stored() -> None:
@@ -413,16 +435,16 @@ class Volume:
         self.commits.request(stored)
 
     def freeze(self, reason: str) -> None:
-        """Hold client requests that come from now on."""
+        """Hold new client requests until `thaw` is called with the same `reason`."""
         self._freezes.add(reason)
 
     def thaw(self, reason: str) -> None:
-        """Undo one `freeze`; held requests go on when none is left."""
+        """Lift the freeze for `reason`. Held requests continue when no freeze is left."""
         self._freezes.discard(reason)
         self.writes.release_held()
 
     def become_primary(self) -> None:
-        """The role itself; everything that it needs is stored already."""
+        """Switch to the primary role. The role and its generation must already be stored."""
         assert self.commits.stored.is_primary and not self.is_primary
         assert self.commits.stored.generation.primary == self.facts.node_id
         self.is_primary = True
@@ -431,7 +453,7 @@ class Volume:
         self.send_status()
 
     def become_secondary(self) -> None:
-        """The role itself, after or (by force) before it is stored."""
+        """Switch to the secondary role. Only a forced step-down does so before storing it."""
         self.is_primary = False
         self.absence.forget()
         self.upkeep.checkpoint_given_up()
@@ -440,7 +462,10 @@ class Volume:
         self.send_status()
 
     def clear_intents(self) -> None:
-        """All that was written is durable here and on every established member."""
+        """Clear the write intents here and on the peers, provided that all peers are established.
+
+        All writes must already be durable here and on every established member.
+        """
         if all(session.settled for session in self.sessions.values()):
             self.intents.clear_suspects()
             if self.intents.clear_up_to(self.writes.number):
@@ -448,40 +473,43 @@ class Volume:
                     session.clear_intents_there(session.sent_seq)
 
     def member_sessions(self) -> list[Session]:
-        """The peers in the current in-sync set, connected or not."""
+        """Return the peers in the current in-sync set, connected or not."""
         return [session for session in self.sessions.values() if session.is_member]
 
     def established_members(self) -> list[Session]:
-        """The members that are connected and have everything."""
+        """Return the members that are connected and in sync."""
         return [session for session in self.member_sessions() if session.settled]
 
     def connection_ended(self, session: Session) -> None:
-        """A session went down; what was asked of it fails, G4 begins when an answer is needed."""
+        """Fail the requests that were outstanding on a session's connection.
+
+        The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
+        """
         self.roles.connection_ended(session)
         self.absence.connection_ended(session)
 
     def peer_established(self, session: Session) -> None:
-        """Both copies are equal: a pending resume goes on."""
+        """Announce the status and try a pending resume, now that the peer is in sync."""
         self.roles.agreement_ended(session)
         self.send_status()
         if not self.is_primary:
             self.roles.try_resume(session)
 
     def send_status(self) -> None:
-        """Tell connected peers this node's role and disk state; shown to people only."""
+        """Send this node's role, disk state and resync settings to all connected peers."""
         for session in self.sessions.values():
             if session.phase is not Phase.DOWN:
                 session.send_status({})
 
     @property
     def role_text(self) -> str:
-        """The role's public spelling."""
+        """The role as the status output spells it."""
         role = Role.PRIMARY if self.is_primary else Role.SECONDARY
         return str(role.value)
 
     @property
     def disk_state_text(self) -> str:
-        """The disk state's public spelling (design §8, §11)."""
+        """The disk state as the status output spells it."""
         facts = self.facts
         if self.failed:
             return DiskState.FAILED.value
@@ -497,13 +525,13 @@ class Volume:
         return DiskState.CONSISTENT.value
 
     def answer(self, number: int, verdict: Verdict) -> None:
-        """Answer an operator's request."""
+        """Queue the result of the operator's command `number`."""
         self.outbox.answers.append((number, verdict))
 
     def note(self, level: str, text: str) -> None:
-        """Say something to the log."""
+        """Queue a log message."""
         self.outbox.notes.append(Note(level, text))
 
     def tell(self, code: str, text: str, **fields: Any) -> None:
-        """Tell an event (`repl/events.py`) to whoever follows; it reaches the log too."""
+        """Emit an event (see `repl.events`) to subscribers and to the log."""
         self.outbox.notes.append(event(code, text, fields))

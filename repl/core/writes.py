@@ -1,9 +1,18 @@
-"""Client requests: from acceptance to the one reply (design §7, write, flush and FUA).
+"""Client requests, from acceptance to their single reply.
 
-A write is admitted when it overlaps none in flight, launched when its extents are durable intents,
-complete when this node and every member of the in-sync set have applied it, and answered when its
-generation is marked answered (and, for FUA, when it is durable everywhere). While the volume is
-frozen, requests wait here in their order. Never does I/O, never sees a byte of data.
+A write passes through four stages:
+
+1. Admitted: it overlaps no write in flight, and there are intent slots for it.
+2. Launched: the write intents of its extents are durable, so it goes to the disk and the peers.
+3. Complete: this node and every member of the in-sync set have applied it.
+4. Acknowledged: its generation's `answered` mark is durable. A FUA write must also be durable on
+   every member.
+
+The `answered` mark records that writes may have been acknowledged under a generation. If the
+replicas diverge, generations without the mark can be discarded without an operator.
+
+While the volume is frozen, requests wait here in arrival order. This module does no I/O and never
+sees data. The rules that comments name are defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -24,17 +33,21 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: Looked up for every write: an attribute of an enumeration costs several times more.
+#: Aliases for use in every write: looking up an enum member is several times slower.
 _WRITE: Final = WriteKind.WRITE
 _WRITE_FRAME: Final = Type.WRITE
 
-#: Behind every frame: the peer has not been told the end of its copy yet.
+#: A `sync_first` value above every sequence number: the end of the peer's resync is not sent yet.
 END_NOT_TOLD = 1 << 62
 
 
 class Write:
-    """One client write in flight. `waiting` counts the copies that have not applied it yet;
-    `sync_first` says that one of those that have does not count (`ClientWrites.lost`)."""
+    """One client write in flight.
+
+    `waiting` counts the replicas that have not applied it yet. `sync_first` means that a peer which
+    may have applied it has disconnected, so the write is synced locally before it is acknowledged
+    (see `ClientWrites.lost`).
+    """
 
     __slots__ = (
         *("fua", "kind", "launched", "length", "number", "offset", "op", "sync_first", "waiting"),
@@ -53,7 +66,7 @@ class Write:
 
 
 class Reservation:
-    """A range that a resync keeps writes out of for a moment; it waits in line like a write."""
+    """A range that a resync briefly locks against writes. It queues like a write."""
 
     __slots__ = ("epoch", "granted", "length", "offset")
 
@@ -65,59 +78,60 @@ class Reservation:
 
 
 class ClientWrites:
-    """All client requests of a volume that are not answered yet."""
+    """All client requests of a volume that have not had their reply yet."""
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume
         self.in_flight: dict[Op, Write] = {}
-        #: Launched, and not yet in the local backing.
+        #: Writes that are launched but have not reached the local backing yet.
         self._applying: dict[Op, Write] = {}
-        #: All clients were closed: what was theirs is finished, and answered to nobody.
+        #: All clients were disconnected. Their requests in flight finish, but get no reply.
         self.silent = False
-        #: Numbers the writes of this process; intents remember the last one of each extent.
+        #: The number of the last admitted write. Each hot extent records that of its last write.
         self.number = 0
         self.spans = Spans()
-        #: Requests that came while frozen, in their order: (method, arguments).
+        #: Requests that arrived during a freeze, in arrival order: (method, arguments).
         self._held: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
-        #: Writes that overlap one in flight or an earlier one here.
+        #: Writes and reservations that overlap one in flight, or an earlier entry of this list.
         self._blocked: list[Write | Reservation] = []
         self.room = Room(volume.intents)
         self._unanswered: list[Op] = []
-        #: A member was lost that may be all that has made these durable.
+        #: A peer disconnected that may hold the only durable copy of the writes in `_unanswered`.
+        #: They must be synced locally before they are acknowledged.
         self._sync_unanswered = False
-        #: Members whose copy would give way to this one if power were lost here now, since they
-        #: lost power themselves or are half copied: only what is durable here survives that. By
-        #: name, the number of the frame behind which the peer applies nothing before it has stored
-        #: the end of it.
+        #: Members that are still recovering from a power loss or a resync. If this node lost power
+        #: now, its replica would overwrite theirs, so each write is synced locally before it is
+        #: acknowledged. Maps the peer's name to a sequence number; an ACK above it proves that the
+        #: peer has stored the end of its recovery.
         self.sync_first: dict[str, int] = {}
         self._flushes: dict[Op, None] = {}
         #: Abandoned writes that the local disk still works on.
         self._abandoned: set[Op] = set()
-        #: Grows when everything in flight is abandoned: late callbacks of before do nothing.
+        #: Incremented by `abandon`, so that late callbacks for abandoned requests do nothing.
         self._epoch = 0
-        #: The facts in memory and the stored ones that `_may_answer` saw, and what it found.
+        #: Cache for `_may_answer`: the volume record in memory, the stored record, and the result.
         self._judged: tuple[Facts | None, Facts | None, bool] = (None, None, False)
-        #: The id of the generation that this process marked as answered, as long as nobody has got
-        #: an answer under it; else 0.
+        #: The id of the generation that this process marked `answered`, until the first reply under
+        #: it is sent. Otherwise 0.
         self.marked_ahead = 0
-        #: Commits under way that take such a mark back.
+        #: The number of pending commits that remove such a mark.
         self.taking_back = 0
 
     @property
     def drained(self) -> bool:
-        """Whether nothing is in flight; held requests do not count, nothing of them happened."""
+        """Whether no request is in flight. Requests held by a freeze have not begun."""
         waiting = self.room.waiting or any(isinstance(entry, Write) for entry in self._blocked)
         return not (self.in_flight or waiting or self._unanswered or self._flushes)
 
     def applying(self, start: int, end: int) -> bool:
-        """Whether a write into start..end is launched and not yet in the local backing."""
+        """Return whether a launched write into start..end has yet to reach the local backing."""
         return any(
             write.offset < end and start < write.offset + write.length
             for write in self._applying.values()
         )
 
     def applying_from(self, start: int, end: int) -> int:
-        """Where in start..end the first write begins that is not in the local backing, else end."""
+        """Return the lowest offset in start..end where a pending local write begins, or `end`."""
         return min(
             (write.offset for write in self._applying.values() if start <= write.offset < end),
             default=end,
@@ -125,10 +139,10 @@ class ClientWrites:
 
     @property
     def written_number(self) -> int:
-        """Every write with this number or a lower one has been sent and is in the local backing.
+        """The write number up to which all writes have been sent and are in the local backing.
 
-        One that waits for an intent commit, or for room on the disk, has touched its extents
-        already: they stay marked.
+        A write that waits for an intent commit or for free space has already touched its extents.
+        This number stays below it, so that a checkpoint keeps those intents.
         """
         waiting = [
             write.number
@@ -139,15 +153,15 @@ class ClientWrites:
 
     @property
     def disk_owes(self) -> bool:
-        """Whether the local disk still works on a write that was abandoned.
+        """Whether the local disk is still working on an abandoned write.
 
-        No handshake begins meanwhile: it would land on top of what the peer brings.
+        No handshake starts meanwhile, because that write could overwrite data from the peer.
         """
         return bool(self._abandoned)
 
     @property
     def pending(self) -> int:
-        """Requests that were accepted and not answered yet."""
+        """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self._held) + len(self.room.waiting)
         return len(self.in_flight) + len(self._blocked) + len(self._unanswered) + held
 
@@ -163,44 +177,46 @@ class ClientWrites:
             self._blocked.append(write)
 
     def read(self, op: Op) -> None:
-        """Accept a read: it is done now, or when the volume thaws."""
+        """Accept a read. It is performed now, or when the volume thaws."""
         if self._volume.frozen:
             self._held.append((self.read, (op,)))
         else:
             self._volume.outbox.reads.append(op)
 
     def flush(self, op: Op) -> None:
-        """Accept a flush: it is answered when all that was answered before is durable."""
+        """Accept a flush. Its reply waits until all writes acknowledged before it are durable."""
         if self._volume.frozen:
             self._held.append((self.flush, (op,)))
             return
         self._flush(op, Waiter.FLUSH)
 
     def release_held(self) -> None:
-        """The volume thawed: take up what waited, in its order."""
+        """Resubmit the requests held by a freeze, in arrival order, while the volume is thawed."""
         while self._held and not self._volume.frozen:
             method, arguments = self._held.popleft()
             method(*arguments)
 
     def go_silent(self) -> None:
-        """The clients were closed without an answer: nothing in flight is answered any more, so
-        that a generation made only to finish it never counts as having answered."""
+        """Suppress the replies to all requests in flight, because their clients were closed.
+
+        A generation that is created only to finish those requests is then never marked `answered`.
+        """
         self.silent = True
         self._volume.outbox.forget += self._unanswered
         self._unanswered.clear()
         self.take_back_mark()
 
     def drop_held(self) -> None:
-        """Forget what waited (its clients were abandoned); nothing of it has happened."""
+        """Drop the requests held by a freeze, whose clients were closed. They had no effect."""
         self._volume.outbox.forget += [arguments[0] for _, arguments in self._held]
         self._held.clear()
 
     def abandon(self) -> None:
-        """This node is primary no more, by force: nothing in flight will ever be answered."""
+        """Drop all requests without a reply, after a forced step-down or a disk failure."""
         volume = self._volume
         for session in volume.sessions.values():
             session.forget_waiters()
-        # What the local disk still works on is let go of when that is done.
+        # Writes that the local disk is still working on are released later, in `disk_done`.
         self._abandoned |= self._applying.keys()
         elsewhere = [op for op in self.in_flight if op not in self._abandoned]
         waiting = (*self.room.waiting, *self._blocked)
@@ -218,14 +234,14 @@ class ClientWrites:
         self._epoch += 1
 
     def reserve(self, reservation: Reservation) -> None:
-        """Keep writes out of a range: granted when those in flight there are done."""
+        """Lock a range against writes. The lock is granted once earlier writes to it complete."""
         if self._claim(reservation):
             self._grant(reservation)
         else:
             self._blocked.append(reservation)
 
     def release(self, reservation: Reservation) -> None:
-        """Let writes into the range again (or give up a reservation that was not granted yet)."""
+        """Unlock a reserved range, or cancel a reservation that has not been granted yet."""
         if reservation in self._blocked:
             self._blocked.remove(reservation)
         elif reservation.epoch == self._epoch:
@@ -237,7 +253,7 @@ class ClientWrites:
         reservation.granted()
 
     def disk_done(self, op: Op) -> None:
-        """The write is in the local backing (not yet durable)."""
+        """Record that a write has reached the local backing. It is not durable yet."""
         write = self.in_flight.get(op)
         if write is None:
             if op in self._abandoned:
@@ -252,33 +268,37 @@ class ClientWrites:
         self.one_done(write)
 
     def applied_there(self, peer: str, seq: int) -> None:
-        """The peer has applied all up to this frame: it may have stored that its copy is whole."""
+        """Remove a peer from `sync_first` if its ACK of `seq` proves its recovery is stored."""
         if seq > self.sync_first.get(peer, seq):
             del self.sync_first[peer]
 
     def lost(self, peer: str) -> None:
-        """The connection ended. What this member has applied it may lose or give up before this
-        node has stored that it goes on without it: what is not answered is durable here first."""
+        """Require a local sync before acknowledging writes that a disconnected peer has applied.
+
+        The peer may lose or discard those writes before this node has stored the generation without
+        it.
+        """
         self.sync_first.pop(peer, 0)
         for write in self._applying.values():
             write.sync_first = True
         self._sync_unanswered = bool(self._unanswered)
 
     def never_done(self, ops: list[Op]) -> None:
-        """These were abandoned before the local disk was asked for them."""
+        """Release abandoned writes that were never submitted to the local disk."""
         self._abandoned.difference_update(ops)
         self._volume.outbox.forget += ops
 
     def one_done(self, write: Write) -> None:
-        """One of the copies that the write waits for has applied it, or left the set."""
+        """Count one replica as done with the write: it applied it, or left the in-sync set."""
         write.waiting -= 1
         if write.waiting == 0:
             self._complete(write)
 
     def barrier(self, waiter: Waiter, then: Callable[[], None]) -> None:
-        """Call `then` when all writes completed until now are durable on every member (G2).
+        """Call `then` when all writes completed so far are durable here and on every member.
 
-        One for upkeep is given up when a member is not settled: it never calls `then`.
+        This is the all-members rule for flushes. If a member is not established, a checkpoint
+        barrier (`Waiter.UPKEEP`) is abandoned and never calls `then`.
         """
         members = self._volume.member_sessions()
         barrier = Barrier({session.name for session in members}, waiter, then)
@@ -287,8 +307,10 @@ class ClientWrites:
         self._volume.syncs.request(barrier.local_done)
 
     def _claim(self, entry: Write | Reservation) -> bool:
-        """Take its range, unless it overlaps what is in flight, or what waits already and so comes
-        first; return whether it was taken."""
+        """Claim the entry's byte range, and return whether that succeeded.
+
+        It fails if the range overlaps one in flight, or a blocked entry, which must go first.
+        """
         start, end = entry.offset, entry.offset + entry.length
         if self._blocked and any(
             other.offset < end and start < other.offset + other.length for other in self._blocked
@@ -304,7 +326,7 @@ class ClientWrites:
         self._admit_now(write)
 
     def room_made(self) -> None:
-        """Intents were cleared, durably: admit those that waited for room."""
+        """Admit writes that wait for intent slots. Call once cleared intents are durable."""
         self.room.made(self._admit_now)
 
     def _admit_now(self, write: Write) -> None:
@@ -318,7 +340,7 @@ class ClientWrites:
             self._launch_once_marked(write)
 
     def _launch_once_marked(self, write: Write) -> None:
-        # Apart, because every call of a function pays for the closures in it.
+        # A separate method, because a closure would slow down every call of `_admit_now`.
         volume, epoch = self._volume, self._epoch
         volume.commit_intents(lambda: self._launch(write) if epoch == self._epoch else None)
 
@@ -371,7 +393,7 @@ class ClientWrites:
             self.reply(op, waiter)
 
     def reply(self, op: Op, waiter: Waiter = Waiter.WRITE) -> None:
-        """What a request asked for has happened: answer it, now or when that is allowed."""
+        """Reply to a finished request, now or as soon as `_may_answer` allows it."""
         if self.silent:
             self._volume.forget(op)
             return
@@ -380,47 +402,58 @@ class ClientWrites:
             return
         self._unanswered.append(op)
         if len(self._unanswered) == 1 and not self._volume.absence.doubtful:
-            # Else `answer_waiting` does it: a generation that was superseded meanwhile has to give
-            # way as one that answered nobody.
+            # During revalidation after a process pause, leave this to `answer_waiting`. The
+            # generation may have been superseded, and can be discarded only while it is unmarked.
             self.mark_answered()
 
     def _set_is_stored(self) -> bool:
-        """Enough for a flush: a member that is promoted in this node's place has all it covers."""
+        """Return whether the current generation is stored and no revalidation is pending.
+
+        That suffices to reply to a flush, without the `answered` mark. A member that is promoted in
+        this node's place has every write that the flush covers.
+        """
         stored, facts = self._volume.commits.stored, self._volume.facts
         return not self._volume.absence.doubtful and stored.generation.id == facts.generation.id
 
     def _may_answer(self) -> bool:
-        """The present set, and its generation's mark, are durable before a reply (§5, G4); and
-        what this node knows of the members is of now."""
+        """Return whether writes may be acknowledged now.
+
+        The current generation, with its in-sync set and its `answered` mark, must be durable (see
+        the peer-loss rule). No revalidation after a process pause may be pending.
+        """
         volume = self._volume
         if volume.absence.doubtful:
             return False
         facts, stored = volume.facts, volume.commits.stored
         if facts is not self._judged[0] or stored is not self._judged[1]:
-            # Both are immutable: what they say needs to be looked at once.
+            # Both records are immutable, so the result holds until one of them is replaced.
             generation = stored.generation
-            # What is being stored without the mark may be on the disk already.
+            # A pending commit that removes the mark may already have reached the disk.
             answered = generation.answered and not self.taking_back
             answered = answered and generation.id == facts.generation.id
             self._judged = facts, stored, answered
         return self._judged[2]
 
     def mark_answered(self) -> None:
-        """Make the current generation's mark durable, then send the replies that wait for it.
+        """Store the current generation's `answered` mark, then send the replies that wait for it.
 
-        In doubt about its peers a node answers nobody, and says of no generation that it has.
+        While this node revalidates its peers after a process pause, it neither replies nor marks a
+        generation.
         """
         facts = self._volume.facts
         if self._volume.absence.doubtful:
-            return  # `answer_waiting` comes back to it
+            return  # `answer_waiting` retries after the revalidation
         if not facts.generation.answered:
             self._volume.change_facts(lineage=mark_answered(facts.lineage))
             self.marked_ahead = facts.generation.id
         self._volume.commits.request(self._answer)
 
     def take_back_mark(self) -> None:
-        """Nobody was answered under the mark that this process made, and now nobody may be: without
-        it this node can still give way to one that was promoted in its place."""
+        """Remove the `answered` mark if this process set it and has sent no reply under it.
+
+        Call this when replies are no longer allowed. Without the mark, this node can still discard
+        its generation in favour of a peer that was promoted in its place.
+        """
         volume = self._volume
         facts, marked = volume.facts, self.marked_ahead
         if marked and marked == facts.generation.id:
@@ -434,14 +467,14 @@ class ClientWrites:
         self._judged = (None, None, False)
 
     def answer_waiting(self) -> None:
-        """Answer what waited only for this node to meet the members again, if nothing else."""
+        """Send the replies that waited for revalidation, unless something else still holds them."""
         self._answer()
 
     def _answer(self) -> None:
         if not self._unanswered or self._volume.absence.doubtful:
             return
         if not self._may_answer():
-            self.mark_answered()  # of a new generation that came in between
+            self.mark_answered()  # a new generation was created meanwhile, and needs its mark
             return
         unanswered, self._unanswered = self._unanswered, []
         sync, self._sync_unanswered = self._sync_unanswered or bool(self.sync_first), False
@@ -471,7 +504,7 @@ def replicate(session: Session, write: Write) -> None:
 
 
 def _mark_for_absent(session: Session, write: Write) -> None:
-    """A member that does not receive it is still waited for."""
+    """Mark a write dirty for a peer that cannot receive it. The write still waits for a member."""
     session.volume.maps.dirty[session.name].mark(write.offset, write.length)
     if session.is_member:
         write.waiting += 1
@@ -480,7 +513,7 @@ def _mark_for_absent(session: Session, write: Write) -> None:
 
 
 def _send_pieces(session: Session, write: Write) -> int:
-    """Send what is no single WRITE frame; return the last one's number."""
+    """Send a trim, a zeroing or a write too large for one frame. Return the last frame's number."""
     if write.kind is not _WRITE:
         flags = FLAG_PUNCH if write.kind is WriteKind.TRIM else 0
         return send_zeroes(session, Type.ZERO, write.offset, write.length, flags)
