@@ -1,7 +1,10 @@
-"""Becoming primary and ceasing to be: promotion, resuming, demotion, leaving (design §8).
+"""Role changes: promotion, resuming after a restart, demotion and handover at a clean stop.
 
-Each is a procedure of a few steps; `poll` is called once a turn and takes the step that waits for
-something. One procedure at a time; a forced step-down ends whatever was under way.
+Each change is a procedure of a few steps. `Roles.poll` runs once per turn and retries the step that
+is waiting. Only one procedure runs at a time, and a forced step-down aborts it.
+
+In identifiers, "leave" is the handover, and "release" is the promotion grant that the peer gets by
+it. See `docs/internals/replication.md` for the conditions of a promotion.
 """
 
 from __future__ import annotations
@@ -25,40 +28,41 @@ if TYPE_CHECKING:
 
 
 class Roles:
-    """The role procedure under way, if any, and whether a resume is pending."""
+    """The role change in progress, if any, and whether a resume is pending."""
 
     def __init__(self, volume: Volume, resume_pending: bool) -> None:
         self._volume = volume
         #: This node was primary when it crashed or was stopped with clients, and waits to resume.
         self.resume_pending = resume_pending
-        #: This start is stored, so that a lone survivor resumes when every peer was heard.
+        #: The first commit after the start is durable. From then on, a sole survivor resumes as
+        #: soon as it has revalidated its peers.
         self.hears_peers = False
         self.task: Task | None = None
         self._step: Callable[[], None] | None = None
         self._number = 0
-        #: Counts the procedures that ended: what one of them waited for does nothing any more.
+        #: Counts finished procedures, so that `_during` can ignore their late callbacks.
         self._ended = 0
         self._reason, self._request = "", PromoteRequest()
-        #: A clean stop that waits for the procedure under way.
+        #: The command number of a clean stop that waits for the current procedure, or 0.
         self._leave_number = 0
         self._resume_after_stop = False
         self.departure = Departure(volume)
         self._asked: Session | None = None
         self._ask_number = 0
         self._granted: Callable[[], None] | None = None
-        #: The peer to whose promotion this node agreed, until its generation comes.
+        #: The peer whose promotion this node agreed to, until its new generation arrives.
         self._agreed: Session | None = None
-        #: The order to compare the whole copy, until its claim is given up.
+        #: The full comparison in progress, until this replica is marked inconsistent for it.
         self._comparison: Comparison | None = None
 
     @property
     def agreed(self) -> bool:
-        """Whether this node agreed to a promotion of which it has not heard more."""
+        """Whether this node has agreed to a peer's promotion and still awaits the outcome."""
         return self._agreed is not None
 
     @property
     def stands_back(self) -> bool:
-        """Whether the peer was told, or is about to be, to do without this copy."""
+        """Whether the peer was told, or is about to be told, to continue without this replica."""
         compares = self._comparison is not None and self._comparison.stands_back
         return compares or self.task is Task.LEAVING
 
@@ -68,7 +72,7 @@ class Roles:
         return self.task is not None or self._agreed is not None
 
     def poll(self) -> None:
-        """Take the step that waits for something, if it has come."""
+        """Retry the waiting step, then any pending resume or clean stop. Called once per turn."""
         if self._step is not None:
             self._step()
         waits = self.resume_pending and self.hears_peers and not self.busy
@@ -82,7 +86,7 @@ class Roles:
     # Promotion.
 
     def promote(self, number: int, request: PromoteRequest) -> None:
-        """An operator asks; the answer comes as a verdict with the request's number."""
+        """Start a promotion. The result is a verdict under the command's `number`."""
         volume = self._volume
         if volume.is_primary and not self.busy:
             volume.answer(number, granted("this node is primary already"))
@@ -115,7 +119,11 @@ class Roles:
         )
 
     def on_ask(self, session: Session, fields: Fields) -> None:
-        """The peer wants to be primary: agree only if this node cannot be (design §8)."""
+        """Handle PROMOTE_ASK: agree to the peer's promotion, or reply with an objection.
+
+        This node agrees only if it is not primary and does not win a race for the role. It stores
+        that it is not primary before it sends the agreement.
+        """
         number = fields.number("number")
         refusal = self._objection(session, fields.number("generation"))
         if refusal:
@@ -146,14 +154,15 @@ class Roles:
         if self.stands_back or self.task in (Task.PROMOTING, Task.DEMOTING):
             assert self.task is not None
             return f"{volume.node} is {self.task.value}"
-        # A target is no copy that could serve, whatever it holds; a new one holds no generation.
+        # Skip this check on a resync target. It cannot serve, whatever its generation, and a new
+        # replica has no generation at all.
         stored_id = volume.commits.generation_id
         if session.phase is Phase.ESTABLISHED and stored_id != generation_id:
             return f"{volume.node} holds another generation"
         return ""
 
     def on_answer(self, session: Session, fields: Fields) -> None:
-        """The peer agreed or said why not."""
+        """Handle PROMOTE_ANSWER: continue the promotion or resume, or report the peer's refusal."""
         agree, reason = fields.flag("agree"), fields.text("reason")
         number = fields.number("number")
         if not 0 < number <= self._ask_number:
@@ -161,7 +170,7 @@ class Roles:
         if number == self._ask_number:
             session.live.unagreed_since_s = None
         if self.task is not Task.ASKING or number != self._ask_number:
-            # This node has withdrawn the question meanwhile, in the peer's favour.
+            # This node has since withdrawn its request in favour of the peer's.
             if agree:
                 session.drop("it agreed to a question that was withdrawn")
             return
@@ -194,7 +203,8 @@ class Roles:
         self.resume_pending = False
         self._end()
         chronicle.promoted(self._volume, self._request, self._reason)
-        # What found no room on this disk was sent by the former primary: nobody waits for it.
+        # The write that found this disk full came from the former primary. No client of this node
+        # waits for it.
         self._volume.full = ""
         self._volume.become_primary()
         self._volume.absence.became_primary()
@@ -202,21 +212,25 @@ class Roles:
             self._volume.answer(number, granted(self._reason))
 
     def followed_generation(self, session: Session) -> None:
-        """A connected primary's new generation is stored here."""
+        """Record that this node has stored a connected primary's new generation."""
         if self._agreed is session:
             self._agreed = None
         self.resume_pending = False
         self._volume.offer(session.name)
 
     def agreement_ended(self, session: Session) -> None:
-        """Both copies are equal, or the peer is primary: what was agreed to before has ended."""
+        """End the agreement to this peer's promotion: it is primary, or the replicas are equal."""
         if self._agreed is session:
             self._agreed = None
 
     # Resuming after a restart.
 
     def try_resume(self, session: Session) -> None:
-        """Become primary again, in the same generation, if design §8 lets it."""
+        """Resume as primary in the same generation, if a resume is pending and safe.
+
+        An established peer must agree first, since it may have been promoted meanwhile. If this
+        node is alone in its in-sync set and is the peer's resync source, it resumes at once.
+        """
         if not self.resume_pending or self.busy or self._volume.is_primary:
             return
         if session.phase is Phase.ESTABLISHED:
@@ -236,7 +250,11 @@ class Roles:
     # Demotion.
 
     def demote(self, number: int, *, drop_clients: bool) -> None:
-        """Drain, flush, let members confirm, then store that this node is primary no more."""
+        """Start a demotion. The result is a verdict under the command's `number`.
+
+        The steps: drain writes, flush, wait until the established members have confirmed the
+        current generation, then store that this node is no longer primary.
+        """
         volume = self._volume
         if not volume.is_primary and self.task is None:
             self.resume_pending = False
@@ -254,8 +272,11 @@ class Roles:
         self._begin_demotion(Task.DEMOTING, drop_clients, self._demoted)
 
     def _demote_without_draining(self, number: int) -> None:
-        """Writes wait for room that may never come. They were not answered and are let go; what
-        they may have reached is marked by intents here and there, and is compared at once."""
+        """Demote on a full disk, where writes wait for free space that may never come.
+
+        Those writes were not acknowledged, and are abandoned. Write intents on both nodes cover the
+        blocks that they may have changed, and the next handshake has those blocks compared.
+        """
         volume = self._volume
         self.step_down("it is demoted while writes wait for room on its disk")
         reason = "writes that waited for room were not carried out"
@@ -300,7 +321,7 @@ class Roles:
     def _stepped_down(self, then: Callable[[], None]) -> None:
         volume = self._volume
         volume.become_secondary()
-        # Nobody whose request came after the drain gets an answer here; nothing of it happened.
+        # Requests that arrived after the drain had no effect. Drop them without a reply.
         volume.outbox.abandon_clients = True
         volume.writes.drop_held()
         volume.writes.silent = False
@@ -313,7 +334,7 @@ class Roles:
         self._volume.answer(number, granted("all writes are on every copy that is in sync"))
 
     def step_down(self, reason: str) -> None:
-        """Cease to be primary by force: in-flight writes are never answered (design §5)."""
+        """Become secondary at once and drop all peers. Writes in flight never get a reply."""
         volume = self._volume
         volume.tell("STEPPED_DOWN", f"this node steps down: {reason}", reason=reason)
         self.fail_task(reason)
@@ -325,10 +346,10 @@ class Roles:
         self.resume_pending = False
         volume.commits.request(with_maps=True)
         for session in volume.sessions.values():
-            # Now, not after the commit: the next hello waits until all of this is stored.
+            # No need to wait for the commit: the next HELLO waits until all of this is stored.
             session.drop(reason)
 
-    # Leaving: a clean stop.
+    # Handover at a clean stop.
 
     def leave(self, number: int, *, resume: bool) -> None:
         """Hand over to the peer, so that it can be promoted without a confirmation.
@@ -344,7 +365,8 @@ class Roles:
             return
         self._number = number
         if volume.is_primary and volume.full:
-            # It cannot be drained. Still primary by its record, it resumes when it is back.
+            # Writes cannot drain to a full disk. The volume record still says primary, so this node
+            # resumes at the next start.
             volume.answer(number, granted("left; writes that waited for room were not answered"))
             self._number = 0
         elif volume.is_primary and not volume.failed:
@@ -372,8 +394,10 @@ class Roles:
         self.release_to(session, compares=False)
 
     def release_to(self, session: Session, *, compares: bool) -> None:
-        """Store that this node will not be promoted without contact, then tell the peer; `compares`
-        if it does so for a comparison of its whole copy."""
+        """Store that this node will not be promoted without contact, then send LEAVE.
+
+        `compares` is true if the reason is a full comparison of this replica rather than a stop.
+        """
         volume = self._volume
         behind_primary = session.peer_status.get("role") == "primary"
         volume.change_facts(released=True, is_primary=False, outdated=behind_primary)
@@ -386,7 +410,7 @@ class Roles:
             self._left()
 
     def on_leave_stored(self, session: Session) -> None:
-        """The peer stored the release (or went on without this node)."""
+        """Handle LEAVE_STORED: the peer stored the promotion grant, or continues without us."""
         if self._volume.failed:
             session.drop("the local copy failed")
         elif self.task is Task.LEAVING:
@@ -402,10 +426,13 @@ class Roles:
         if number:
             self._volume.answer(number, granted("left"))
 
-    # A comparison of the whole copy (`full_compare.py`).
+    # Full comparison of this replica (see `Comparison`).
 
     def stand_back(self, number: int, comparison: Comparison) -> None:
-        """Begin: this node stands back, and then its copy gives up its claim."""
+        """Start a full comparison: hand over to the peer, then mark this replica inconsistent.
+
+        This node must be a secondary with no procedure in progress.
+        """
         assert not self.busy and not self._volume.is_primary
         self.task = Task.COMPARING
         self._number = number
@@ -413,7 +440,7 @@ class Roles:
         self._step = comparison.poll
 
     def end_comparison(self) -> int:
-        """It has come to its end, whatever that is; return the number of the order."""
+        """End the comparison procedure, whatever its outcome, and return its command number."""
         number, self._number = self._number, 0
         self._end()
         return number
@@ -421,19 +448,19 @@ class Roles:
     # Shared.
 
     def connection_ended(self, session: Session) -> None:
-        """Whatever was asked of this peer is not answered any more."""
+        """Forget any agreement with this peer, and fail a promotion that waits for its reply."""
         if self._agreed is session:
             self._agreed = None
         if self.task is Task.ASKING and self._asked is session:
             self._refuse_own(f"the connection to {session.name} broke while it was asked")
 
     def disk_failed(self) -> None:
-        """The local copy failed: whatever was under way will not end, nor is a role resumed."""
+        """Abort the current procedure and cancel a pending resume after a local disk failure."""
         self.resume_pending = False
         self.fail_task("the local copy failed")
 
     def fail_task(self, reason: str) -> None:
-        """What is under way ends without having come about."""
+        """Abort the current procedure and fail its command. A clean stop still reports success."""
         number, self._number = self._number, 0
         leaving = self.task is Task.LEAVING
         self._end()
@@ -443,7 +470,7 @@ class Roles:
             self._volume.answer(number, verdict)
 
     def _during(self, act: Callable[[], None]) -> Callable[[], None]:
-        """Wrap what waits for a disk, so that it never acts for a procedure that has ended."""
+        """Wrap a commit or sync callback so that it does nothing once this procedure has ended."""
         ended = self._ended
 
         def guarded() -> None:

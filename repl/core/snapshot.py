@@ -1,5 +1,8 @@
-"""A volume's state as the public JSON of design §11. Read-only; every sentence a person sees about
-a state is worded here or in the verdict that decided it."""
+"""A volume's status as public JSON ("snapshot" in identifiers).
+
+This module only reads state. Every sentence that an operator sees about a state is worded either
+here or in the `Verdict` that decided it.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +39,15 @@ _CONNECTION: dict[Phase, ConnectionState] = {
     Phase.SPLIT_BRAIN: ConnectionState.SPLIT_BRAIN,
 }
 
-#: Nothing was said on a connection, or there is none: a hung node's kernel still accepts them.
+#: Phases in which the peer counts as unreachable. GREETING is one of them, because the kernel of a
+#: hung node still accepts connections.
 _AWAY = (Phase.DOWN, Phase.GREETING)
 
 
 def volume_snapshot(volume: Volume, cut_by: str = "") -> dict[str, Any]:
-    """Return the object of design §11 for this volume, with fields added and none renamed.
+    """Return the volume's status object. It is a public interface: never rename a field.
 
-    cut_by: who forbade this node to connect, in words; empty if nobody did.
+    `cut_by` describes the operator who disconnected this node, or is empty.
     """
     promotable = _promotable(volume)
     why, next_step = _why_and_next(volume, cut_by)
@@ -83,7 +87,7 @@ def volume_snapshot(volume: Volume, cut_by: str = "") -> dict[str, Any]:
 
 
 def _generation(volume: Volume) -> dict[str, Any]:
-    """The current generation: who gave leave to make it, why and when (design §8)."""
+    """Return the current generation, with its origin, its permit and its creation time."""
     if not volume.facts.lineage:
         return {"counter": 0, "id": "", "origin": "", "permit": "", "made_at_s": None}
     newest = volume.facts.generation
@@ -97,8 +101,11 @@ def _generation(volume: Volume) -> dict[str, Any]:
 
 
 def split_brain_snapshot(volume: Volume) -> dict[str, Any]:
-    """Return the object of `splitbrain show`: both sides, on either node; `split_brain` false and
-    the reason where nothing can be chosen, `unresolved` if that is for want of the other node."""
+    """Return the object for `splitbrain show`, which describes both replicas on either node.
+
+    If no replica can be chosen now, `split_brain` is false and `why` gives the reason. `unresolved`
+    is then true if a split-brain is known but the peer is not connected.
+    """
     sessions = list(volume.sessions.values())
     for session in sessions:
         if (split := session.split) is not None:
@@ -128,7 +135,7 @@ def split_brain_snapshot(volume: Volume) -> dict[str, Any]:
 
 
 def _promotable(volume: Volume) -> Verdict:
-    """Whether a plain promotion would be granted now, as far as this node can tell."""
+    """Return whether a plain promotion would be granted now, as far as this node can tell."""
     if volume.is_primary:
         return granted("this node is primary already")
     verdict = judge(volume, PromoteRequest()).verdict
@@ -136,7 +143,8 @@ def _promotable(volume: Volume) -> Verdict:
         (s.name for s in volume.sessions.values() if s.peer_status.get("role") == "primary"), ""
     )
     if verdict.ok and primary:
-        # It would be asked, and refuse. What it said of itself may be old: `promote` does ask.
+        # The peer would refuse. Its reported role may be stale, so only the status relies on it: a
+        # real `promote` asks the peer.
         return refused(
             "PROMOTE_PEER_REFUSED",
             f"{primary} is primary",
@@ -146,7 +154,7 @@ def _promotable(volume: Volume) -> Verdict:
 
 
 def connection_state(session: Session) -> ConnectionState:
-    """The public connection state of a peer."""
+    """Return the public connection state of a peer."""
     if session.phase in _AWAY and (session.refusal or replacement.awaits_confirmation(session)):
         return ConnectionState.REFUSED
     if session.phase is Phase.DOWN:
@@ -155,7 +163,7 @@ def connection_state(session: Session) -> ConnectionState:
 
 
 def replication_state(session: Session) -> ReplicationState:
-    """The public replication state of a peer."""
+    """Return the public replication state of a peer."""
     if session.phase is Phase.ESTABLISHED:
         return ReplicationState.ESTABLISHED
     if held_back(session):
@@ -171,7 +179,7 @@ def replication_state(session: Session) -> ReplicationState:
 
 
 def out_of_sync(volume: Volume, peer: str) -> BlockMap:
-    """The blocks that are not yet on both copies, as far as this node knows; to be read only."""
+    """Return the blocks known to be out of sync with `peer`. Do not modify the bitmap."""
     session = volume.sessions[peer]
     return volume.maps.remaining if session.phase is Phase.TARGET else volume.maps.dirty[peer]
 
@@ -231,7 +239,7 @@ def _full_why_and_next(volume: Volume) -> tuple[str, str]:
 
 
 def _slow(session: Session) -> Debt | None:
-    """What a connected peer has owed for a good part of what it is given, if anything."""
+    """Return the peer's worst outstanding request, if it has used `SLOW_PART` of its timeout."""
     if session.phase in _AWAY:
         return None
     debt = session.live.worst(session.volume.now, session.volume.timeouts)
@@ -239,7 +247,7 @@ def _slow(session: Session) -> Debt | None:
 
 
 def _resync(session: Session, behind_bytes: int) -> dict[str, Any] | None:
-    """The copy in progress on this connection, on either side of it."""
+    """Return the progress of this connection's resync, as source or target, or None."""
     if session.phase not in (Phase.SOURCE, Phase.TARGET):
         return None
     volume = session.volume
@@ -250,7 +258,7 @@ def _resync(session: Session, behind_bytes: int) -> dict[str, Any] | None:
 
 
 def _alone(volume: Volume) -> dict[str, Any] | None:
-    """The leave to go on alone that the volume waits for, if any."""
+    """Return the pending request for a permit to continue degraded, or None."""
     question = volume.alone.question
     if question is None:
         return None
@@ -273,8 +281,11 @@ def _resync_order(volume: Volume) -> dict[str, Any]:
 
 
 def _in_split_brain(session: Session) -> bool:
-    """Whether the last handshake found both copies written apart, and this one has not agreed to be
-    given up since. Whether the other one has given itself up, only the next handshake tells."""
+    """Return whether the last handshake found a split-brain that is still open on this node.
+
+    It is no longer open once this replica has agreed to be discarded. Only the next handshake shows
+    whether the peer has discarded its own changes.
+    """
     decision = session.decision
     found = decision is not None and decision.action is Action.SPLIT_BRAIN
     return found and not session.volume.facts.outdated
@@ -297,7 +308,7 @@ def _frozen_why_and_next(volume: Volume, question: Question) -> tuple[str, str]:
 
 
 def _serve_here(volume: Volume) -> str:
-    """What else to run where a plain promotion would be granted here; empty if none would."""
+    """Return advice to promote this node, or "" if a plain promotion would be refused."""
     if volume.is_primary or not judge(volume, PromoteRequest()).verdict.ok:
         return ""
     unless = ""
@@ -307,8 +318,12 @@ def _serve_here(volume: Volume) -> str:
 
 
 def _serve_instead(session: Session) -> str:
-    """What else to run where the peer refuses for want of room: then it is not primary, and holds
-    nothing that this copy lacks, which sent it what found none. It cannot agree to a promotion."""
+    """Return advice on promoting this node while the peer refuses it for a full disk, or "".
+
+    Such a peer is not primary. It holds nothing that this replica lacks, because the write that did
+    not fit came from here. But it cannot agree to a promotion, so the operator has to stop it and
+    confirm that it is down.
+    """
     volume, peer = session.volume, session.name
     if volume.is_primary or session.refusal_code != "DISK_FULL":
         return ""
@@ -318,7 +333,7 @@ def _serve_instead(session: Session) -> str:
 
 
 def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tuple[str, str]:
-    """A peer is out of reach: what becomes of the volume on this node, and who can change it."""
+    """Return the volume's situation and the operator's next step while a peer is unreachable."""
     name, peers = volume.name, ", ".join(session.name for session in away)
     why, next_step = f"{peers} is not connected", f"start repld on {peers} or look at the network"
     if volume.is_primary and volume.facts.released:
@@ -344,7 +359,8 @@ def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tupl
     elif here := _serve_here(volume):
         next_step += here
     elif vouching_helps(volume):
-        # In a split-brain the other copy has answered writes that this one lacks: nobody can vouch.
+        # In a split-brain the peer has acknowledged writes that this replica lacks, so the operator
+        # cannot truthfully use `--peer-dead`.
         give_up = f"if {peers} is gone for good: replctl promote {name} --lose-data {name}"
         next_step += f"; {give_up if split else vouching(volume, peers)}"
     elif resort := last_resort(volume):
@@ -353,7 +369,7 @@ def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tupl
 
 
 def _why_and_next(volume: Volume, cut_by: str) -> tuple[str, str]:
-    """The one thing most worth knowing about the volume, and what to run."""
+    """Return the most important fact about the volume's state, and the next command to run."""
     name = volume.name
     if volume.absence.doubtful:
         unmet = ", ".join(volume.absence.unmet)

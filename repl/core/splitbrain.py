@@ -1,19 +1,22 @@
-"""Resolving a split-brain: one copy is kept, the other gives up what it wrote since the fork.
+"""Split-brain resolution: one replica is kept, and the other discards its diverged writes.
 
-Design §5. An operator names the copy to keep, on either node. The steps, each durable before the
-next one is taken:
+An operator names the replica to keep, on either node. Each step is durable before the next begins:
 
-1. the side to be given up agrees and stores that it is outdated: from now on nothing but
-   `--lose-data`, which makes another generation, promotes it;
-2. the kept side stores the id of the other's generation as discarded, and from then on refuses to
-   be given up for it;
-3. only when told so does the other side store its one record: current generation := the common
-   ancestor, inconsistent, and all that it may have changed since in the remaining map.
+1. The node to be discarded agrees, and stores that it is outdated. From then on only `--lose-data`,
+   which creates a new generation, can promote it.
+2. The kept node stores the id of the other's generation as discarded. From then on it refuses to be
+   discarded in favour of that generation.
+3. The kept node sends DISCARD. Only then does the other node roll back, in a single commit: its
+   generation becomes the common ancestor, it is inconsistent, and its resync bitmap holds every
+   block that it may have changed since.
 
-Then both shake hands again, and the ancestor row of the handshake copies what differs. After an
-interruption between 2 and 3 the kept side tells it again, by itself, at every contact. Nothing is
-copied and nobody's bytes change before step 3 is durable. The two sides never give up both, and a
-primary never gives up anything.
+The nodes then handshake again. One generation is now an ancestor of the other, so an ordinary
+resync copies the differences. After an interruption between steps 2 and 3, the kept node repeats
+DISCARD on every new connection.
+
+No data is copied or changed before step 3 is durable. The two replicas are never both discarded,
+and a primary is never discarded. In identifiers, "give up" means discard, and an "order" is the
+operator's command.
 """
 
 from __future__ import annotations
@@ -32,29 +35,30 @@ if TYPE_CHECKING:
     from repl.core.session import Session
     from repl.core.volume import Volume
 
-#: Discarded generations that a kept side remembers; an older one's holder is long a copy of ours.
+#: How many discarded generations the kept node remembers. A replica that held an older one has long
+#: since been resynced from ours.
 DISCARDED_KEPT = 16
-#: The first protocol version with the frames of this file.
+#: The first protocol version that has the frames for split-brain resolution.
 RESOLVE_PROTOCOL = 2
-#: Codes that a refusal from the peer may carry; another one becomes RESOLVE_PEER_REFUSED.
+#: Error codes accepted in the peer's refusal. Any other becomes RESOLVE_PEER_REFUSED.
 _PEER_CODES = frozenset({"RESOLVE_PRIMARY", "RESOLVE_DECIDED", "RESOLVE_RACED", "VOLUME_BUSY"})
 
 
 class Step(enum.Enum):
-    """How far a resolution has come on this connection, seen from this side."""
+    """The progress of a resolution on this connection, as this node sees it."""
 
     NONE = "none"
-    #: Ordered here, to keep the peer's copy: the peer was asked to take it up.
+    #: An operator on this node chose the peer's replica. The command was forwarded to the peer.
     FORWARDED = "forwarded"
-    #: This side is to be kept and has asked the peer whether it agrees to be given up.
+    #: This node is to be kept, and has asked the peer to agree to being discarded.
     ASKING = "asking"
-    #: The peer agreed; that this side is kept is being stored.
+    #: The peer agreed. This node is storing the choice.
     KEEPING = "keeping"
-    #: This side is kept, durably, and has told the peer.
+    #: This node has stored the choice and sent DISCARD.
     TELLING = "telling"
-    #: This side agreed to be given up and waits to be told that the peer's choice is stored.
+    #: This node agreed to be discarded, and waits for DISCARD.
     AGREED = "agreed"
-    #: The record is being stored, or is stored: this side is the common ancestor, inconsistent.
+    #: This node is storing, or has stored, its rollback to the common ancestor.
     GIVING_UP = "giving-up"
 
 
@@ -69,7 +73,8 @@ STEPS: dict[Step, frozenset[Step]] = {
 }
 
 
-#: By "keep this side": steps in which just that is on its way, and an order for it may join.
+#: By `keep_me`: the steps in which that same choice is already being carried out. A command for it
+#: then waits for the result instead of being refused as busy.
 _SAME_ORDER = {
     True: frozenset({Step.ASKING, Step.KEEPING, Step.TELLING}),
     False: frozenset({Step.FORWARDED, Step.AGREED}),
@@ -77,35 +82,37 @@ _SAME_ORDER = {
 
 
 class SplitBrain:
-    """One connection in a split-brain: what the two sides tell each other, and the order to resolve
-    it, if one was given. Dies with the connection; what must outlive it is in the facts."""
+    """The split-brain exchange on one connection, and the command to resolve it, if any.
+
+    The object ends with the connection. State that must outlive it is in the volume record.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._volume = session.volume
         self.divergence = Divergence(session)
         self.step = Step.NONE
-        #: Why the peer, told that it is given up, did not obey.
+        #: The peer's reason for refusing a DISCARD, if it did.
         self.disobeyed: Verdict | None = None
         self._number = 0
         self._asks = 0
 
-    # What others ask.
+    # Queries for the rest of the core.
 
     @property
     def speaks(self) -> bool:
-        """Whether the peer's version knows the frames of a resolution."""
+        """Whether the peer's protocol version supports split-brain resolution."""
         hello = self._session.their_hello
         return hello is not None and hello.protocol >= RESOLVE_PROTOCOL
 
     @property
     def kept(self) -> bool:
-        """Whether this side has stored, or is storing, that it is kept and the peer is given up."""
+        """Whether this node has stored, or is storing, that the peer's generation is discarded."""
         return self._their_generation in self._volume.facts.discarded
 
     @property
     def agreed(self) -> bool:
-        """Whether this side has agreed to be given up, on this connection or an earlier one."""
+        """Whether this node has agreed to be discarded, on this connection or an earlier one."""
         return self._volume.facts.outdated
 
     @property
@@ -115,7 +122,7 @@ class SplitBrain:
         return hello.lineage[0].id
 
     def why_and_next(self) -> tuple[str, str]:
-        """What status says of the volume."""
+        """Return the explanation and the next step for the volume's status."""
         volume, peer = self._volume, self._session.name
         decision = self._session.decision
         assert decision is not None
@@ -132,10 +139,10 @@ class SplitBrain:
         more = " Both are primary: their clients see different data." if both else ""
         return decision.sentence + more, show
 
-    # Connection life.
+    # Connection life cycle.
 
     def begin(self) -> None:
-        """Both sides found the split-brain; a peer that was given up before is told again."""
+        """Start the exchange after the handshake. Repeat DISCARD if this node is already kept."""
         self._volume.send_status()
         if not self.speaks:
             return
@@ -144,12 +151,12 @@ class SplitBrain:
             self._tell()
 
     def tick(self) -> None:
-        """The clock: tell the peer what changed."""
+        """Send the peer any change in this node's divergence report. Called on each timer tick."""
         if self.speaks and self._session.phase is Phase.SPLIT_BRAIN:
             self.divergence.tick(self.kept, self.agreed)
 
     def ended(self) -> None:
-        """The connection is gone: say what became of the order."""
+        """Send a waiting command its result, because the connection has ended."""
         volume, peer = self._volume, self._session.name
         again = f"replctl splitbrain show {volume.name}"
         if self.step is Step.TELLING:
@@ -171,18 +178,19 @@ class SplitBrain:
         return self._session.split is self
 
     def _answer(self, verdict: Verdict) -> None:
-        """Answer the operator of this node, if one waits."""
+        """Send the result to the command that waits on this node, if there is one."""
         number, self._number = self._number, 0
         if number:
             self._volume.answer(number, verdict)
 
-    # An operator's order.
+    # An operator's command.
 
     def order(self, number: int, keep_me: bool) -> None:
-        """Take up an order that was given on this node."""
+        """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
         volume, peer = self._volume, self._session.name
         if not self._number and self.step in _SAME_ORDER[keep_me]:
-            # That very order is being carried out, given on the other node or taken up again.
+            # The same choice is already in progress, started on the peer or resumed after an
+            # interruption. Wait for its result.
             self._number = number
             return
         bar: Verdict | None = None
@@ -212,20 +220,20 @@ class SplitBrain:
         self._session.send_control(Type.RESOLVE_ASK, body)
 
     def _ask(self) -> None:
-        """This side is to be kept: does the peer agree to be given up?"""
+        """Ask the peer to agree to being discarded, so that this replica is kept."""
         self._go(Step.ASKING)
         self._session.live.unagreed_since_s = self._volume.now
         self._send_ask(keep_me=True, generation=self._their_generation)
 
-    # What the peer asks.
+    # Requests from the peer.
 
     def on_ask(self, fields: Fields) -> None:
-        """The peer asks to be kept, or passes on an order to keep this side."""
+        """Handle RESOLVE_ASK: the peer asks to be kept, or forwards a command to keep this node."""
         number, keep_it = fields.number("number"), fields.flag("keep_me")
         given_up = fields.number("generation")
         mine = self._volume.commits.stored.generation.id
         if given_up != (mine if keep_it else self._their_generation):
-            # A generation was made since the hellos: both look at each other anew.
+            # One node has created a generation since the handshake. Reconnect to compare again.
             self._session.drop("a copy changed its generation while it was being chosen")
             return
         bar = self._bar_to_giving_up() if keep_it else self._bar_to_keeping()
@@ -247,7 +255,7 @@ class SplitBrain:
         self._session.send_control(Type.RESOLVE_ANSWER, body)
 
     def _bar_to_giving_up(self) -> Verdict | None:
-        """Why this side cannot agree to be given up, None if it can."""
+        """Return why this replica cannot be discarded, or None if it can."""
         volume, peer, name = self._volume, self._session.name, self._volume.name
         if self.kept:
             return refused(
@@ -272,7 +280,7 @@ class SplitBrain:
         return None
 
     def _bar_to_keeping(self) -> Verdict | None:
-        """Why this side cannot be kept by an order given on the peer, None if it can."""
+        """Return why a forwarded command to keep this replica must be refused, or None."""
         if self.step in (Step.AGREED, Step.GIVING_UP):
             return refused("VOLUME_BUSY", f"{self._volume.node} is being given up already")
         if self.step is Step.FORWARDED and self._volume.facts.node_id < self._session.node_id:
@@ -287,13 +295,16 @@ class SplitBrain:
         )
 
     def _lose_race(self) -> None:
-        """The opposite was ordered on the peer, which has the lower node id."""
+        """Fail the local command: the peer got the opposite one and has the lower node id."""
         self._answer(self._raced(self._session.name))
 
-    # The side that is given up.
+    # The discarded node.
 
     def _agree(self, number: int) -> None:
-        """Step 1: nothing makes this copy primary again but a new generation, by name."""
+        """Store that this replica is outdated, then send the agreement (step 1).
+
+        From then on only `--lose-data`, which creates a new generation, can promote it.
+        """
         volume, session = self._volume, self._session
         if self.step is Step.ASKING:
             self._lose_race()
@@ -308,13 +319,14 @@ class SplitBrain:
         volume.commits.when_stored(volume.facts, session.on_this_connection(agree))
 
     def on_discard(self, generation_id: int) -> None:
-        """Step 3: the peer has stored that it is kept and this generation discarded."""
+        """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
         volume, peer = self._volume, self._session.name
         bar: Verdict | None = None
         if generation_id != volume.facts.generation.id or volume.changes.busy:
             bar = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
         elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
-            # Nobody's word but its own makes a copy give up its writes; a restored one gave none.
+            # A replica discards its writes only if its own stored record shows that it agreed. A
+            # replica restored from a backup may have no such record.
             bar = self._bar_to_giving_up() or refused(
                 "RESOLVE_PEER_REFUSED",
                 f"{volume.node} does not remember that it agreed to be given up",
@@ -340,14 +352,14 @@ class SplitBrain:
             )
         )
         if self._alive:
-            # The kept side ends the connection: the next handshake finds an ancestor.
+            # The kept node then disconnects. The next handshake finds this replica an ancestor.
             self._session.send(Type.DISCARDED, generation_id)
             self._volume.send_status()
 
-    # The side that is kept.
+    # The kept node.
 
     def on_answer(self, fields: Fields) -> None:
-        """The peer agreed to be given up, or said why not."""
+        """Handle RESOLVE_ANSWER: the peer's agreement to be discarded, or its refusal."""
         number, agree = fields.number("number"), fields.flag("agree")
         code, reason, next_step = (
             fields.text("code", 40),
@@ -372,16 +384,19 @@ class SplitBrain:
             elif not agree:
                 self._go(Step.NONE)
                 self._answer(refusal)
-        # Any other answers a question that was withdrawn in the peer's favour.
+        # Any other reply belongs to a request that was withdrawn in favour of the peer's.
 
     def _keep(self) -> None:
-        """Step 2: from the commit on, this side refuses to be given up for that generation."""
+        """Store the peer's generation as discarded (step 2).
+
+        From then on this node refuses to be discarded in favour of that generation.
+        """
         volume, given_up = self._volume, self._their_generation
         self._go(Step.KEEPING)
         older = [known for known in volume.facts.discarded if known != given_up]
         volume.change_facts(
             discarded=(given_up, *older)[:DISCARDED_KEPT],
-            # An agreement of its own, from an earlier order that was never stored, is void.
+            # Cancel any agreement to an earlier, opposite command that the peer never stored.
             outdated=False,
         )
         volume.commits.request(self._stored)
@@ -406,7 +421,7 @@ class SplitBrain:
         return f"{node} is kept; {peer} is to give up what only it has ({more})"
 
     def on_discarded(self, generation_id: int) -> None:
-        """The other side's record is stored: the next handshake finds it an ancestor."""
+        """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
         if self.step is not Step.TELLING or generation_id != self._their_generation:
             raise PeerError("DISCARDED: nothing was told")
         node, peer = self._volume.node, self._session.name
@@ -416,13 +431,13 @@ class SplitBrain:
                 f"are copied to it"
             )
         )
-        # Answered: the end of the connection says no more about it.
+        # The command has its result. Reset the step so that `ended` reports nothing more.
         self.step = Step.NONE
         self._session.drop(f"{peer} gave up its own writes and shakes hands again")
 
 
 def order(volume: Volume, number: int, keep: str) -> None:
-    """An operator chose the copy on node `keep`; the verdict comes with the request's number."""
+    """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`."""
     if keep != volume.node and keep not in volume.sessions:
         known = ", ".join((volume.node, *volume.sessions))
         volume.answer(
@@ -439,9 +454,9 @@ def order(volume: Volume, number: int, keep: str) -> None:
 
 
 def not_split(volume: Volume, sessions: list[Session], cut_by: str = "") -> Verdict:
-    """Why there is nothing to resolve between this node and these peers.
+    """Return the refusal that explains why there is no split-brain to resolve with these peers.
 
-    cut_by: who forbade this node to connect, in words; empty if nobody did.
+    `cut_by` describes the operator who disconnected this node, or is empty.
     """
     name = volume.name
     if not sessions:

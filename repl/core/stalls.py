@@ -1,7 +1,7 @@
-"""Why a copy stands still, in one clause for people: "waiting for beta's disk (14 s)".
+"""The reason for a stalled resync, as a clause for the status output.
 
-Looks at what the two sides of a copy wait for, in the order in which one of it explains the others.
-It is asked for a copy that stands still and decides nothing.
+An example: "waiting for beta to apply what was sent for 14 s". The causes are checked in order, so
+that a root cause is reported before its effects. This module only reads state and decides nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def why_stalled(session: Session) -> str:
-    """Return why the session's copy stands still; empty while it moves, or when there is none."""
+    """Return why the session's resync is stalled, or "" if it progresses or there is none."""
     if session.phase not in (Phase.SOURCE, Phase.TARGET):
         return ""
     held = held_back(session)
@@ -33,7 +33,7 @@ def why_stalled(session: Session) -> str:
 
 
 def held_back(session: Session) -> str:
-    """Return whose order holds the session's copy back; empty if nobody's."""
+    """Return a clause that says who paused the session's resync, or "" if it is not paused."""
     node = paused_on(session)
     if not node:
         return ""
@@ -43,7 +43,7 @@ def held_back(session: Session) -> str:
 
 
 def paused_on(session: Session) -> str:
-    """Return the node on which the session's copy was paused; empty if it was not."""
+    """Return the node on which the session's resync was paused, or "" if it is not paused."""
     volume = session.volume
     if session.phase not in (Phase.SOURCE, Phase.TARGET):
         return ""

@@ -1,9 +1,9 @@
 """The states of a volume and of a peer connection, and the legal transitions.
 
-The values are the public spellings of design §11. `Phase` is finer than what the status shows: it
-is the one state machine of a peer connection, `PHASE_TRANSITIONS` is its table, and the shown
-connection and replication states derive from it. Everything that a phase permits is decided by the
-properties here, not by flags elsewhere.
+The values appear in the status output and are a public interface. `Phase` is the only state machine
+of a peer connection, and `PHASE_TRANSITIONS` is its table. The coarser connection and replication
+states derive from it. The sets in this module define what a phase permits; do not add flags for
+that elsewhere.
 """
 
 from __future__ import annotations
@@ -55,21 +55,23 @@ class Task(enum.Enum):
 
 
 class Phase(enum.Enum):
-    """Where one connection to a peer stands."""
+    """The state of one connection to a peer."""
 
     DOWN = "down"
-    #: Connected; hellos are exchanged and both sides decide.
+    #: Connected. The nodes exchange HELLO frames and each computes the handshake's decision.
     GREETING = "greeting"
-    #: The handshake ended without data to exchange: both fresh, refused, or split-brain.
+    #: In these three, the handshake ended with no data to exchange. IDLE means that both replicas
+    #: are fresh, or that this node waits for the peer to change its generation.
     IDLE = "idle"
     REFUSED = "refused"
     SPLIT_BRAIN = "split-brain"
-    #: This side copies or compares towards the peer: waiting for its maps, then working.
+    #: This node is the resync source. It first waits for the target's bitmap, then sends data.
     SOURCE_STARTING = "source-starting"
     SOURCE = "source"
-    #: The joining generation is stored here and on its way to the peer.
+    #: The generation that adds the peer is stored here and on its way to the peer. The source of a
+    #: crash-recovery resync is also in this phase while it stores the end of that resync.
     JOINING = "joining"
-    #: This side receives a copy or a comparison.
+    #: This node is the resync target.
     TARGET_STARTING = "target-starting"
     TARGET = "target"
     ESTABLISHED = "established"
@@ -105,7 +107,7 @@ RECEIVING = frozenset({Phase.TARGET, Phase.ESTABLISHED})
 
 
 def check_transition(old: Phase, new: Phase) -> None:
-    """Assert that the table allows the step; a violation is our bug."""
+    """Assert that `PHASE_TRANSITIONS` allows the transition. A violation is a bug in this node."""
     assert new in PHASE_TRANSITIONS[old], f"illegal transition {old.value} → {new.value}"
 
 

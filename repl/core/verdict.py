@@ -1,6 +1,7 @@
-"""The answer to "may this be done?": yes or no, the reason, and what to run next.
+"""The result of a command or check: yes or no, the reason, and the next command to run.
 
-The sentence is worded once, here at the decision, and shown everywhere: log, status, JSON, error.
+The reason is worded once, where the decision is made. The log, the status, the JSON output and the
+error message all show that same sentence.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ class Verdict:
 
 
 def operator(by: str) -> str:
-    """Return who gave an order, in words, from what the control API knows: "uid 0" or nothing."""
+    """Describe the operator who gave a command. `by` is e.g. "uid 0", or empty if unknown."""
     return f"an operator ({by})" if by else "an operator"
 
 
 def granted(reason: str) -> Verdict:
-    """Return a yes with its reason."""
+    """Return a positive verdict with its reason."""
     return Verdict(True, reason)
 
 
 def refused(code: str, reason: str, next_step: str = "") -> Verdict:
-    """Return a no with its stable code, its reason and the way on."""
+    """Return a refusal with its stable error code, its reason and the next step."""
     return Verdict(False, reason, next_step, code)
