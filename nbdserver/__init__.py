@@ -1,8 +1,9 @@
-"""An NBD server that knows nothing of replication.
+"""An NBD server that is independent of replication.
 
-`handshake` and `transmission` are sans-IO: bytes in, events or requests out. `connection` drives
-one negotiated socket, `server` accepts and negotiates, `file_backend` serves a plain file. Who
-wants to serve something else implements `export.Backend` and hands it to `connection.Connection`.
+`Handshake` and `RequestReader` are sans-IO: they take bytes and return events or requests. `Server`
+accepts clients and negotiates with them, `Connection` drives one negotiated socket, and
+`FileBackend` serves a plain file. To serve other storage, implement `Backend` and pass it to
+`Connection`.
 
-Source of every rule: the NBD protocol document, proto.md of the NetworkBlockDevice project.
+All protocol rules come from the NBD specification, proto.md of the NetworkBlockDevice project.
 """

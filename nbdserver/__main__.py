@@ -1,9 +1,10 @@
-"""`python -m nbdserver FILE`: files and block devices over NBD. `--help` says how.
+"""The program `python -m nbdserver FILE`, which serves files and block devices over NBD.
 
-Prints one line for each export with its NBD URIs when it is ready; SIGTERM and SIGINT answer what
-was received and end it. Also the measure of what the network part costs without replication.
+See `--help` for usage. When it is ready, it prints one line per export with the export's NBD URIs.
+On SIGTERM or SIGINT it replies to the requests already received and exits. It also serves as a
+benchmark baseline: the cost of the network path without replication.
 
-Exit status: 0 stopped, 2 usage, 8 a file or an address cannot be used, 9 permission.
+Exit status: 0 stopped, 2 usage error, 8 unusable file or address, 9 permission denied.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 from nbdserver import signals
 
 if __name__ == "__main__":
-    # Before the other imports, which are most of the time that a start takes.
+    # Do this before the other imports, which take most of the startup time.
     signals.ignore(signals.HARMLESS)
 
 import asyncio
@@ -46,7 +47,7 @@ EXIT_PERMISSION: Final = 9
 
 
 class CannotServe(Exception):
-    """What is wrong, why, and what to do next; `exit_status` for the process."""
+    """A startup error: what failed, why, and what to do next. Carries the process's exit status."""
 
     def __init__(self, what: str, why: str, next_step: str, exit_status: int) -> None:
         super().__init__(f"{what}\nWhy   {why}\nNext  {next_step}")
@@ -56,14 +57,14 @@ class CannotServe(Exception):
 def open_backend(
     loop: asyncio.AbstractEventLoop, path: Path, *, read_only: bool, block_bytes: int = 1
 ) -> FileBackend:
-    """The file, opened. Raises CannotServe."""
+    """Open a file or block device as a backend. Raises CannotServe."""
     what, other = f"cannot serve {path}", "name a file or a block device"
     try:
         mode = path.stat().st_mode
         if stat.S_ISDIR(mode):
             raise CannotServe(what, "it is a directory", other, EXIT_CANNOT_SERVE)
         if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
-            # Opening one of those could wait for ever.
+            # Opening a FIFO or a character device could block forever.
             raise CannotServe(what, "it is neither", other, EXIT_CANNOT_SERVE)
         return FileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
     except FileNotFoundError as error:
@@ -85,7 +86,7 @@ def _truncate_command(path: Path) -> str:
 
 
 def export_of(served: Served, settings: Settings, size_bytes: int) -> ExportInfo:
-    """What clients are told of a file. Raises CannotServe."""
+    """Build the `ExportInfo` that is advertised for a file. Raises CannotServe."""
     sizes = settings.block_sizes
     try:
         return ExportInfo(
@@ -108,7 +109,7 @@ def export_of(served: Served, settings: Settings, size_bytes: int) -> ExportInfo
 
 
 def check_certificates(settings: Settings) -> None:
-    """Raises CannotServe if TLS could not work."""
+    """Raise CannotServe if the configured TLS files are unusable."""
     files = settings.encryption.files
     problem = problem_of(files) if files is not None else ""
     if problem:
@@ -117,7 +118,7 @@ def check_certificates(settings: Settings) -> None:
 
 
 def open_listeners(service: FileService, settings: Settings) -> list[socket.socket]:
-    """Listen as asked, and on what was inherited. Raises CannotServe."""
+    """Listen on the inherited sockets and the configured addresses. Raises CannotServe."""
     server = service.server
     try:
         inherited = inherited_sockets(os.environ)
@@ -127,7 +128,7 @@ def open_listeners(service: FileService, settings: Settings) -> list[socket.sock
             server.listen_unix(path)
         ports = [port for _, port in settings.addresses]
         for host, port in settings.addresses:
-            # [::] leaves IPv4 alone where another --listen has the same port.
+            # If another --listen has the same port, bind [::] for IPv6 only.
             server.listen_tcp(host, port, dual_stack=not port or ports.count(port) == 1)
     except ListenError as error:
         next_step, exit_status = _after_no_listener(error)
@@ -145,7 +146,7 @@ def open_listeners(service: FileService, settings: Settings) -> list[socket.sock
 
 
 def _after_no_listener(error: ListenError) -> tuple[str, int]:
-    """What to do about it, and the exit status."""
+    """Return the advice for the operator and the exit status for a failure to listen."""
     if error.address == INHERITED:
         next_step = "pass sockets that listen (ListenStream= a path or an address, Accept=no)"
         return f"{next_step}, or name one", EXIT_CANNOT_SERVE
@@ -165,7 +166,7 @@ def _after_no_listener(error: ListenError) -> tuple[str, int]:
 
 
 def remark_on(path: Path, size_bytes: int) -> str:
-    """What may surprise about the size that is served of a file, if anything."""
+    """Return a warning if the file is empty or ends in a partial block, else an empty string."""
     if not size_bytes:
         return (
             f"{path} is empty: nothing can be stored there before, say, {_truncate_command(path)}"
@@ -173,7 +174,8 @@ def remark_on(path: Path, size_bytes: int) -> str:
     try:
         status = path.stat()
     except OSError:
-        # It is open, so it is served; whoever took its name away knows that it is gone.
+        # The path was removed or renamed after the file was opened. The file is still served, and
+        # the operator who removed it needs no warning.
         return ""
     left = status.st_size - size_bytes
     if stat.S_ISREG(status.st_mode) and left > 0:
@@ -182,7 +184,7 @@ def remark_on(path: Path, size_bytes: int) -> str:
 
 
 def uris_of(name: str, sockets: Sequence[socket.socket], tls: TlsMode) -> list[str]:
-    """By which URIs clients reach the export, one for each listening socket."""
+    """Return the export's URI for each listening socket, without duplicates."""
     scheme = "nbds" if tls is TlsMode.REQUIRED else "nbd"
     export = quote(name, safe="")
     uris = []
@@ -190,7 +192,7 @@ def uris_of(name: str, sockets: Sequence[socket.socket], tls: TlsMode) -> list[s
         address = sock.getsockname()
         if sock.family == socket.AF_UNIX:
             place = os.fsencode(address)
-            # One without a file, which can only be inherited, is written as systemd writes it.
+            # Show an abstract socket, which can only be inherited, as systemd does: @name.
             shown = b"@" + place[1:] if place[:1] == b"\0" else os.path.abspath(place)
             uris.append(f"nbd+unix:///{export}?socket={quote(shown, safe='/@')}")
             continue
@@ -211,16 +213,20 @@ def _zone_name(index: int) -> str:
 
 
 def say(text: str) -> None:
-    """A line for people and scripts that wait for it. It is lost if stderr has no reader."""
+    """Print a status line to stderr and flush it, because scripts wait for these lines.
+
+    The line is lost if stderr has no reader.
+    """
     with suppress(OSError):
         print(f"nbdserver: {text}", file=sys.stderr, flush=True)
 
 
 @contextmanager
 def _saying_on(number: signal.Signals, text: Callable[[], str]) -> Iterator[None]:
-    """Answer a signal with a line, and ignore it afterwards."""
+    """Print `text()` on each signal `number` while in the context; ignore the signal afterwards."""
     loop = asyncio.get_running_loop()
-    # Not `add_signal_handler`: a loop that closes restores the default action, which is to die.
+    # Avoid `add_signal_handler`: closing the loop would restore the default action, which
+    # terminates the process.
     signal.signal(number, lambda *_: loop.call_soon_threadsafe(lambda: say(text())))
     try:
         yield
@@ -274,14 +280,14 @@ def _announce(
 
 
 def raise_descriptor_limit() -> None:
-    """As many as this process may have: what bounds clients are the limits, by their names."""
+    """Raise the soft RLIMIT_NOFILE to the hard limit, so that only `Limits` restricts clients."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def loop_runner() -> Callable[[Coroutine[Any, Any, None]], None]:
-    """uvloop's runner where it is installed, asyncio's otherwise."""
+    """Return `uvloop.run` if uvloop is installed, else `asyncio.run`."""
     try:
         import uvloop
     except ImportError:
@@ -290,7 +296,7 @@ def loop_runner() -> Callable[[Coroutine[Any, Any, None]], None]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command; returns the exit status."""
+    """Run the program and return its exit status."""
     signals.ignore(signals.HARMLESS)
     settings = parse_arguments(sys.argv[1:] if arguments is None else arguments)
     if settings is None:
@@ -299,7 +305,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         level=logging.DEBUG if settings.verbose else logging.WARNING,
         format="nbdserver: %(message)s",
     )
-    # A client's address and fault are logged by the package; the loop has nothing to add to it.
+    # This package already logs a client's address and error, so asyncio's debug output is noise.
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     raise_descriptor_limit()
     try:

@@ -1,7 +1,7 @@
-"""Listening sockets that were made by whoever started this process: systemd's socket activation.
+"""Socket activation: listening sockets inherited from the parent process.
 
-Owns the protocol of sd_listen_fds(3), which is three environment variables and descriptors from 3
-on. systemd, libnbd and nbdkit speak it.
+Implements the protocol of sd_listen_fds(3): three environment variables, and file descriptors
+numbered from 3. systemd, libnbd and nbdkit use it.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from typing import Final
 from nbdserver.errors import ListenError
 
 FIRST_DESCRIPTOR: Final = 3
-#: What a ListenError from here is about.
+#: The `address` of every ListenError that this module raises.
 INHERITED: Final = "the inherited sockets"
 FAMILIES: Final = frozenset((socket.AF_UNIX, socket.AF_INET, socket.AF_INET6))
-#: No process has more descriptors than that.
+#: The format of LISTEN_FDS. Nine digits exceed any real number of descriptors.
 COUNT: Final = re.compile("[0-9]{1,9}")
 _VARIABLES: Final = ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES")
 
 
 def inherited_sockets(environment: MutableMapping[str, str]) -> list[socket.socket]:
-    """The listening sockets that are meant for this process, none if there are none.
+    """Return the listening sockets that were passed to this process, if any.
 
-    The variables are removed, so that no child takes them for its own. Raises ListenError for what
-    cannot be served from.
+    Removes the variables from `environment`, so that no child process acts on them. Raises
+    ListenError if a descriptor is not a listening Unix, IPv4 or IPv6 stream socket.
     """
     pid, count = environment.get("LISTEN_PID", ""), environment.get("LISTEN_FDS", "")
     for name in _VARIABLES:

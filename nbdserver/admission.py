@@ -1,7 +1,8 @@
-"""Which clients may have an export: by where they come from, and by their certificate.
+"""Access control for exports, by the client's transport and TLS certificate.
 
-Pure. Owns the rule and its words; how a client proves who it is belongs to `tls.py`. A client on a
-Unix socket was admitted by the permissions of the socket's file, and is asked for nothing more.
+This module holds the rule and its error messages, and does no I/O. The TLS code authenticates the
+clients. A client on a Unix socket needs no certificate, because the permissions of the socket file
+have already admitted it.
 
 Spec: proto.md, "TLS support" (NOTLS, FORCEDTLS and SELECTIVETLS modes).
 """
@@ -16,26 +17,33 @@ from typing import Final
 from nbdserver.export import Refusal
 from nbdserver.protocol import Reply
 
-#: A client chooses its names, and they are told wherever it is: in logs, events and statuses.
+#: Certificate names are chosen by the client and appear in logs, events and status output, so their
+#: displayed length is limited.
 SHOWN_CHARACTERS_MAX: Final = 200
 
 
 class TlsMode(Enum):
-    """Whether clients may, or must, begin TLS."""
+    """Whether TLS is unavailable, optional or mandatory for clients."""
 
     OFF = "off"
     ALLOWED = "allowed"
     REQUIRED = "required"
 
     def towards(self, *, local: bool) -> TlsMode:
-        """The mode for clients of one socket: nobody can listen in on a Unix socket."""
+        """Return the mode that applies on one socket.
+
+        TLS is never required on a Unix socket (`local`), which cannot be eavesdropped on.
+        """
         return TlsMode.ALLOWED if local and self is TlsMode.REQUIRED else self
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What is known of a client. `names` are of its verified certificate: the alternative names, or
-    the common name of one that has none; empty if no certificate was asked for."""
+    """A client's transport and identity.
+
+    `names` holds the subject alternative names of the client's verified certificate, or its common
+    name if it has none. It is empty if the server requested no certificate.
+    """
 
     local: bool = False
     encrypted: bool = False
@@ -44,7 +52,7 @@ class Credentials:
 
     @property
     def shown(self) -> str:
-        """Who that is, for people, and never long; empty without a certificate."""
+        """The names, escaped and truncated for display; empty without a certificate."""
         names = ", ".join(ascii(name)[1:-1] for name in self.names)
         if len(names) <= SHOWN_CHARACTERS_MAX:
             return names
@@ -52,8 +60,10 @@ class Credentials:
 
 
 def refusal(client: Credentials, allowed: Collection[str]) -> Refusal | None:
-    """Why an export for the certificates of `allowed`, or for all if that is empty, is not for this
-    client; None if it is."""
+    """Return the reason to deny `client` an export, or None if access is granted.
+
+    `allowed` lists the certificate names that may use the export. If it is empty, every client may.
+    """
     if not allowed or client.local or not set(allowed).isdisjoint(client.names):
         return None
     if not client.encrypted:

@@ -1,7 +1,8 @@
-"""What is logged because of what clients do: bounded, so that nobody can fill a disk with lines.
+"""Rate-limited logging of client behaviour, so that clients cannot fill a disk with log lines.
 
-A burst is logged in full; beyond that a few lines a second, and how many were left out between.
-What is counted does not depend on it. Our own errors never go through here.
+A burst of up to `BURST_LINES` is logged in full. After that, `LINES_PER_S` lines a second are
+logged, with a count of the lines suppressed in between. The rate limit does not affect counters.
+The server's own errors are never logged through this module.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from typing import Final
 
 from nbdserver import logs
 
-#: Lines that may come at once, and how many a second after that.
+#: The token bucket: its size in lines, and its refill rate.
 BURST_LINES: Final = 500
 LINES_PER_S: Final = 5.0
 
 
 class ClientLog:
-    """Writes to `log` as far as its lines go. Used on one thread."""
+    """A token-bucket rate limiter in front of `log`. Not thread-safe."""
 
     def __init__(self, log: logging.Logger, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._log = log
@@ -29,11 +30,11 @@ class ClientLog:
         self._left_out = 0
 
     def warning(self, text: str, *values: object) -> None:
-        """A client did what it must not, or met a limit."""
+        """Log that a client violated the protocol or hit a limit."""
         self._write(logging.WARNING, text, values)
 
     def info(self, text: str, *values: object) -> None:
-        """A client did not get what it asked for."""
+        """Log that a client did not get what it asked for."""
         self._write(logging.INFO, text, values)
 
     def _write(self, level: int, text: str, values: tuple[object, ...]) -> None:

@@ -1,6 +1,6 @@
-"""The command line of `python -m nbdserver`: what may be said, and what it means.
+"""The command line of `python -m nbdserver`: its options, and their parsing into `Settings`.
 
-Pure but for what happens on a mistake: the process ends with status 2 and words that help.
+Parsing opens no files or sockets. On a usage error it prints advice and exits with status 2.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ SIGUSR2 and SIGPIPE change nothing.
 exit status: 0 stopped, 2 usage, 8 a file or an address cannot be used, 9 permission.
 """
 
-#: In the folder of --tls-certificates: of this server, its key, and of the clients' authority.
+#: The files in the --tls-certificates directory: the server's certificate, the server's key, and
+#: the CA certificate that verifies clients.
 CERTIFICATE_FILES: Final = ("server-cert.pem", "server-key.pem", "ca-cert.pem")
 
 
@@ -68,7 +69,7 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """What is said of TLS. `clients` are, by an export's name, the certificates that it is for."""
+    """The TLS settings. `clients` maps an export name to the certificate names that may use it."""
 
     mode: TlsMode = TlsMode.OFF
     files: TlsServerFiles | None = None
@@ -77,7 +78,7 @@ class Encryption:
 
 @dataclass(frozen=True, slots=True)
 class BlockSizes:
-    """What clients are told, and held to."""
+    """The block size constraints that the server advertises and enforces."""
 
     minimum_bytes: int = 1
     preferred_bytes: int = 4096
@@ -86,7 +87,7 @@ class BlockSizes:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What the command line says."""
+    """The parsed command line."""
 
     files: tuple[Served, ...]
     sockets: tuple[Path, ...]
@@ -100,16 +101,16 @@ class Settings:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """HOST:PORT, [IPV6]:PORT or HOST as (host, port); the host * is every address, given as "".
+    """Parse HOST:PORT, [IPV6]:PORT or HOST into (host, port). Raises ArgumentTypeError.
 
-    Raises ArgumentTypeError.
+    The host `*` means every address and is returned as "".
     """
     if text.isdecimal():
         raise argparse.ArgumentTypeError(
             f"{text} is no host; its port {text}, for this machine alone, is 127.0.0.1:{text}"
         )
     if text.count(":") > 1 and not text.startswith("["):
-        # ::1:8000 is an address, but its writer most likely meant a port.
+        # ::1:8000 is a valid address, but the user most likely meant port 8000 of ::1.
         before, _, last = text.rpartition(":")
         if _is_ipv6(text) and not (last.isdecimal() and _is_ipv6(before)):
             return text, NBD_DEFAULT_PORT
@@ -139,7 +140,7 @@ def _is_ipv6(text: str) -> bool:
 
 
 def parse_block_sizes(text: str) -> BlockSizes:
-    """MINIMUM[,PREFERRED[,MAXIMUM]] in bytes. Raises ArgumentTypeError with a sentence."""
+    """Parse MINIMUM[,PREFERRED[,MAXIMUM]], in bytes. Raises ArgumentTypeError."""
     parts = text.split(",")
     if len(parts) > 3 or not all(part.isdecimal() and int(part) for part in parts):
         raise argparse.ArgumentTypeError(
@@ -151,7 +152,7 @@ def parse_block_sizes(text: str) -> BlockSizes:
 
 
 def parse_file(text: str) -> tuple[str | None, Path]:
-    """[NAME=]FILE as (name, path). What has a slash before "=" is no name: ./a=b is a file."""
+    """Parse [NAME=]FILE into (name, path). A name cannot contain a slash, so ./a=b is a file."""
     name, equals, path = text.partition("=")
     if not equals or "/" in name:
         return None, Path(text)
@@ -159,7 +160,7 @@ def parse_file(text: str) -> tuple[str | None, Path]:
 
 
 def parse_limit(text: str) -> tuple[str, float]:
-    """NAME=VALUE. Raises ArgumentTypeError with the sentence to show."""
+    """Parse NAME=VALUE into (name, value). Raises ArgumentTypeError with a message for the user."""
     name, equals, value = text.partition("=")
     try:
         if not equals:
@@ -247,7 +248,7 @@ def _add_encryption(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_client(text: str) -> tuple[str | None, str]:
-    """[EXPORT=]NAME as (export, name)."""
+    """Parse [EXPORT=]NAME into (export, name)."""
     export, equals, name = text.rpartition("=")
     return (export if equals else None), name
 
@@ -255,7 +256,7 @@ def parse_client(text: str) -> tuple[str | None, str]:
 def _encryption(
     parser: argparse.ArgumentParser, parsed: argparse.Namespace, names: Sequence[str]
 ) -> Encryption:
-    """What is asked for. Exits with 2 on mistakes."""
+    """Validate the TLS options and return them. Exits with status 2 on a usage error."""
     mode = TlsMode(parsed.tls)
     given = [parsed.tls_cert, parsed.tls_key, parsed.tls_ca]
     if mode is TlsMode.OFF:
@@ -286,9 +287,10 @@ def _encryption(
 def parse_arguments(
     arguments: Sequence[str], environment: Mapping[str, str] = os.environ
 ) -> Settings | None:
-    """What is asked for; None if everything asked for has been printed. Exits with 2 on mistakes.
+    """Parse the command line. Exits with status 2 on a usage error.
 
-    `environment` is looked at for sockets that are inherited, which make others unnecessary.
+    Returns None after printing the table for `--limits`. If `environment` announces inherited
+    sockets (LISTEN_FDS), `--socket` and `--listen` are optional.
     """
     parser = _parser()
     parsed = parser.parse_args(arguments)

@@ -1,7 +1,7 @@
-"""Metadata contexts by name: which there are, which a client's queries mean. Pure.
+"""Matching of a client's metadata context queries against the available names. No I/O.
 
-`base:allocation` is the protocol's own. Everybody else's names begin with `x-`; here that is for
-whoever builds an export to choose. What a context says of a block is the backend's.
+The protocol defines `base:allocation`. Third-party names begin with `x-`, and the code that builds
+an export chooses them. The backend determines the status that a context reports for a block.
 
 Spec: proto.md, "Metadata querying", "NBD_OPT_LIST_META_CONTEXT", "NBD_OPT_SET_META_CONTEXT".
 """
@@ -14,10 +14,10 @@ BASE_ALLOCATION = "base:allocation"
 
 
 def listed(available: Sequence[str], queries: Sequence[str]) -> list[str]:
-    """The contexts that LIST answers: all without a query, else those that one of them means.
+    """Return the contexts for LIST_META_CONTEXT: those that match a query, or all without queries.
 
-    A query that ends with a colon ("base:", "x-repl:", "x-repl:out-of-sync:") means everything
-    below it. Unknown ones mean nothing.
+    A query that ends with a colon ("base:", "x-repl:", "x-repl:out-of-sync:") matches every name
+    with that prefix. Unknown queries are ignored.
     """
     if not queries:
         return list(available)
@@ -25,7 +25,7 @@ def listed(available: Sequence[str], queries: Sequence[str]) -> list[str]:
 
 
 def selected(available: Sequence[str], queries: Iterable[str]) -> list[str]:
-    """The contexts that SET selects: those named in full, each once, as `available` orders them."""
+    """Return the contexts for SET_META_CONTEXT: exact matches, once each, in `available` order."""
     asked = frozenset(queries)
     return [name for name in available if name in asked]
 

@@ -1,7 +1,7 @@
-"""What happened to clients, in numbers that only grow. Nothing here decides anything.
+"""Monotonic counters of client activity. They are only reported, and never affect behaviour.
 
-Connections add themselves when they end, so that counting costs nothing per request; who shows
-totals adds the living ones with `TransmissionCounters.with_living`.
+A connection is added to the totals when it ends, so the totals cost nothing per request. To include
+open connections, use `TransmissionCounters.with_living`.
 """
 
 from __future__ import annotations
@@ -19,55 +19,55 @@ if TYPE_CHECKING:
 
 
 def none_of(limits: Iterable[str]) -> dict[str, int]:
-    """A count for each of the limits, at 0."""
+    """Return a zeroed counter for each limit name."""
     return dict.fromkeys(limits, 0)
 
 
 @dataclass(slots=True)
 class HandshakeCounters:
-    """Negotiations since the start."""
+    """Counters of the handshakes since the server started."""
 
     accepted: int = 0
     agreed: int = 0
-    ended: int = 0  # left or were refused, by the rules
-    dropped: int = 0  # broke a rule
+    ended: int = 0  # disconnected or were refused, without a protocol violation
+    dropped: int = 0  # violated the protocol or exceeded a per-client limit
     timed_out: int = 0
-    over_limit: int = 0  # turned away because a limit was reached
-    tls_refused: int = 0  # asked for TLS and did not get through its handshake
-    encrypted: int = 0  # got through it, however it went on
-    tls_proxies_lost: int = 0  # processes that ended with their clients
-    # How often each limit was met, by its name.
+    over_limit: int = 0  # rejected because a server-wide limit was reached
+    tls_refused: int = 0  # requested TLS but failed the TLS handshake
+    encrypted: int = 0  # completed the TLS handshake, whatever happened afterwards
+    tls_proxies_lost: int = 0  # TLS proxy processes that died, disconnecting their clients
+    # How often each limit was hit, by limit name.
     limits: dict[str, int] = field(default_factory=lambda: none_of(IN_HANDSHAKE))
 
     def turned_away(self, limit: str) -> None:
-        """A client had to go, or to try again later, because of this limit of all clients."""
+        """Count a client that was closed or told to retry because of the server-wide `limit`."""
         self.over_limit += 1
         self.limits[limit] += 1
 
 
 class End(Enum):
-    """Why a connection in transmission ended; the value is the counter's name."""
+    """Why a connection in the transmission phase ended. The value is the counter's name."""
 
-    FINISHED = "finished"  # said goodbye or half-closed, and got every answer
-    HUNG_UP = "hung_up"  # the socket broke
-    VIOLATION = "violations"  # sent bytes that cannot be followed
-    STALLED = "stalled"  # held what others need and did not go on
-    IDLE = "idle"  # asked nothing for longer than allowed
-    FILE_FAILED = "file_failures"  # data that was promised could not be read
-    ABANDONED = "abandoned"  # closed by us: the export is not served any more
-    BUG = "bugs"  # our own error; this client paid for it
+    FINISHED = "finished"  # sent NBD_CMD_DISC or half-closed, and got every reply
+    HUNG_UP = "hung_up"  # a send or receive failed
+    VIOLATION = "violations"  # sent data that cannot be parsed as requests
+    STALLED = "stalled"  # held shared buffer memory without making progress
+    IDLE = "idle"  # sent no request for `idle_s`
+    FILE_FAILED = "file_failures"  # the file could not be read after the reply had begun
+    ABANDONED = "abandoned"  # closed by the server, e.g. the export is no longer served
+    BUG = "bugs"  # closed because of a bug in the server
 
 
 @dataclass(slots=True)
 class TransmissionCounters:
-    """Transmission since the start: work done, and how connections ended."""
+    """Counters of the transmission phase since the start: work done, and how connections ended."""
 
     connections: int = 0
     requests: int = 0
     errors: int = 0
     bytes_read: int = 0
     bytes_written: int = 0
-    limit_waits: int = 0  # turns after which a client was not read because of its limits
+    limit_waits: int = 0  # how often a limit paused reading from a client
     finished: int = 0
     hung_up: int = 0
     violations: int = 0
@@ -76,7 +76,7 @@ class TransmissionCounters:
     file_failures: int = 0
     abandoned: int = 0
     bugs: int = 0
-    # How often each limit was met, by its name; of those that were waited for, how many waits.
+    # How often each limit was hit, by limit name. A limit that pauses reading counts each pause.
     limits: dict[str, int] = field(default_factory=lambda: none_of(IN_TRANSMISSION))
 
     def ended(self, connection: Connection, end: End) -> None:
@@ -85,7 +85,7 @@ class TransmissionCounters:
         setattr(self, end.value, getattr(self, end.value) + 1)
 
     def with_living(self, connections: Iterable[Connection]) -> TransmissionCounters:
-        """These totals and what the given connections, which have not ended, did so far."""
+        """Return a copy of the totals that also includes the given open connections."""
         total = dataclasses.replace(self)
         for connection in connections:
             total._add(connection)

@@ -1,11 +1,15 @@
-"""Who has to go when more clients are in their handshake than may be.
+"""Handshake slots: the choice of which client to evict when all slots are taken.
 
-Pure: decides, closes nothing. Clients are grouped by where they come from: an address, of IPv6 the
-network of 64 bits that one machine has for itself, of a Unix socket the process. Whoever comes from
-where most of them come from makes way, the oldest first: so silent handshakes keep nobody from
-elsewhere out, and a flood costs the flood's own. A newcomer whose origin is itself among those that
-have most takes no place in the first `SHELTER_S` of a handshake, in which an honest client is
-through; one that is older was left lying.
+This module only decides; the caller closes the connection. Clients are grouped by origin: the IPv4
+address, the IPv6 /64 (which one machine can have to itself), or the process for a Unix socket.
+
+When all slots are taken, evict the oldest client of the origin that holds the most slots. Silent
+handshakes then cannot lock out other origins, and a flood from one origin evicts only its own
+connections.
+
+There is one exception. If the newcomer's origin is among those with the most slots, and the client
+to evict is younger than `SHELTER_S`, the newcomer is rejected instead. A well-behaved client
+finishes its handshake in that time, so an older handshake is presumed abandoned.
 """
 
 from __future__ import annotations
@@ -13,18 +17,19 @@ from __future__ import annotations
 import ipaddress
 from typing import Final, Generic, TypeVar
 
-#: For a handshake that goes on to end in; a slow one has longer, as long as nobody needs its place.
+#: The time in which a normal handshake completes. A slower one may continue until its slot is
+#: needed.
 SHELTER_S: Final = 1.0
 
 Member = TypeVar("Member")
 
 
 class Crowd(Generic[Member]):
-    """The members in their handshake; no more than `limit`, but for those who came back."""
+    """The clients that hold a handshake slot: at most `limit`, unless `come_back` added more."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        #: By origin: members and when they came. No origin is without members.
+        #: Maps each origin to its members and their arrival times. Empty origins are removed.
         self._origins: dict[str, dict[Member, float]] = {}
         self._origin_of: dict[Member, str] = {}
 
@@ -32,7 +37,7 @@ class Crowd(Generic[Member]):
         return len(self._origin_of)
 
     def enter(self, member: Member, origin: str, now_s: float) -> Member | None:
-        """Take in a newcomer; who has to go for that, which may be the newcomer, or nobody."""
+        """Add a new client. Return the client to evict, which may be the new one, or None."""
         self.come_back(member, origin, now_s)
         if len(self) <= self._limit:
             return None
@@ -46,14 +51,14 @@ class Crowd(Generic[Member]):
         return goes
 
     def come_back(self, member: Member, origin: str, now_s: float) -> None:
-        """Take in one who is not to be turned away, whatever the number, if it is not in yet."""
+        """Give `member` a slot regardless of the limit, unless it already has one."""
         if member in self._origin_of:
             return
         self._origins.setdefault(origin, {})[member] = now_s
         self._origin_of[member] = origin
 
     def leave(self, member: Member) -> None:
-        """It is not in its handshake any more. Nothing happens for one who was not."""
+        """Free the slot of `member`, if it has one."""
         origin = self._origin_of.pop(member, None)
         if origin is None:
             return
@@ -68,7 +73,7 @@ def _came_s(one: tuple[Member, float]) -> float:
 
 
 def origin_of(host: str) -> str:
-    """The group of a client's numeric address; any other text is a group of its own."""
+    """Return the origin of a numeric IP address. Any other text is its own origin."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

@@ -1,21 +1,21 @@
-"""The two error families of the NBD edge.
+"""The exceptions of the NBD server, in two main families.
 
-A `ClientError` is the client's fault: it ends that connection, is logged once and touches nobody
-else. A `LocalError` is ours: it is never swallowed. Neither is ever raised to express that a
-connection simply ended.
+A `ClientError` is the client's fault. It closes that connection, is logged once and affects no
+other client. A `LocalError` is a bug in the server and is never swallowed. Neither is raised for a
+connection that simply ended.
 """
 
 
 class ClientError(Exception):
-    """The client broke a rule; the text says which, and the connection must be dropped."""
+    """The client broke the rule that the message names. Its connection must be closed."""
 
 
 class HandshakeViolation(ClientError):
-    """Bytes before transmission that no conforming client sends, or too many of them."""
+    """The client sent invalid or too much data during the handshake."""
 
 
 class HandshakeLimit(HandshakeViolation):
-    """A violation that is one only because of a limit; `limit` is its name."""
+    """An otherwise valid handshake exceeded the limit named `limit`."""
 
     def __init__(self, limit: str, text: str) -> None:
         super().__init__(text)
@@ -23,19 +23,19 @@ class HandshakeLimit(HandshakeViolation):
 
 
 class TransmissionViolation(ClientError):
-    """Bytes after the handshake from which the stream cannot be followed any further."""
+    """The client sent data after the handshake that makes the rest of the stream unparsable."""
 
 
 class ClientStalled(ClientError):
-    """The client did not send or take the next bytes within the time allowed for it."""
+    """The client did not send or read the next bytes within the timeout."""
 
 
 class LocalError(Exception):
-    """This program broke its own rule, for example a request that was answered twice."""
+    """The server violated one of its own invariants, for example by replying twice to a request."""
 
 
 class ListenError(OSError):
-    """An address cannot be listened on. `address` is printable; the text says why."""
+    """The server cannot listen on an address. `address` is printable, and `why` is the reason."""
 
     def __init__(self, address: str, why: str) -> None:
         super().__init__(f"cannot listen on {address}: {why}")

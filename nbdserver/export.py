@@ -1,8 +1,8 @@
-"""What an export is, and what stands behind it.
+"""The description of an export, and the interface to its storage.
 
-`ExportInfo` is what a client is told, `Refusal` why it is told nothing, `Backend` what carries
-out its requests. The promises in `ExportInfo` are the server's word: whoever builds one must be
-able to keep them, `can_multi_conn` above all.
+`ExportInfo` is what the server advertises to a client, `Refusal` is the reason to deny a client an
+export, and `Backend` executes requests. Clients rely on the guarantees in `ExportInfo`, so the code
+that builds one must make sure that its backend meets them, especially `can_multi_conn`.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ WRITERS: tuple[Writers, ...] = get_args(Writers)
 
 @dataclass(frozen=True, slots=True)
 class ExportInfo:
-    """One export as a client sees it. Raises ValueError for what the protocol cannot express.
+    """One export as a client sees it. Raises ValueError for values the protocol cannot express.
 
-    `can_multi_conn` promises that a FLUSH on one connection covers the writes answered on every
-    other, and that all connections see one another's answered writes. `can_fast_zero` promises
-    that a WRITE_ZEROES with FAST_ZERO is quick or changes nothing. `contexts` are the names of the
-    metadata contexts that BLOCK_STATUS can answer.
+    `can_multi_conn` guarantees that a FLUSH on one connection covers the writes acknowledged on all
+    connections, and that every connection sees those writes. `can_fast_zero` guarantees that a
+    WRITE_ZEROES with FAST_ZERO is either fast or changes nothing. `contexts` names the metadata
+    contexts that BLOCK_STATUS supports.
 
-    With `writers="one"` the newest connection that writes evicts the previous writer, and
-    multi-conn is not advertised. `Succession` enforces that (`write_barrier.py`).
+    With `writers="one"`, the newest connection that writes evicts the previous writer, and
+    multi-conn is not advertised. `Succession` enforces that through its `WriteBarrier`.
     """
 
     name: str
@@ -84,7 +84,7 @@ class ExportInfo:
 
     @property
     def transmission_flags(self) -> int:
-        """What the export can do; `Terms.transmission_flags` adds what the client negotiated."""
+        """The export's capability flags. `Terms.transmission_flags` adds the negotiated ones."""
         flags = NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA | NBD_FLAG_SEND_CACHE
         if self.read_only:
             flags |= NBD_FLAG_READ_ONLY
@@ -99,25 +99,30 @@ class ExportInfo:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why a client does not get an export: an error reply (`Reply.ERR_*`) and a sentence."""
+    """The reason to deny a client an export: an option error (`Reply.ERR_*`) and a message."""
 
     option_error: Reply
     message: str
 
 
 class Backend(Protocol):
-    """What carries out requests. Every method is called on the loop's thread and must not block.
+    """The executor of requests. Its methods run on the event loop thread and must not block.
 
-    The requests of one call arrived in this order; the backend may finish them in any order, now
-    or later, by exactly one answer each: `connection.reply`, `reply_sparse` for a READ that met
-    holes, `reply_status` for a BLOCK_STATUS. It calls `connection.send_replies()` once after each
-    batch of answers. All requests are legal for the export and for what was negotiated: in range,
-    writable, aligned to the minimum block, never empty (but FLUSH is always 0+0). A payload is
-    valid until the answer, or longer between `request.chunk.retain()` and `release()`.
+    `submit` gets requests in the order of their arrival. The backend may complete them in any
+    order, during the call or later. It must reply exactly once to each: with `connection.reply`,
+    with `reply_sparse` for a READ that contains holes, or with `reply_status` for a BLOCK_STATUS.
+    After each batch of replies it must call `connection.send_replies()` once.
+
+    Every request is already validated against the export and the negotiated options. It is in
+    range, aligned to the minimum block size and not empty, and it writes only to a writable export.
+    A FLUSH always has offset 0 and length 0.
+
+    A payload is valid until the reply. To keep it longer, call `request.chunk.retain()`, and later
+    `release()`.
     """
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
-        """Take over `requests`. They must be finished even if the connection dies meanwhile."""
+        """Accept `requests`. The backend must complete them even if the connection closes first."""
 
     def disconnected(self, connection: Connection) -> None:
-        """`connection` is closed: called once, whether or not requests are still in flight."""
+        """Handle the close of `connection`. Called once, even if requests are still in flight."""
