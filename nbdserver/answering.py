@@ -1,8 +1,9 @@
-"""The answering half of a connection: what a backend calls, and what is in flight until it does.
+"""The reply side of a connection: the methods that a backend calls to complete requests.
 
-Owns the counts of requests and bytes in flight and of limits that were met, and this client's
-charge on the shared budget. A request is answered exactly once, on the connection it came from; an
-answer after the end goes nowhere but is counted, and the last one makes the connection idle.
+It tracks the requests and bytes in flight, how often limits were hit, and this client's charge on
+the shared `ByteBudget`. Each request gets exactly one reply, on the connection that it came from. A
+reply on a closed connection is discarded but still completes its request. The last such reply makes
+the connection idle.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from nbdserver.requests import Request
 
 
 class AnsweringHalf(ClientSocket):
-    """Base of `Connection`."""
+    """The base class of `Connection` that queues replies and accounts for requests in flight."""
 
     __slots__ = (
         "_budget",
@@ -62,30 +63,35 @@ class AnsweringHalf(ClientSocket):
 
     @property
     def closed(self) -> bool:
-        """Whether its socket is closed; requests may still be in flight."""
+        """Whether the socket is closed. Requests may still be in flight."""
         return self._closed
 
     def is_being_heard(self, quiet_s: float) -> bool:
-        """Whether more of a TCP client may be on its way, and its end right behind that: something
-        of it is here and not read, or came less than `quiet_s` ago."""
+        """Return whether more data from a TCP client may be in transit, with a FIN behind it.
+
+        That is possible if the socket has unread data, or if data arrived less than `quiet_s` ago.
+        Returns False if a disconnect would be seen at once anyway (`_shows_its_end`).
+        """
         if self._shows_its_end() or not self._is_tcp():
             return False
         if self._unread_share() > 0:
             return True
-        # What came last of one that has asked for nothing yet is its handshake.
+        # If the client has sent no request yet, its latest data was only the handshake.
         asked = self.bytes_received > 0 or self._is_readable()
         return asked and self.tcp_progress().silent_s < quiet_s
 
     @property
     def may_hide_its_end(self) -> bool:
-        """Whether the client may have left, and cannot show it before more of it is read: what it
-        sent before has closed the window."""
-        # Linux closes none before half of the room is used, and with the long segments of a
-        # loopback soon after that.
+        """Whether a closed receive window may be holding back the client's FIN.
+
+        If so, the server cannot see a disconnect until it has read more of the client's data.
+        """
+        # Linux never closes the window before half of the receive buffer is used. With the large
+        # segments of a loopback interface, it does so soon after that.
         return not self._shows_its_end() and self._unread_share() > 0.5
 
     def _shows_its_end(self) -> bool:
-        """Whether it is known at once when the client leaves, or that it has left."""
+        """Return whether the connection is closed, or a disconnect would be seen at once."""
         return self._closed or self._is_owed_answers()
 
     def reply(
@@ -97,12 +103,16 @@ class AnsweringHalf(ClientSocket):
         text: str = "",
         at: int | None = None,
     ) -> None:
-        """Queue the one answer to `request` and give up its hold on its chunk.
+        """Queue the reply to `request` and release the request's reference to its chunk.
 
-        `error` is a Linux errno; `text` says why and `at` is the first byte at fault, both told to
-        clients that can be told. `data` is what a READ asked for, `request.length` bytes in one
-        piece or several; it must stay unchanged until it is sent. If it lies in a chunk, `hold`
-        is released then. Raises LocalError for an answered request or data of another length.
+        `error` is a Linux errno, `text` explains it, and `at` is the offset of the first failed
+        byte. `text` and `at` are sent only if the negotiated reply format has room for them.
+
+        `data` is the result of a READ: `request.length` bytes, in one buffer or several. The caller
+        must not change it until it is sent. If it lies in a chunk, pass that as `hold`; the chunk
+        is released once the data is sent.
+
+        Raises LocalError if the request already has a reply or `data` has the wrong length.
         """
         if request.connection is not self:
             raise LocalError("a request was answered twice, or on another connection")
@@ -122,13 +132,18 @@ class AnsweringHalf(ClientSocket):
             self._done(request)
 
     def sends_at_once(self, length: int) -> bool:
-        """Whether a reply of so many bytes is likely to be with the socket at the end of this turn;
-        what it does not take costs the turn a copy."""
+        """Return whether the socket is likely to accept a reply of `length` bytes in this turn.
+
+        File data that the socket does not accept has to be copied into a buffer in the same turn.
+        """
         return not self._writing and self._replies.unsent_bytes + length <= FILE_DATA_TURN_BYTES_MAX
 
     def reply_file(self, request: Request, data: FileData) -> None:
-        """As `reply` with data, which lies in a file and in the page cache. Only for a connection
-        that sends at once, and `send_replies` has to follow before anything is waited for."""
+        """Queue the reply to a READ whose data is sent straight from the page cache.
+
+        Call this only if `sends_at_once` is true, and call `send_replies` before waiting for
+        anything. Otherwise it behaves like `reply`.
+        """
         if request.connection is not self or self._writing:
             raise LocalError("a request was answered twice, or on another connection, or too early")
         try:
@@ -138,8 +153,12 @@ class AnsweringHalf(ClientSocket):
             self._done(request)
 
     def reply_done(self, requests: Sequence[Request], first: int = 0) -> int:
-        """Queue the success of requests that bring nothing back, for as many from `first` on as
-        are of this connection; return the index behind them. LocalError if that is none."""
+        """Queue success replies without data, starting at `requests[first]`.
+
+        Stops at the first request of another connection and returns its index, or `len(requests)`
+        if there is none. Raises LocalError unless `requests[first]` is in flight on this
+        connection.
+        """
         if requests[first].connection is not self:
             raise LocalError("a request was answered twice, or on another connection")
         replies, closed = self._replies, self._closed
@@ -155,7 +174,11 @@ class AnsweringHalf(ClientSocket):
     def reply_sparse(
         self, request: Request, parts: Sequence[Part], hold: Chunk | None = None
     ) -> None:
-        """As `reply` with data, for a READ that met holes: data, and lengths of holes, in order."""
+        """Queue the reply to a READ whose range contains holes.
+
+        `parts` lists, in order, a buffer for each data extent and a length for each hole. Otherwise
+        it behaves like `reply`.
+        """
         if request.connection is not self:
             raise LocalError("a request was answered twice, or on another connection")
         try:
@@ -167,8 +190,11 @@ class AnsweringHalf(ClientSocket):
             self._done(request)
 
     def reply_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
-        """Queue the answer to a BLOCK_STATUS: for every context that it asks about, by id, the
-        (length, status) of consecutive ranges from the request's offset on."""
+        """Queue the reply to a BLOCK_STATUS.
+
+        `statuses` maps the id of each requested context to (length, status) pairs for consecutive
+        ranges, starting at the request's offset.
+        """
         if request.connection is not self:
             raise LocalError("a request was answered twice, or on another connection")
         try:
@@ -178,7 +204,7 @@ class AnsweringHalf(ClientSocket):
             self._done(request)
 
     def _done(self, request: Request) -> None:
-        """The request is answered, or will never be."""
+        """Take `request` out of flight, because it has its reply or will never get one."""
         request.connection = None
         self.requests_in_flight -= 1
         chunk = request.chunk
@@ -192,7 +218,7 @@ class AnsweringHalf(ClientSocket):
             self._idle()
 
     def _recharge(self) -> None:
-        """Tell the shared budget what this client's reads and unsent replies hold now."""
+        """Update this client's charge on the shared budget: READs in flight plus unsent replies."""
         held = self._read_bytes_in_flight + self._replies.unsent_bytes
         change = held - self._charged_bytes
         self._charged_bytes = held
@@ -202,7 +228,7 @@ class AnsweringHalf(ClientSocket):
             self._budget.give(-change)
 
     def _waits(self, limit: str) -> None:
-        """The client is not read because of the limit of that name."""
+        """Count that reading from the client is paused by the limit named `limit`."""
         self.limit_waits += 1
         self._met(limit)
 
@@ -212,4 +238,4 @@ class AnsweringHalf(ClientSocket):
 
     @abstractmethod
     def _idle(self) -> None:
-        """The connection is closed and its last request is done."""
+        """Handle the moment when the connection is closed and no request is in flight any more."""

@@ -1,12 +1,14 @@
-"""Receive buffers that are filled by the kernel and given back by reference count.
+"""Reference-counted receive buffers that the kernel fills directly.
 
-A `Chunk` is one contiguous buffer that many requests share: their payloads are slices of it. Its
-pool gets it back when the last holder releases it. A `ByteBudget` bounds what all pools and all
-unanswered reads of a process may hold together.
+A `Chunk` is one contiguous buffer shared by many requests, whose payloads are slices of it. It
+returns to its `ChunkPool` when the last holder releases it. A `ByteBudget` limits the total memory
+of all pools and all READs in flight in a process.
 
-Chunks are anonymous mappings and not bytearrays: the kernel backs a page only when a byte arrives
-in it, so that a client which announces 32 MiB and sends nothing costs an address range and no
-memory. Everything here belongs to the loop's thread; nothing is locked.
+Chunks are anonymous mappings rather than bytearrays, so the kernel allocates a page only when data
+arrives in it. A client that announces 32 MiB and sends nothing therefore costs address space but no
+memory.
+
+There is no locking: use these classes only on the event loop thread.
 """
 
 from __future__ import annotations
@@ -18,16 +20,17 @@ from typing import Final
 from nbdserver.errors import LocalError
 from nbdserver.protocol import PAYLOAD_BYTES_MAX, REQUEST_BYTES
 
-# One payload of 1 MiB and the headers around it fit, so that a stream of such writes, which is
-# what kernels and copy tools send, needs no larger chunk.
+# Fits a 1 MiB payload and the headers around it. Kernels and copy tools send streams of such
+# writes, which then need no larger chunk.
 CHUNK_BYTES: Final = (1 << 20) + 4096
 CHUNK_BYTES_MAX = PAYLOAD_BYTES_MAX + REQUEST_BYTES + 4096
-#: What counts as going on while others wait for bytes.
+#: While other clients wait for the budget, a client must transfer this much to count as
+#: progressing.
 CONTENDED_STEP_BYTES = 1 << 20
 
 
 class Chunk:
-    """A buffer with a count of holders. `view` is writable and spans `capacity` bytes."""
+    """A buffer with a reference count, `holders`. `view` is writable and spans `capacity` bytes."""
 
     __slots__ = ("_pool", "capacity", "charged_bytes", "holders", "view")
 
@@ -40,11 +43,11 @@ class Chunk:
         self.view = memoryview(mapping)
 
     def retain(self) -> None:
-        """Keep the bytes as they are until one more `release()`."""
+        """Add a reference, which keeps the contents intact until the matching `release()`."""
         self.holders += 1
 
     def release(self) -> None:
-        """Give up one hold; the last one sends the chunk back to its pool."""
+        """Drop a reference. Dropping the last one returns the chunk to its pool."""
         holders = self.holders - 1
         self.holders = holders
         if holders <= 0:
@@ -52,16 +55,17 @@ class Chunk:
                 raise LocalError("a chunk was released more often than retained")
             self._pool.take_back(self)
         if holders <= 1 and self._pool.budget.contended:
-            # The last hold may be its reader's, who keeps it only for what comes next; or its
-            # reader can exchange another one now.
+            # Other clients wait for the budget, and memory may have become reclaimable. The
+            # remaining reference may be the reader's, kept only for future requests. Or the reader
+            # may now be able to exchange another chunk (`ChunkPool.exchange`).
             self._pool.drop_unused()
 
 
 class ByteBudget:
-    """Bytes that connections may hold together; who finds it spent waits for its turn.
+    """A memory limit shared by all connections, with a FIFO queue of waiting clients.
 
-    Clients are known by their pools. While somebody waits nobody who came later gets anything: a
-    few clients that always want more would else leave nothing for one large request, for ever.
+    A client is identified by its `ChunkPool`. While clients wait, only the first in the queue can
+    reserve bytes. Otherwise a few busy clients could starve one large request forever.
     """
 
     __slots__ = ("_pools", "_waiting", "limit_bytes", "used_bytes")
@@ -69,31 +73,37 @@ class ByteBudget:
     def __init__(self, limit_bytes: int = 512 << 20) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
-        #: What has them try again, oldest first.
+        #: The retry callback of each waiting client, oldest first.
         self._waiting: dict[ChunkPool, Callable[[], None]] = {}
         self._pools: set[ChunkPool] = set()
 
     @property
     def contended(self) -> bool:
-        """True while somebody waits, so that nobody should keep what he does not use."""
+        """Whether a client is waiting. If so, pools must not keep unused buffers."""
         return bool(self._waiting)
 
     def steps(self, moved_bytes: int) -> int:
-        """How far a client has come with what it holds: every byte counts, but while others wait
-        only whole steps, or a byte now and then would hold what they need for ever."""
+        """Convert a client's transferred bytes into a progress value for stall detection.
+
+        Normally every byte counts. While other clients wait, only whole `CONTENDED_STEP_BYTES`
+        count. Otherwise a client could keep its buffers forever by trickling single bytes.
+        """
         return moved_bytes // CONTENDED_STEP_BYTES if self.contended else moved_bytes
 
     def free_bytes(self, pool: ChunkPool) -> int:
-        """What the client of `pool` may take; below zero once more was promised than there is."""
+        """Return how many bytes the client of `pool` may reserve.
+
+        The result is 0 if another client is first in the queue. It can be negative after `force`.
+        """
         if self._waiting and next(iter(self._waiting)) is not pool:
             return 0
         return self.limit_bytes - self.used_bytes
 
     def take(self, count_bytes: int, pool: ChunkPool) -> bool:
-        """Reserve `count_bytes`; False, and nothing reserved, if they are not to be had."""
+        """Reserve `count_bytes`. If they are not available, reserve nothing and return False."""
         if count_bytes > self.free_bytes(pool):
             if self._waiting:
-                # Nobody has anything to collect.
+                # Pools keep no unused buffers while a client waits, so there is nothing to reclaim.
                 return False
             self._collect()
             if count_bytes > self.free_bytes(pool):
@@ -102,25 +112,28 @@ class ByteBudget:
         return True
 
     def force(self, count_bytes: int) -> None:
-        """Reserve what is already promised, above the limit if need be."""
+        """Reserve bytes that are already committed, even if that exceeds the limit."""
         self.used_bytes += count_bytes
 
     def give(self, count_bytes: int) -> None:
-        """Return `count_bytes` and let whoever has waited longest try again."""
+        """Release `count_bytes` and let the first client in the queue retry."""
         self.used_bytes -= count_bytes
         self._call_next()
 
     def wait(self, pool: ChunkPool, try_again: Callable[[], None]) -> None:
-        """Call `try_again` each time that something was given back and it is this client's turn,
-        until `served`: now, if anybody has what he does not use. A client that does nothing would
-        keep that for ever."""
+        """Queue the client of `pool` until `served` is called for it.
+
+        While the client is first in the queue, `try_again` is called each time bytes are released.
+        That can happen during this call: the first waiter makes all pools free their unused
+        buffers, which an idle client would otherwise keep forever.
+        """
         if pool not in self._waiting:
             self._waiting[pool] = try_again
             if len(self._waiting) == 1:
                 self._collect()
 
     def served(self, pool: ChunkPool) -> None:
-        """The client of `pool` waits no longer, so it is the next one's turn."""
+        """Remove the client of `pool` from the queue and let the next one retry."""
         if self._waiting.pop(pool, None) is not None:
             self._call_next()
 
@@ -133,20 +146,21 @@ class ByteBudget:
             pool.drop_unused()
 
     def join(self, pool: ChunkPool) -> None:
-        """From now on `pool` is asked for what it does not use when bytes run short."""
+        """Register `pool`, so that its unused buffers are reclaimed when the budget runs short."""
         self._pools.add(pool)
 
     def leave(self, pool: ChunkPool) -> None:
-        """`pool` has nothing to give any more, and waits for nothing."""
+        """Unregister `pool` and remove its client from the queue."""
         self._pools.discard(pool)
         self.served(pool)
 
 
 class ChunkPool:
-    """The chunks of one connection: a few spare ones, and a bound on what is out.
+    """The chunks of one connection: a few spares, and a limit on the bytes in use.
 
-    One `CHUNK_BYTES` of what a pool holds is outside the shared budget, so that every connection
-    can always receive requests of up to 1 MiB, one after another, whatever the others hold.
+    Each pool has an allowance of `CHUNK_BYTES` that is not charged to the shared budget. Every
+    connection can therefore receive requests of up to 1 MiB, one at a time, however much the other
+    connections hold.
     """
 
     __slots__ = (
@@ -169,9 +183,9 @@ class ChunkPool:
         self.spare_bytes_max = spare_bytes_max
         self.out_bytes = 0
         self.on_return: Callable[[], None] | None = None
-        #: Has the reader release the chunk that it receives into, if nothing is in that.
+        #: Asks the reader to release its current receive chunk if that is unused.
         self.on_shortage: Callable[[], None] | None = None
-        #: The limit by whose name the last `take` that failed did.
+        #: The name of the limit that caused the most recent failure of `take`.
         self.short_of = ""
         self._spares: list[Chunk] = []
         self._spare_bytes = 0
@@ -180,15 +194,15 @@ class ChunkPool:
         budget.join(self)
 
     def take(self, capacity: int = CHUNK_BYTES) -> Chunk | None:
-        """A chunk of at least `capacity` bytes with one holder, or None while limits forbid it.
+        """Return a chunk of at least `capacity` bytes with one holder, or None if a limit is hit.
 
-        Raises OSError if the system has no memory for it, and LocalError above `CHUNK_BYTES_MAX`: a
-        length from a client must be bounded before.
+        Raises OSError if the system is out of memory. Raises LocalError if `capacity` exceeds
+        `CHUNK_BYTES_MAX`, so the caller must first check any length that comes from a client.
         """
         if capacity > CHUNK_BYTES_MAX:
             raise LocalError(f"asked for a chunk of {capacity} bytes")
         capacity = max(capacity, CHUNK_BYTES)
-        # The one that came back last first: it is the likeliest to lie in the processor's cache.
+        # Try the most recently returned spare first: it is the most likely to be in the CPU cache.
         for index in range(len(self._spares) - 1, -1, -1):
             spare = self._spares[index]
             if spare.capacity >= capacity:
@@ -210,7 +224,8 @@ class ChunkPool:
             if not came_back:
                 self.short_of = "total_bytes"
                 return None
-            # A spare of its own was dropped for this, and with the allowance back less is needed.
+            # `budget.take` freed a chunk of this pool that held the allowance. Retry, because the
+            # charge is smaller with the allowance.
         try:
             chunk = Chunk(self, capacity, charged)
         except OSError:
@@ -221,15 +236,19 @@ class ChunkPool:
         return chunk
 
     def exchange(self, chunk: Chunk) -> Chunk | None:
-        """A chunk that costs nothing in place of a larger one, for its only holder, who gives that
-        up with this; None, and nothing is changed, while the allowance is in use elsewhere, or if
-        the system has no memory."""
+        """Replace `chunk`, which is charged to the budget, with one that the allowance covers.
+
+        The caller must be the only holder of `chunk`. On success it has given `chunk` up and must
+        not release it. Returns None and changes nothing if another chunk uses the allowance or the
+        system is out of memory.
+        """
         if self._allowance_bytes + chunk.capacity - chunk.charged_bytes < CHUNK_BYTES:
             return None
         try:
             fresh = Chunk(self, CHUNK_BYTES, 0)
         except OSError:
-            # Another client is the one that asks for bytes now, and it would end with that.
+            # This runs on behalf of another client that needs memory. Raising would close that
+            # client's connection.
             return None
         self._allowance_bytes = 0
         self.out_bytes += CHUNK_BYTES - chunk.capacity
@@ -237,7 +256,7 @@ class ChunkPool:
         return fresh
 
     def take_back(self, chunk: Chunk) -> None:
-        """Called by the last release of a chunk."""
+        """Keep `chunk` as a spare or free it. `Chunk.release` calls this for the last reference."""
         self.out_bytes -= chunk.capacity
         if self._closed or self.budget.contended or chunk.capacity > self.spare_bytes_max:
             self._uncharge(chunk)
@@ -245,7 +264,7 @@ class ChunkPool:
             self._spares.append(chunk)
             self._spare_bytes += chunk.capacity
             while self._spare_bytes > self.spare_bytes_max:
-                # The oldest goes: the newest has the size that this client needs now.
+                # Free the oldest spare: the newest has the size that the client currently needs.
                 oldest = self._spares.pop(0)
                 self._spare_bytes -= oldest.capacity
                 self._uncharge(oldest)
@@ -253,9 +272,10 @@ class ChunkPool:
             self.on_return()
 
     def drop_unused(self) -> None:
-        """Free what nobody uses."""
-        # One of them may hold the allowance, for which the reader can exchange its own chunk; and
-        # the reader's may become a spare.
+        """Free the spares, and the reader's chunk if it is unused."""
+        # Drop the spares twice. Before `on_shortage`, a spare may hold the allowance that the
+        # reader needs to exchange its chunk. Afterwards, the reader's chunk may have become a
+        # spare.
         self._drop_spares()
         if self.on_shortage is not None:
             self.on_shortage()
@@ -268,7 +288,7 @@ class ChunkPool:
             self._uncharge(chunk)
 
     def close(self) -> None:
-        """The connection is gone: chunks still held are freed when they come back."""
+        """Close the pool with its connection. Chunks still in use are freed when they return."""
         self._closed = True
         self.on_return = self.on_shortage = None
         self.drop_unused()

@@ -1,11 +1,12 @@
-"""Replies in chunks: holes told apart, statuses, errors with a text and the byte at fault.
+"""Structured and extended replies, which can carry holes, block status and detailed errors.
 
-Batched exactly as simple ones: a chunk is one header and the backend's own buffer, and a turn's
-chunks go out in one call. A READ is answered when all of it is known, so its last content chunk is
-the last of the reply, and no error can follow data that was promised.
+They are batched like simple replies: a data chunk is a header plus the backend's own buffer, and
+all chunks of a turn are sent in one system call. A READ's reply is queued only when its whole
+result is known. Its last content chunk therefore ends the reply, and no error chunk can follow
+data.
 
-Spec: proto.md, "Structured reply chunk message", "Structured reply types"; its branch
-extension-ext-header for the headers with 64-bit lengths.
+Spec: proto.md, "Structured reply chunk message", "Structured reply types". The headers with 64-bit
+lengths are in its branch extension-ext-header.
 """
 
 from __future__ import annotations
@@ -43,15 +44,18 @@ from nbdserver.protocol import (
 from nbdserver.replies import Data, Extents, Part, ReplyQueue, wire_error, with_zeroes
 from nbdserver.requests import Request
 
-#: More descriptors than this no chunk may have ("SHOULD NOT send more than 2^20").
+#: The most descriptors in one chunk (proto.md: "SHOULD NOT send more than 2^20").
 DESCRIPTORS_MAX: Final = 1 << 20
 _OFFSET_BYTES: Final = U64.size
 _DATA_CHUNK: Final = Struct(STRUCTURED_CHUNK.format + "Q")
 
 
 class StructuredReplies(ReplyQueue):
-    """For a client that negotiated structured replies. Successes without data stay simple, which
-    the protocol allows and which costs the least on both sides."""
+    """The reply queue for a client that negotiated structured replies.
+
+    A success without data is normally sent as a simple reply. The protocol allows that, and it is
+    the cheapest form for both sides.
+    """
 
     __slots__ = ()
 
@@ -65,7 +69,8 @@ class StructuredReplies(ReplyQueue):
             super().add_success(request)
 
     def add_error(self, request: Request, error: int, text: str, at: int | None) -> None:
-        # A cut inside a multi-byte character would no longer be UTF-8.
+        # Truncation may split a multi-byte character. Drop its remains to keep the text valid
+        # UTF-8.
         encoded = text.encode()[:STRING_BYTES_MAX].decode(errors="ignore").encode()
         payload = ERROR.pack(wire_error(error), len(encoded)) + encoded
         if at is None or not request.offset <= at < request.offset + request.length:
@@ -139,7 +144,7 @@ class StructuredReplies(ReplyQueue):
         )
 
     def _data_header(self, request: Request, offset: int, length: int, flags: int) -> bytes:
-        """The header of an OFFSET_DATA chunk and the offset that its payload begins with."""
+        """Return the header of an OFFSET_DATA chunk, plus the offset that starts its payload."""
         return _DATA_CHUNK.pack(
             NBD_STRUCTURED_REPLY_MAGIC,
             flags,
@@ -151,7 +156,7 @@ class StructuredReplies(ReplyQueue):
 
 
 class ExtendedReplies(StructuredReplies):
-    """For a client that negotiated extended headers: every reply has the one 32-byte header."""
+    """The reply queue for extended headers, where every reply has a 32-byte header."""
 
     __slots__ = ()
 

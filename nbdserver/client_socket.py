@@ -1,7 +1,8 @@
-"""A client's socket on the loop: received into a given place, queued replies sent, closed once.
+"""A client's non-blocking socket on the event loop.
 
-Owns the socket, its place in the loop and what is queued for it. Knows nothing of requests; the
-`Connection` on top decides when to read and what to send.
+`ClientSocket` owns the socket, its registration with the loop and its reply queue. It receives into
+a given buffer, sends queued replies and closes the socket. It knows nothing about requests: its
+subclass `Connection` decides when to read and what to send.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from typing import Final
 from nbdserver.replies import ReplyQueue
 from nbdserver.tcp_progress import TcpProgress, progress_of
 
-LAST_LOOK_BYTES: Final = 64 << 10  # read and thrown away before closing
-#: Linux's number, which the socket module does not export: bytes held for the reader, and the most
-#: that may be, before six others.
+LAST_LOOK_BYTES: Final = 64 << 10  # read and discarded before closing
+#: Linux's SO_MEMINFO, which the socket module does not export. The first two fields of its result
+#: are the bytes used in the receive buffer and that buffer's size. The other fields are skipped.
 _SO_MEMINFO: Final = 55
 _MEMINFO: Final = Struct("=II28x")
 
@@ -29,7 +30,7 @@ _GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 
 class ClientSocket(ABC):
-    """Base of `Connection`, which implements the two callbacks. The socket becomes its own."""
+    """The base class of `Connection` that owns the socket. Subclasses implement two callbacks."""
 
     __slots__ = (
         "_descriptor",
@@ -50,8 +51,11 @@ class ClientSocket(ABC):
         replies: ReplyQueue,
         wire: socket.socket | None = None,
     ) -> None:
-        """`leftover` was received from `sock` already and comes before everything else. `wire` is
-        what the client hangs up where somebody carries its bytes to `sock`; it becomes its own."""
+        """Take ownership of `sock` and `wire`.
+
+        `leftover` was already received from `sock` and is consumed first. If a TLS proxy relays the
+        client's data to `sock`, `wire` is the client's own socket, where a disconnect shows first.
+        """
         self._loop = loop
         self._sock = sock
         self._wire = wire
@@ -62,26 +66,26 @@ class ClientSocket(ABC):
 
     @abstractmethod
     def _on_readable(self) -> None:
-        """The loop's callback."""
+        """Handle the event loop's notification that the socket is readable."""
 
     @abstractmethod
     def _on_writable(self) -> None:
-        """The loop's callback."""
+        """Handle the event loop's notification that the socket is writable."""
 
     @property
     def unsent_bytes(self) -> int:
-        """Replies that the socket has not taken yet."""
+        """The bytes of queued replies that the socket has not accepted yet."""
         return self._replies.unsent_bytes
 
     @property
     def tcp_socket(self) -> socket.socket | None:
-        """The client's own connection if that is TCP and still open here."""
+        """The client's own socket if it is TCP and not yet closed locally, else None."""
         wire = self._sock if self._wire is None else self._wire
         return wire if self._is_tcp() and wire.fileno() >= 0 else None
 
     def tcp_progress(self) -> TcpProgress:
-        """How far the client's own connection, which is one of TCP, has come."""
-        # Whoever carries bytes between that and `_sock` may stand still.
+        """Return the kernel's transfer counters for the client's own socket, which must be TCP."""
+        # Prefer `_wire`: the TLS proxy between it and `_sock` may be stalled.
         return progress_of(self._sock if self._wire is None else self._wire)
 
     def _read_on(self) -> None:
@@ -94,7 +98,10 @@ class ClientSocket(ABC):
             self._loop.remove_reader(self._descriptor)
 
     def _receive_into(self, room: memoryview) -> int:
-        """How many bytes came, 0 at the end. Raises OSError, BlockingIOError if none is there."""
+        """Receive into `room` and return the byte count, which is 0 at the end of the stream.
+
+        Raises BlockingIOError if no data is available, and other OSErrors if the socket failed.
+        """
         if not self._leftover:
             return self._sock.recv_into(room)
         count = min(len(self._leftover), len(room))
@@ -103,9 +110,10 @@ class ClientSocket(ABC):
         return count
 
     def _send_queued(self) -> bool:
-        """Send until done or the socket is full; then the loop calls. Raises OSError.
+        """Send replies until the queue is empty or the socket is full. Raises OSError.
 
-        Returns whether the loop has just been asked to call.
+        If replies remain, the loop calls `_on_writable` later. Returns True if this call registered
+        that callback.
         """
         replies = self._replies
         replies.send_to(self._sock)
@@ -120,24 +128,29 @@ class ClientSocket(ABC):
         return False
 
     def _peer_is_gone(self) -> bool:
-        """Whether the other end has closed, wholly or for sending, even if not all is read yet."""
+        """Return whether the client has closed or half-closed, even if unread data remains."""
         poll = select.poll()
         poll.register(self._descriptor, _GONE)
         if self._wire is not None:
-            # Bytes of a client that is gone may still be on their way to us.
+            # The TLS proxy may still be relaying the data of a client that has disconnected.
             poll.register(self._wire.fileno(), _GONE)
         return bool(poll.poll(0))
 
     def _is_owed_answers(self) -> bool:
-        """Whether the client's connection is full of answers that it has not taken: if it closes, a
-        reset says so. Once there is room it may have taken all, and have left without one."""
+        """Return whether the send buffer of the client's socket is full of replies.
+
+        A client that closes with unread replies sends a reset, which the server sees at once. If
+        the buffer has free space, the client may have read everything and closed without a reset.
+        """
         poll = select.poll()
         poll.register(self._sock if self._wire is None else self._wire, select.POLLOUT)
         return not poll.poll(0)
 
     def _unread_share(self) -> float:
-        """Which part of the room that a TCP socket has here is taken by what nobody has read yet. 0
-        for a Unix socket: it shows at once that the other end has closed."""
+        """Return the fraction of the TCP receive buffer that unread data occupies.
+
+        Returns 0 for a Unix socket, where unread data never hides that the client has closed.
+        """
         if not self._is_tcp():
             return 0.0
         wire = self._sock if self._wire is None else self._wire
@@ -159,12 +172,15 @@ class ClientSocket(ABC):
             wire.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
 
     def _shut_down(self) -> None:
-        """Say goodbye such that replies are not lost to the reset that unread bytes cause."""
+        """Half-close the socket and discard unread input.
+
+        Closing with unread input would send a reset, and the client could lose its last replies.
+        """
         try:
             self._sock.shutdown(socket.SHUT_WR)
             self._sock.recv(LAST_LOOK_BYTES)
         except OSError:
-            pass  # The client is gone already, or has sent nothing more.
+            pass  # The client has already disconnected, or there is no unread input.
 
     def _close_socket(self) -> None:
         self._read_off()

@@ -1,15 +1,17 @@
-"""One client in transmission: a non-blocking socket, a RequestReader and a Backend.
+"""One client in the transmission phase: a non-blocking socket, a RequestReader and a Backend.
 
-One turn per wake-up: one receive, every complete request in it, one `backend.submit`, one send of
-what was answered meanwhile. Plain reader and writer callbacks of the loop; nothing is awaited and
-no task or future exists, so that it runs the same on asyncio and on uvloop.
+Each wake-up runs one turn: receive once, parse every complete request, call `backend.submit` once,
+and send the replies queued meanwhile. The code uses only the loop's reader and writer callbacks,
+with no coroutines, tasks or futures, so it behaves the same on asyncio and uvloop.
 
-Never blocks, never reads more than its limits allow to be in flight, unsent or staged, and never
-lets a fault of its client, or an error of ours met while serving it, reach another connection. A
-reply that comes after the end goes nowhere; `on_idle` tells when the last one came, so that whoever
-must know that no request of this client can take effect any more can wait for it.
+A connection never blocks. It stops reading when its limits on requests in flight, unsent replies or
+receive buffers are reached. Neither a client's fault nor a server bug hit while serving that client
+affects another connection.
 
-Everything here happens on the loop's thread.
+Replies that arrive after the close are discarded. `on_idle` fires after the last of them, so the
+owner can wait until no request of this client can take effect any more.
+
+Everything here runs on the event loop thread.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ _QUEUES: Final[Mapping[ReplyStyle, type[ReplyQueue]]] = {
 
 
 class State(Enum):
-    """OPEN reads and answers, FINISHING only answers, CLOSED does neither."""
+    """A connection's state: OPEN reads and replies, FINISHING only replies, CLOSED does neither."""
 
     OPEN = auto()
     FINISHING = auto()
@@ -61,14 +63,16 @@ class State(Enum):
 
 
 class Connection(AnsweringHalf):
-    """Drives `sock` for `export`; the connection owns the socket and closes it.
+    """A client's connection to `export`. It owns `sock` and closes it.
 
-    `leftover` is what was received beyond the handshake; `wire` is the client's own connection if
-    `sock` carries what another process decrypts of it. `on_idle` is called once, when the
-    connection is closed and none of its requests is in flight any more. `tells_holes` says whether
-    a READ may be answered with holes told apart, so that looking for them is worth it.
+    `leftover` is the data received after the end of the handshake. If a TLS proxy decrypts the
+    client's data into `sock`, `wire` is the client's own socket.
 
-    While `write_gate` is set, it is asked before a turn that changes data goes to the backend. If
+    `on_idle` is called once, when the connection is closed and none of its requests is in flight.
+    `tells_holes` says whether a READ reply can encode holes, and so whether the backend should look
+    for them.
+
+    While `write_gate` is set, it is called before a turn that changes data goes to the backend. If
     it returns False, that turn and all later ones are held until `release_held` or the close.
     """
 
@@ -132,12 +136,12 @@ class Connection(AnsweringHalf):
 
     @property
     def state(self) -> State:
-        """Where in its life the connection is."""
+        """The connection's lifecycle state."""
         return self._state
 
     @property
     def may_still_act(self) -> bool:
-        """Whether a request of this client is, or may yet be, at work in the backend."""
+        """Whether a request of this client is in the backend or may still reach it."""
         if self._state is State.OPEN:
             return True
         unparsed = bool(self._leftover) or self._reader.stopped_early
@@ -145,7 +149,7 @@ class Connection(AnsweringHalf):
 
     @property
     def client_has_left(self) -> bool:
-        """Whether the client said or shows that it sends nothing more, read or not yet read."""
+        """Whether the client will send nothing more, even if some of its data is still unread."""
         return self._state is not State.OPEN or self._peer_is_gone()
 
     @property
@@ -164,7 +168,7 @@ class Connection(AnsweringHalf):
         return self.requests_in_flight - len(self._held)
 
     def start(self) -> None:
-        """Begin to serve."""
+        """Start serving the client."""
         if self._closed:
             return
         self._sock.setblocking(False)
@@ -176,23 +180,23 @@ class Connection(AnsweringHalf):
             self._read_on()
 
     def finish(self) -> None:
-        """Answer what was received, then close."""
+        """Stop reading, reply to the requests already received, then close."""
         if self._state is State.OPEN:
             self._state = State.FINISHING
             self._read_off()
             self._close_if_finished()
 
     def abandon(self, reason: str = "abandoned", limit: str = "") -> None:
-        """Close now and answer nothing: the client sees silence and a closed connection.
+        """Close the connection now, without sending any more replies.
 
-        `limit` is the name of the limit for which that is done, if it is for one.
+        If a limit is the cause, pass its name as `limit` to have it counted.
         """
         if limit and not self._closed:
             self._met(limit)
         self._close(reason, End.ABANDONED)
 
     def reset(self, reason: str, limit: str = "") -> None:
-        """As `abandon`, with a TCP reset, so that the kernel keeps nothing for this client."""
+        """Close like `abandon`, but with a TCP reset, so that the kernel keeps no state or data."""
         self._reset_on_close()
         self.abandon(reason, limit)
 
@@ -201,14 +205,14 @@ class Connection(AnsweringHalf):
         try:
             self._submit_held()
             self._send_replies()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
     def send_reply_byte_early(self) -> bool:
         """Send a byte of the next reply now, for the client's TCP to acknowledge.
 
-        Needs a request in flight. Returns False if replies are queued already, if the reply's
-        magic number is used up, or if the connection broke.
+        Needs a request in flight. Returns False if replies are already queued, if all bytes of the
+        reply's magic number have been sent, or if the socket is full or has failed.
         """
         assert self.requests_in_flight
         try:
@@ -218,9 +222,9 @@ class Connection(AnsweringHalf):
             return False
 
     def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
-        """An error of ours, met by this client: it is closed without an answer, and it is loud.
+        """Log a server bug with its traceback, and close this connection without replying.
 
-        `requests`, none of them answered, are counted as done.
+        `requests` are taken out of flight. None of them may have a reply yet.
         """
         log.error("%s: closed by an error of this server", self.peer_name, exc_info=bug)
         self._close(f"an error of this server: {bug}", End.BUG)
@@ -228,10 +232,10 @@ class Connection(AnsweringHalf):
             self._done(request)
 
     def send_replies(self) -> None:
-        """Send what was queued; to be called once after a batch of replies."""
+        """Send the queued replies. Call this once after each batch of replies."""
         try:
             self._send_replies()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
     def _send_replies(self) -> None:
@@ -249,14 +253,17 @@ class Connection(AnsweringHalf):
     # Receiving.
 
     def _on_readable(self) -> None:
-        """One turn: the loop's callback."""
+        """Run one turn. The event loop calls this when the socket is readable."""
         try:
             self._receive()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
     def _guard(self, bug: Exception) -> None:
-        """To be called where an exception was caught. One of the backend's is its owner's."""
+        """Handle an unexpected exception by closing this connection.
+
+        An exception from the backend is re-raised instead, for the backend's owner to handle.
+        """
         if self._backend_broke:
             raise bug
         self.fail(bug)
@@ -281,9 +288,9 @@ class Connection(AnsweringHalf):
         self._turn()
 
     def _turn(self) -> None:
-        """Take requests, submit them, send what was answered."""
+        """Parse the buffered requests, submit them, and send the replies that are ready."""
         reader, limits = self._reader, self._limits
-        # Something small is always read for everybody.
+        # Even if the shared budget is exhausted, each client may have `CHUNK_BYTES` of READs.
         read_room = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
         try:
             requests = reader.take_requests(
@@ -354,8 +361,9 @@ class Connection(AnsweringHalf):
         try:
             self._backend.submit(self, requests)
         except BaseException:
-            # A bug in the backend: nobody can say which requests it took. This client is left
-            # without an answer, so that it re-sends elsewhere; the error goes on to the loop.
+            # The backend has a bug, and it is unknown which requests it accepted. Close without
+            # replying, so that the client resends them on another connection. The exception
+            # propagates to the event loop.
             self._backend_broke = True
             self._close("the backend failed", End.BUG)
             raise
@@ -363,12 +371,12 @@ class Connection(AnsweringHalf):
             self._in_turn = False
 
     def _arrange(self, progressed: bool) -> None:
-        """Read on, take more of what is buffered, or wait until something is answered."""
+        """Choose the next step: read more, parse buffered data, or wait for a limit to clear."""
         if self._closed:
             return
         reader, limits, budget = self._reader, self._limits, self._budget
         if self._writing:
-            # Nobody reserved bytes for the answers to statuses and to what was refused.
+            # Replies to BLOCK_STATUS and to refused requests were not charged in advance.
             self._recharge()
         blocked = (
             (self.requests_in_flight >= limits.in_flight_requests and "in_flight_requests")
@@ -384,7 +392,7 @@ class Connection(AnsweringHalf):
             if progressed or (self._leftover and not reader.stopped_early):
                 self._schedule_continue()
                 return
-            # The next request does not fit beside those in flight.
+            # The next request would exceed a byte limit, together with those in flight.
             self._waits("total_bytes" if reader.stopped_by_reads else "in_flight_bytes")
             if not self.requests_in_flight and not self._replies.pieces:
                 self._wait_for_budget()
@@ -400,10 +408,10 @@ class Connection(AnsweringHalf):
             self._loop.call_soon(self._continue)
 
     def _continue(self) -> None:
-        """Go on where limits stopped the last turn: the loop's callback."""
+        """Resume where a limit stopped the last turn. The event loop calls this."""
         try:
             self._go_on()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
     def _go_on(self) -> None:
@@ -424,7 +432,7 @@ class Connection(AnsweringHalf):
             self._budget.served(self._pool)
 
     def _wait_for_buffer(self) -> None:
-        """No buffer is to be had: read again when one of ours comes back, or it is our turn."""
+        """Pause reading until a chunk of this pool returns or the shared budget has free bytes."""
         self._read_off()
         self._waits(self._pool.short_of)
         self._pool.on_return = self._schedule_continue
@@ -435,7 +443,7 @@ class Connection(AnsweringHalf):
         self._in_budget_queue = True
         self._budget.wait(self._pool, self._schedule_continue)
 
-    # What the client must go on with.
+    # Stall and idle timeouts.
 
     def _make_watches(self) -> ClientWatches:
         loop, limits = self._loop, self._limits
@@ -464,13 +472,13 @@ class Connection(AnsweringHalf):
     def _payload_progress(self) -> object | None:
         if not self._reader.waits_for_large_payload:
             return None
-        # It can only send while it is asked to.
+        # While reading is paused, the client cannot be blamed. A new object counts as progress.
         return self._budget.steps(self.bytes_received) if self._reading else object()
 
     def _reply_progress(self) -> object | None:
         if not self._replies.pieces:
             return None
-        # It may take its time for as long as nobody waits for the bytes that it holds.
+        # A client may read its replies slowly as long as no other client waits for the budget.
         return self._budget.steps(self._replies.sent_bytes) if self._budget.contended else object()
 
     def _progress(self) -> object:
@@ -482,7 +490,7 @@ class Connection(AnsweringHalf):
         try:
             if self._send_queued():
                 self._watches.replies.start()
-        except FileFailed as error:  # after part of its reply, so that no error can be answered
+        except FileFailed as error:  # the reply has begun, so it is too late to send an error
             log.error("%s: closed: its data cannot be read: %s", self.peer_name, error.strerror)
             self._close(f"reading failed: {error.strerror}", End.FILE_FAILED)
         except OSError as error:
@@ -492,17 +500,17 @@ class Connection(AnsweringHalf):
                 self._recharge()
 
     def _on_writable(self) -> None:
-        """The socket takes more: the loop's callback."""
+        """Send more replies. The event loop calls this when the socket is writable."""
         try:
             self._send()
             if not self._reading:
                 self._arrange(progressed=True)
             if self._state is State.FINISHING:
                 self._close_if_finished()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
-    # The end.
+    # Closing.
 
     def _end_of_stream(self) -> None:
         if self._reader.in_mid_request:
@@ -525,7 +533,7 @@ class Connection(AnsweringHalf):
 
     def _broke(self, what: str, error: OSError) -> None:
         if error.errno == errno.ETIMEDOUT:
-            # The kernel's word for a client that acknowledged nothing for as long as it may.
+            # The kernel gave up because the client acknowledged nothing for `half_open_s`.
             self._met("half_open_s")
         self._close(f"{what} failed: {error.strerror}", End.HUNG_UP)
 

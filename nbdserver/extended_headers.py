@@ -1,8 +1,10 @@
-"""Requests with extended headers: 32 bytes, 64-bit lengths, and payloads only where announced.
+"""Parsing of requests with extended headers: 32 bytes each, with 64-bit lengths.
 
-With these headers PAYLOAD_LEN alone says whether a payload follows, so that any command can be
-passed over, known or not. One command besides WRITE may have one: BLOCK_STATUS, to ask about some
-of the selected contexts. No client of Debian 12 speaks this; the tests are byte-exact instead.
+With these headers, the PAYLOAD_LEN flag alone says whether a payload follows. The server can
+therefore skip any command, even an unknown one. Besides WRITE, only BLOCK_STATUS may have a
+payload, which names a subset of the selected contexts.
+
+No client in Debian 12 supports this extension, so the tests check exact bytes instead.
 
 Spec: proto.md of the branch extension-ext-header, "Extended request message", "Command flags".
 """
@@ -34,15 +36,16 @@ from nbdserver.transmission import RequestReader
 if TYPE_CHECKING:
     from nbdserver.connection import Connection
 
-#: A payload that is refused is passed over up to here; whoever announces more is dropped.
+#: The largest payload of a refused request that is skipped. A client that announces more is
+#: disconnected.
 SKIPPED_PAYLOAD_BYTES_MAX: Final = (1 << 32) - 1
-#: The payload of a BLOCK_STATUS: a length and the ids of contexts. A longer one is refused.
+#: The largest accepted BLOCK_STATUS payload: a length and 1024 context ids.
 STATUS_PAYLOAD_BYTES_MAX: Final = U64.size + 1024 * U32.size
 _STATUS_PAYLOAD_BYTES_MIN: Final = U64.size + U32.size
 
 
 class ExtendedRequestReader(RequestReader):
-    """As its base, for a client that negotiated extended headers."""
+    """The `RequestReader` for a client that negotiated extended headers."""
 
     __slots__ = ()
 
@@ -56,7 +59,7 @@ class ExtendedRequestReader(RequestReader):
         super().__init__(export, pool, connection, terms, EXTENDED_REQUEST_BYTES)
 
     def take_requests(self, count_max: int, bytes_max: int, read_bytes_max: int) -> list[Request]:
-        """As in the base class."""
+        """Return the complete requests that fit the limits; see `RequestReader.take_requests`."""
         requests: list[Request] = []
         self.stopped_early, self.taken_bytes, self.taken_read_bytes = False, 0, 0
         self.stopped_by_reads = False
@@ -133,7 +136,10 @@ class ExtendedRequestReader(RequestReader):
         length: int,
         payload_bytes: int,
     ) -> bool:
-        """Deal with the request at `_start` if no backend needs to; then `_start` is behind it."""
+        """Handle the request at `_start` here if it does not need the backend.
+
+        Returns True if it was handled. `_start` has then been advanced past the request.
+        """
         announced = bool(flags & NBD_CMD_FLAG_PAYLOAD_LEN)
         fault = None
         if command == NBD_CMD_WRITE:
@@ -147,7 +153,8 @@ class ExtendedRequestReader(RequestReader):
             elif not _STATUS_PAYLOAD_BYTES_MIN <= payload_bytes <= STATUS_PAYLOAD_BYTES_MAX:
                 fault = Fault(NBD_EINVAL, f"{name} with a payload of {payload_bytes} bytes")
             else:
-                # Its effect is described by the payload, which is judged once it is there.
+                # The range and the contexts are in the payload. `_asked_status` validates them once
+                # it has arrived.
                 return False
         if fault is None:
             return self._settled_here(command, flags, cookie, offset, length, payload_bytes)
@@ -159,7 +166,10 @@ class ExtendedRequestReader(RequestReader):
     def _asked_status(
         self, flags: int, cookie: bytes, offset: int, length: int, payload: memoryview
     ) -> StatusRequest | None:
-        """The BLOCK_STATUS with this payload, empty for none, or None if it is refused here."""
+        """Build a BLOCK_STATUS request from its header and `payload`, which may be empty.
+
+        If the payload is invalid, queues a refusal and returns None.
+        """
         request = self._status(flags, cookie, offset, length)
         if not payload:
             return request
@@ -179,5 +189,5 @@ class ExtendedRequestReader(RequestReader):
 
 
 def _whole_ids_end(payload: memoryview) -> int:
-    """Where the last complete id of the payload ends."""
+    """Return the offset in `payload` at which the last complete context id ends."""
     return len(payload) - (len(payload) - U64.size) % U32.size
