@@ -1,10 +1,13 @@
-"""Where a file has data and where it has holes, as the file system tells.
+"""The data and hole extents of a file, as the file system reports them.
 
-A hole reads as zeroes; data may. Where the system cannot tell, all is data: that answer is always
-safe. Looking is a pair of system calls that some file systems answer at once and others by a walk
-over the pages of the file, so that on the loop's thread it is done only while it has cost a small
-share of the time. What was found to be data is remembered: no request of ours can turn the memory
-wrong, because reading data where a hole appeared gives the right bytes too.
+A hole always reads as zeroes, and data may too. If the file system cannot tell, the whole range is
+reported as data, which is always safe.
+
+A lookup takes two lseek calls. Some file systems answer them at once, but others scan the file's
+pages. Lookups on the event loop thread are therefore limited to `LOOK_SHARE` of the time.
+
+The last data extent found is cached. A stale entry cannot corrupt a READ: if the range has become a
+hole, reading it as data still returns the right bytes.
 
 Spec: lseek(2), SEEK_DATA; proto.md, "base:allocation metadata context".
 """
@@ -19,28 +22,32 @@ from nbdserver.protocol import NBD_STATE_HOLE, NBD_STATE_ZERO
 from nbdserver.replies import Part
 
 HOLE: Final = NBD_STATE_HOLE | NBD_STATE_ZERO
-#: The share of the time that looking may take on the loop's thread, and how much may be saved up.
+#: A token bucket for lookups on the event loop thread: the fraction of the time that they may take,
+#: and the most seconds of credit that can accumulate.
 LOOK_SHARE: Final = 0.25
 LOOK_SAVED_S_MAX: Final = 0.25
-#: Parts that the answer to one READ is split into; what follows the last hole counts as data.
+#: The limit on the parts of one READ reply. The rest of the range is sent as data.
 PARTS_MAX: Final = 64
-#: Extents that one BLOCK_STATUS is answered with at most; the client asks again for the rest.
+#: The most extents in one BLOCK_STATUS reply. The client asks again for the rest.
 EXTENTS_MAX: Final = 4096
 
 
-#: The first range (start, end) at or after an offset that may hold data, None if only holes follow.
+#: Returns the first range (start, end) at or after an offset that may hold data, or None if only
+#: holes follow.
 NextData = Callable[[int], tuple[int, int] | None]
 
 
-#: What may be data of a range (offset, length) that is called a hole, in order, as (start, end).
+#: Takes a reported hole (offset, length) and returns the ranges (start, end) in it that may hold
+#: data nevertheless, in ascending order.
 Hidden = Callable[[int, int], Iterable[tuple[int, int]]]
 
 
 class Allocation:
-    """The holes of one open file, told in whole blocks of `block_bytes`.
+    """The holes of one open file, reported in whole blocks of `block_bytes`.
 
-    `next_data` looks; it raises OSError of the medium. `hole_status` is what `base:allocation` says
-    of a hole: also that it has no space, or only that it reads as zeroes.
+    `next_data` does the lookups and raises OSError on a disk error. `hole_status` is the
+    `base:allocation` status of a hole: either "unallocated and reads as zeroes", or only "reads as
+    zeroes".
     """
 
     def __init__(self, next_data: NextData, block_bytes: int = 1, hole_status: int = HOLE) -> None:
@@ -52,17 +59,18 @@ class Allocation:
         self._looked_s = time.monotonic()
 
     def is_known_data(self, offset: int, length: int) -> bool:
-        """Whether all of it was data when somebody looked last."""
+        """Return whether the range lies inside the cached data extent."""
         return self._known_start <= offset and offset + length <= self._known_end
 
     def forget(self) -> None:
-        """Holes may have been made."""
+        """Drop the cached data extent. Call this when holes may have been punched."""
         self._known_start = self._known_end = 0
 
     def holes_now(self, offset: int, length: int, hidden: Hidden) -> list[tuple[int, int]] | None:
-        """The extents of a READ if a hole is known in it, on the loop's thread.
+        """Return the extents of a READ that contains a hole. Runs on the event loop thread.
 
-        None if there is none, or if looking has taken its share of the time.
+        Returns None if there is no hole, if the lookup fails, or if lookups have used up their
+        share of the time. The caller then reads the whole range as data.
         """
         if self.is_known_data(offset, length):
             return None
@@ -75,7 +83,7 @@ class Allocation:
         try:
             found = _doubted(self.extents(offset, length, PARTS_MAX), offset, hidden)
         except OSError:
-            return None  # The read meets the error again and reports it.
+            return None  # The read will hit the same error and report it.
         self._looked_s = time.monotonic()
         self._saved_s -= self._looked_s - begun_s
         del found[PARTS_MAX:]
@@ -83,9 +91,10 @@ class Allocation:
         return None if len(found) == 1 and not found[0][1] else found
 
     def extents(self, offset: int, length: int, count_max: int) -> list[tuple[int, int]]:
-        """(length, status) of consecutive ranges from `offset` on, neighbours never alike.
+        """Return (length, status) for consecutive ranges from `offset` on.
 
-        They cover `length` bytes, or less after `count_max` ranges. Raises OSError.
+        Adjacent ranges always differ in status. Together they cover `length` bytes, or fewer if
+        `count_max` ranges are reached first. Raises OSError.
         """
         end = offset + length
         block = self._block_bytes
@@ -96,14 +105,15 @@ class Allocation:
             hole_end, data_end = end, end
             if data is not None:
                 self._known_start, self._known_end = data
-                # A block that has any data is data.
+                # A block that is only partly data counts as data.
                 hole_end = max(position, min(end, data[0] // block * block))
                 data_end = min(end, -(-data[1] // block) * block)
             if hole_end > position:
                 _append(found, hole_end - position, self._hole_status)
                 position = hole_end
             else:
-                # A file that shrank between two looks shows no end: no claim is made of the rest.
+                # If the file shrank between two lseek calls, the data extent may end at or before
+                # `position`. Report the rest as data, which is always safe.
                 stop = data_end if data_end > position else end
                 _append(found, stop - position, 0)
                 position = stop
@@ -113,7 +123,7 @@ class Allocation:
 def _doubted(
     extents: Sequence[tuple[int, int]], offset: int, hidden: Hidden
 ) -> list[tuple[int, int]]:
-    """Take for data what may be some, though it is called a hole."""
+    """Return `extents` with the parts of holes that `hidden` reports changed to data."""
     found: list[tuple[int, int]] = []
     for length, status in extents:
         position, offset = offset, offset + length
@@ -127,7 +137,7 @@ def _doubted(
 
 
 def cut(data: memoryview, extents: Sequence[tuple[int, int]]) -> list[Part]:
-    """The data of a READ in parts, with the length of each hole in its place."""
+    """Split a READ's buffer into parts: a slice for each data extent, a length for each hole."""
     found: list[Part] = []
     position = 0
     for length, status in extents:

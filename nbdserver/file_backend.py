@@ -1,15 +1,19 @@
-"""Serves a plain file or a block device.
+"""A backend that serves a plain file or a block device.
 
-Small work on the page cache happens on the loop's thread, where a system call of two microseconds
-costs less than any hand-over. What may block goes to threads (`file_threads.py`). Adjacent writes
-of one turn become one pwritev.
+Small reads and writes of the page cache run on the event loop thread, because a system call of two
+microseconds costs less than passing the work to a thread. Operations that may block go to
+`FileThreads`. Adjacent writes of one turn are merged into one pwritev.
 
-Ordering: a WRITE is answered after its bytes are in the page cache, so every later READ sees them
-and every later fdatasync covers them, on whichever connection. Requests in flight together have no
-order, as the protocol allows, except with a zeroing: what touches its range waits until it is done,
-and then goes on in the order in which it came.
-One fdatasync at a time runs; those who ask meanwhile share the next one, which starts after they
-asked. After a failed one every FLUSH, FUA and write is refused.
+Ordering rules:
+
+- A WRITE is acknowledged after its data is in the page cache. Every later READ therefore sees it
+  and every later fdatasync covers it, on any connection.
+- Requests that are in flight together are unordered, as the protocol allows. The exception is a
+  zeroing (TRIM or WRITE_ZEROES): requests that overlap its range wait for it, and then run in the
+  order of their arrival.
+- Only one fdatasync runs at a time. Requests that need a sync meanwhile share the next one, which
+  starts after they arrived.
+- After a failed fdatasync, every FLUSH, FUA request and write fails.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ if TYPE_CHECKING:
 
 INLINE_REQUEST_BYTES_MAX: Final = 1 << 20
 INLINE_TURN_BYTES_MAX: Final = 4 << 20
-# Reads from here on use a warm buffer of a pool; below, a fresh bytearray costs less.
+# Reads of at least this size reuse a pooled buffer. For smaller ones, a new bytearray is cheaper.
 POOLED_READ_BYTES_MIN: Final = 64 << 10
 POOLED_READ_BYTES_MAX: Final = 256 << 20
 SPARE_READ_BYTES_MAX: Final = 16 << 20
@@ -59,10 +63,11 @@ _WRITING: Final = _ZEROING | {NBD_CMD_WRITE}
 
 
 class FileBackend:
-    """A `Backend` over one file, shared by all its connections. Raises OSError if it cannot open.
+    """A `Backend` for one file, shared by all its connections. Raises OSError if the open fails.
 
-    `size_bytes` is the file's size now, cut to whole blocks of `block_bytes`; it must not change
-    while the file is served. `contexts` are the metadata contexts that can be answered.
+    `size_bytes` is the file's size when it was opened, rounded down to a multiple of `block_bytes`.
+    The size must not change while the file is served. `contexts` lists the supported metadata
+    contexts.
     """
 
     contexts: Final = (BASE_ALLOCATION,)
@@ -80,15 +85,16 @@ class FileBackend:
         device = stat.S_ISBLK(os.fstat(self._descriptor).st_mode)
         found_bytes = os.lseek(self._descriptor, 0, os.SEEK_END)
         self.size_bytes = found_bytes - found_bytes % block_bytes
-        #: None in a Python that was built against a C library without preadv2.
+        #: None if Python was built against a C library without preadv2.
         self._read_flags: int | None = getattr(os, "RWF_NOWAIT", None)
         self._page_cache = PageCache(self._descriptor, self.size_bytes)
         self._work = FileWork(self._descriptor, path, self.size_bytes, block_bytes, device=device)
         self._threads = FileThreads(loop, self._deliver)
         self._overlaps = Overlaps()
-        #: Those that `_overlaps` holds.
+        #: The requests that wait in `_overlaps` for a zeroing.
         self._held: set[Request] = set()
-        #: Who is about to be answered with what was in the page cache.
+        #: The connections with queued READ replies that were copied from the page cache and not yet
+        #: checked for writeback errors.
         self._from_cache: set[Connection] = set()
         self._sync_waiting: list[Request] = []
         self._syncing: list[Request] = []
@@ -97,28 +103,35 @@ class FileBackend:
         )
 
     def close(self) -> None:
-        """Wait for the threads and close the file. No connection may be using it any more."""
+        """Wait for the threads and close the file. No connection may still be using the backend."""
         self._threads.close()
         self._work.close()
         self._page_cache.close()
         os.close(self._descriptor)
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
-        """Carry out one turn's requests; see `export.Backend`."""
+        """Execute the requests of one turn; see `Backend`."""
         self._carry_out(requests)
         connection.send_replies()
 
     def disconnected(self, connection: Connection) -> None:
-        """What is held for a zeroing of somebody else is never begun: nobody was told that it is
-        done, and others wait until this client can act no more. The rest finishes by itself."""
+        """Cancel the requests of `connection` that are still waiting for a zeroing.
+
+        This is safe because they were never acknowledged. It is needed because new clients wait
+        until this connection has no request in flight. Requests that have started complete on their
+        own.
+        """
         for request in [each for each in self._held if each.connection is connection]:
             self._held.remove(request)
             connection.reply(request)
 
-    # On the loop's thread.
+    # These methods run on the event loop thread.
 
     def _carry_out(self, requests: Sequence[Request], *, held: bool = False) -> None:
-        """Do or begin these; if they were `held` before, they have waited for all they overlap."""
+        """Execute or start `requests`.
+
+        `held` means that they have already waited for everything that they overlap.
+        """
         run: list[Request] = []
         run_end = -1
         inline_bytes_left = INLINE_TURN_BYTES_MAX
@@ -154,12 +167,12 @@ class FileBackend:
                 elif command == NBD_CMD_FLUSH:
                     self._sync_waiting.append(request)
                 else:
-                    # A zeroing must not begin before a write that came before it.
+                    # A zeroing must not overtake an earlier write.
                     if run:
                         self._write_run(run)
                     run, run_end = [], -1
                     self._begin_other(request)
-            except Exception as bug:  # ours; it ends this client and no other
+            except Exception as bug:  # a server bug: close only this client
                 _fail(connection, request, bug)
         if run:
             self._write_run(run)
@@ -169,8 +182,11 @@ class FileBackend:
             self._start_sync()
 
     def _look_for_old_data(self) -> None:
-        """What was in the page cache may have been read ahead from the disk, by anybody. Whoever
-        would get it is closed unanswered; the next connection is told of the error."""
+        """Close the connections in `_from_cache` without replying if a writeback has failed.
+
+        After a failed writeback the disk holds stale data, and any process's readahead may have
+        loaded that into the page cache. A client that reconnects gets an error reply to its READ.
+        """
         readers, self._from_cache = self._from_cache, set()
         if self._work.lost.look():
             for connection in readers:
@@ -195,7 +211,7 @@ class FileBackend:
                 self._threads.run(request, partial(self._work.status, request))
 
     def _write_run(self, run: list[Request]) -> None:
-        """Write requests that follow each other without a gap, and answer them."""
+        """Write a run of contiguous WRITEs and reply to them. Those with FUA wait for a sync."""
         failure = None
         offset = run[0].offset
         self._work.lost.look_before_write(offset, run[-1].offset + run[-1].length - offset)
@@ -225,7 +241,7 @@ class FileBackend:
         offset = run[0].offset
         written = os.pwritev(self._descriptor, payloads, offset)
         for payload in payloads:
-            # Only after a short write is there anything left to do.
+            # If the pwritev was short, write the remainder.
             if written < len(payload):
                 _write_all(self._descriptor, payload[written:], offset + written)
             written = max(0, written - len(payload))
@@ -270,22 +286,23 @@ class FileBackend:
             self._threads.run(request, work)
 
     def _read_cached(self, data: memoryview, offset: int) -> bool:
-        """True if all of it was to be had without waiting for the disk."""
+        """Try to fill `data` without waiting for the disk. Return whether all of it was read."""
         flags = self._read_flags
         if flags is None and not self._page_cache.holds(offset, len(data)):
             return False
         try:
             if os.preadv(self._descriptor, (data,), offset, flags or 0) == len(data):
-                return True  # `_look_for_old_data` asks before that is sent
+                return True  # `_look_for_old_data` checks it before the reply is sent
         except BlockingIOError:
             pass
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP and self._read_flags:
-                # Not known to this file system; tmpfs, for one, has no need of it.
+                # This file system lacks RWF_NOWAIT. tmpfs, for example, does not need it.
                 self._read_flags = 0
                 return self._read_cached(data, offset)
-            # The thread meets the error again and reports it.
-        # The system reads ahead from now on: before anybody finds that in the cache.
+            # For any other error, the worker thread will hit it again and report it.
+        # The attempt may have started readahead from the disk. Check for writeback errors now,
+        # before another READ finds stale data in the page cache.
         self._work.lost.look()
         return False
 
@@ -300,11 +317,11 @@ class FileBackend:
             self._start_sync()
 
     def _zeroed(self, request: Request, position: int) -> None:
-        """A zeroing goes on from `position`: what lies before waits no longer."""
+        """Release the requests that waited only for the part of a zeroing before `position`."""
         self._release(self._overlaps.advance(request, position))
 
     def _deliver(self, batch: Sequence[tuple[Request, Outcome]]) -> None:
-        """Answer what the threads have done, and go on with whoever waited for it."""
+        """Reply to requests that the threads completed, and release those that waited for them."""
         answers = []
         released: list[Request] = []
         for request, outcome in batch:
@@ -320,11 +337,11 @@ class FileBackend:
         self._release(released)
 
     def _release(self, requests: Sequence[Request]) -> None:
-        """Carry out requests that were held, and whatever waits for a sync by now."""
+        """Execute requests that waited for a zeroing, and start a sync if one is needed."""
         released = list(requests)
         for request in released:
             if request.connection is None and request.command in _ZEROING:
-                # Its client is gone, so it is over; whom it kept waiting is released as well.
+                # This zeroing was cancelled by a disconnect. Release the requests behind it too.
                 released += self._overlaps.end(request)
         self._held.difference_update(released)
         wanted = [request for request in released if request.connection is not None]
@@ -335,7 +352,7 @@ class FileBackend:
             connection.send_replies()
 
     def _answer(self, answers: Sequence[tuple[Request, Outcome]]) -> None:
-        """Answer requests of any connections, and send."""
+        """Queue and send the replies for `answers`, which may belong to several connections."""
         connections = set()
         for request, outcome in answers:
             connection = request.connection
@@ -357,13 +374,13 @@ class FileBackend:
 
 
 def _fail(connection: Connection | None, request: Request, bug: Exception) -> None:
-    """End the client whose request met an error of ours."""
+    """Close the connection whose request hit a server bug."""
     assert connection is not None
     connection.fail(bug, [request] if request.connection is connection else ())
 
 
 def _write_all(descriptor: int, data: memoryview, offset: int) -> None:
-    """Write the whole of `data`, however often it takes. Raises OSError."""
+    """Write all of `data`, continuing after short writes. Raises OSError."""
     while data:
         written = os.pwrite(descriptor, data, offset)
         data = data[written:]

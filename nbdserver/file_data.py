@@ -1,14 +1,17 @@
-"""Data of a READ that goes from the page cache to the socket without a copy in this process.
+"""Zero-copy READ replies, sent from the page cache to the socket with sendfile.
 
-`FileData` is such a piece of a reply. It is made only of what the page cache holds at that moment
-(`PageCache.holds`), and is either with the kernel at the end of the same turn or has become an
-ordinary buffer: nothing is read from a disk for a client that takes its time. Only a page that is
-evicted within the turn is waited for. But the system may read ahead what follows, into the cache:
-whoever makes one asks `lost_writes.py` first.
+A `FileData` is the data part of such a reply. It is created only for a range that is in the page
+cache at that moment (`PageCache.holds`). By the end of the same turn, it has been either passed to
+the kernel or copied into an ordinary buffer. A slow client therefore never causes a disk read on
+the event loop thread, which blocks only if a page is evicted within the turn.
 
-The socket holds the cache's own pages then, as they are when the client takes them. A write of the
-same blocks that is not yet answered when the READ is may be seen in its data, wholly or in part;
-of requests in flight together the protocol promises nothing else, and a file is read no other way.
+Sending may trigger readahead, which could load stale data after a failed writeback. The caller must
+therefore check `LostWrites` before it creates a `FileData`.
+
+The socket references the page cache's own pages, so the client gets their contents at the time it
+receives them. The data may thus include all or part of an overlapping write that was not yet
+acknowledged when the READ's reply was sent. The protocol guarantees no order for requests that are
+in flight together, and an ordinary read of a file is not atomic either.
 """
 
 from __future__ import annotations
@@ -24,29 +27,30 @@ from typing import Final
 from nbdserver.holes import may_hide_data
 from nbdserver.protocol import PAYLOAD_BYTES_MAX
 
-#: From here on the copy that is saved is worth the questions that have to be asked: less than half
-#: the processor time at 1 MiB, no difference at 128 KiB (bench rows read-1m, read-128k).
+#: The smallest READ for which the saved copy outweighs the extra checks. Zero-copy takes less than
+#: half the CPU time at 1 MiB and makes no difference at 128 KiB (benchmarks read-1m and read-128k).
 FILE_DATA_BYTES_MIN: Final = 256 << 10
-#: A turn gives a client no more of them than its socket takes (`listening.SEND_BUFFER_BYTES`).
+#: The most file data queued for one client in a turn. It matches what the socket can accept
+#: (`SEND_BUFFER_BYTES`).
 FILE_DATA_TURN_BYTES_MAX: Final = 4 << 20
 
 _PAGE_BYTES: Final = mmap.PAGESIZE
 _PAGES_MAX: Final = PAYLOAD_BYTES_MAX // _PAGE_BYTES + 1
-#: No piece of the page cache reaches from the end of a file so far behind it.
+#: A distance past the end of a file that no page cache folio reaches.
 _BEHIND_BYTES: Final = 1 << 30
 _PROT_NONE: Final = 0
 _MAP_FAILED: Final = ctypes.c_void_p(-1).value
 
 
 class FileFailed(OSError):
-    """The file itself cannot be read, though the client was promised its data."""
+    """The file cannot be read, but a successful READ reply has already been queued or begun."""
 
 
 class PageCache:
-    """Asks what the page cache holds of one open file, by mincore of a mapping that nobody uses.
+    """A view of which pages of an open file are cached, using mincore on a PROT_NONE mapping.
 
-    mincore tells a page whose data is there from one that is still being read, or could not be.
-    The mapping keeps the file open, and locked, until `close`.
+    mincore distinguishes a page with valid data from one that is still being read or whose read
+    failed. The mapping keeps the file open, and keeps any lock on it, until `close`.
     """
 
     def __init__(self, descriptor: int, size_bytes: int) -> None:
@@ -62,24 +66,25 @@ class PageCache:
         if address == _MAP_FAILED:
             return
         self._address = address
-        # Of a file that is not this user's, or on a file system that cannot tell, the kernel says
-        # that all is there: even what lies far behind the end.
+        # If the file belongs to another user, or the file system cannot tell, mincore reports every
+        # page as cached. Detect that by probing a page far past the end of the file.
         if self._count_present(self._mapped_bytes - _PAGE_BYTES, 1) != 0:
             self.close()
 
     def holds(self, offset: int, length: int) -> bool:
-        """Whether all of the range can be read at once; False where the system cannot tell."""
+        """Return whether the whole range is cached. Returns False if the kernel cannot tell."""
         first = offset // _PAGE_BYTES
         pages = (offset + length - 1) // _PAGE_BYTES - first + 1
         if pages > _PAGES_MAX or self._count_present(first * _PAGE_BYTES, pages) != pages:
             return False
-        # The last piece of a file that was cut short may still reach behind its end.
+        # If the file was truncated, its last cached folio may extend past the new end.
         return offset + length <= os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def hidden(self, offset: int, length: int) -> Iterator[tuple[int, int]]:
-        """Yield what may be data, as (start, end), in a range that the file system calls a hole.
+        """Yield the ranges (start, end) that may hold data in a hole that the file system reported.
 
-        That is what is there of it, or all of it where nobody can tell.
+        On a file system that can report cached data as a hole (`may_hide_data`), these are the
+        cached pages, or the whole range if the kernel cannot tell which are cached.
         """
         if not self._may_hide_data:
             return
@@ -102,24 +107,24 @@ class PageCache:
             start = present.find(1, behind)
 
     def close(self) -> None:
-        """Let go of the file. What is asked from now on cannot be told."""
+        """Unmap the file. Later queries behave as if the kernel could not tell."""
         if self._address is not None:
             self._libc.munmap(ctypes.c_void_p(self._address), ctypes.c_size_t(self._mapped_bytes))
             self._address = None
 
     def _count_present(self, position: int, pages: int) -> int:
-        """How many of these pages hold data; -1 if the system cannot tell."""
+        """Return how many of the pages are cached, or -1 if the kernel cannot tell."""
         if self._address is None or position + pages * _PAGE_BYTES > self._mapped_bytes:
             return -1
         place = ctypes.c_void_p(self._address + position)
         if self._libc.mincore(place, ctypes.c_size_t(pages * _PAGE_BYTES), self._present) != 0:
             return -1
-        # Only the lowest bit has a meaning, and the others are zero so far.
+        # mincore defines only the lowest bit of each byte. Current kernels leave the others zero.
         return bytes(memoryview(self._present)[:pages]).count(1)
 
 
 class FileData:
-    """`length` bytes of a file from `offset` on, which shrink as they are sent."""
+    """A range of a file that remains to be sent. `skip` shortens it from the front."""
 
     __slots__ = ("_descriptor", "_has_old", "_length", "_offset")
 
@@ -130,7 +135,11 @@ class FileData:
         length: int,
         has_old: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`has_old` is asked before any byte leaves whether the file may hold old data."""
+        """Describe `length` bytes of the file, starting at `offset`.
+
+        `has_old` returns whether the file may hold stale data after a failed writeback. It is
+        called before any byte is sent.
+        """
         self._has_old = has_old
         self._descriptor = descriptor
         self._offset = offset
@@ -140,7 +149,7 @@ class FileData:
         return self._length
 
     def send_to(self, sock: socket.socket) -> int:
-        """Give the non-blocking socket what it takes; return how much. Raises OSError."""
+        """Send as much as the non-blocking socket accepts and return the count. Raises OSError."""
         self._refuse_old()
         sent = os.sendfile(sock.fileno(), self._descriptor, self._offset, self._length)
         if not sent:
@@ -148,12 +157,12 @@ class FileData:
         return sent
 
     def skip(self, count: int) -> None:
-        """The first so many bytes were sent."""
+        """Drop the first `count` bytes, which have been sent."""
         self._offset += count
         self._length -= count
 
     def copied(self) -> memoryview:
-        """The same bytes in a buffer. Raises FileFailed."""
+        """Read the remaining bytes into a new buffer and return it. Raises FileFailed."""
         data = memoryview(bytearray(self._length))
         position = 0
         while position < self._length:

@@ -1,8 +1,9 @@
-"""Files as the exports of a server: who may connect, who is connected, how it ends.
+"""A server whose exports are files: export lookup, access control, connections and shutdown.
 
-Joins `Server`, `Connection` and one `FileBackend` for each export. GO is answered only after the
-last request of every client that left is finished, so that nothing of an abandoned connection can
-overwrite what the same client sends again on a new one (`succession.py`).
+`FileService` ties together a `Server`, its `Connection`s and one `FileBackend` per export. It
+replies to NBD_OPT_GO only when all requests of the export's disconnected clients have completed.
+This reconnect barrier (`Succession`) keeps a write of an abandoned connection from overwriting data
+that the same client writes on a new one.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from nbdserver.server import Server
 from nbdserver.succession import Succession
 from nbdserver.tls import TlsServerFiles
 
-DRAIN_S: Final = 10.0  # for clients to take their last replies
+DRAIN_S: Final = 10.0  # how long clients have to read their last replies at shutdown
 
 
 class _Exported:
@@ -39,10 +40,11 @@ class _Exported:
 
 
 class FileService:
-    """Serves files; `server` is the front to add listeners to. Raises ValueError for equal names.
+    """A set of files served over NBD. Add listeners to `server`.
 
-    A client that names no export gets the only one there is. `clients` are, by an export's name,
-    the names of the certificates for which it is; for everybody's if there are none.
+    If there is only one export, a client that names no export gets it. `clients` maps an export
+    name to the certificate names that may use it. An export without any is open to every client.
+    Raises ValueError if two exports have the same name.
     """
 
     def __init__(
@@ -69,12 +71,16 @@ class FileService:
 
     @property
     def connections(self) -> set[Connection]:
-        """Everybody connected, and everybody whose last request is not finished."""
+        """All open connections, and the closed ones that still have requests in flight."""
         each = (exported.succession.connections for exported in self._exports.values())
         return set().union(*each)
 
     async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
-        """The export, once nobody who left it can act any more if the client is to begin."""
+        """Return the export called `name`, or the reason to refuse it to `client`.
+
+        For GO and EXPORT_NAME, first waits until no request of a disconnected client of that export
+        can take effect any more.
+        """
         exported = self._exports.get(name)
         if exported is None and not name and len(self._exports) == 1:
             (exported,) = self._exports.values()
@@ -89,7 +95,7 @@ class FileService:
         return exported.export
 
     async def list(self, client: Credentials) -> Sequence[tuple[str, str]]:
-        """All exports that are for this client."""
+        """Return (name, description) for each export that `client` may use."""
         exports = [exported.export for exported in self._exports.values()]
         return [
             (export.name, export.description)
@@ -98,7 +104,7 @@ class FileService:
         ]
 
     def totals(self) -> dict[str, dict[str, Any]]:
-        """What happened since the start: counters and the present numbers of clients."""
+        """Return the counters since the start, and the current client counts and budget usage."""
         server = self.server
         return {
             "handshakes": dataclasses.asdict(server.counters),
@@ -112,7 +118,7 @@ class FileService:
         }
 
     async def drain(self) -> None:
-        """Take no more clients, answer what was received, close everything and the files."""
+        """Stop accepting clients, reply to received requests, then close connections and files."""
         await self.server.stop()
         for connection in self.connections:
             connection.finish()
@@ -155,6 +161,6 @@ class FileService:
         changed.set()
 
     async def _wait_until(self, holds: Callable[[], bool]) -> None:
-        """Until `holds()`, which only the end of a connection can change."""
+        """Wait until `holds()` is true. It is checked again only when a connection ends."""
         while not holds():
             await self._changed.wait()

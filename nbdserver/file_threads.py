@@ -1,9 +1,13 @@
-"""Threads for the file operations that may block, and the way back of what they found.
+"""Worker threads for file operations that may block, and the delivery of their results.
 
-Three kinds with threads of their own, so that none waits behind another: single operations (cold
-reads, large writes, statuses), long ones that go on step by step in turn with each other, and
-syncs. A thread never touches a connection, but for asking whether it is closed: it leaves an
-`Outcome`, which is delivered on the loop's thread, many at once if many are there.
+There are three thread pools, so that no kind of work waits behind another:
+
+- single operations: uncached reads, large writes and block status queries;
+- long operations (zeroing), which run in steps and take turns;
+- syncs.
+
+A worker thread never touches a connection, except to check whether it is closed. It produces an
+`Outcome`, and the outcomes are delivered in batches on the event loop thread.
 """
 
 from __future__ import annotations
@@ -26,8 +30,12 @@ SINGLE_THREADS: Final = 4
 
 @dataclass(slots=True)
 class Outcome:
-    """How a request ended. `bug` is an error of ours; `error` is a Linux errno with its text and,
-    where it is known, the byte `at` fault. Else one of the three kinds of results, or none."""
+    """The result of a request.
+
+    `bug` is an unexpected exception in the server. `error` is a Linux errno, `text` explains it,
+    and `at` is the offset of the failed byte if that is known. On success, at most one of `data`,
+    `parts` and `statuses` is set.
+    """
 
     error: int = 0
     text: str = ""
@@ -39,13 +47,14 @@ class Outcome:
     bug: Exception | None = None
 
 
-#: Does all of a single operation; or a step of a long one, None meaning that there is more.
+#: `Work` does a whole single operation. `Step` does one step of a long operation and returns None
+#: if more steps remain.
 Work = Callable[[], Outcome]
 Step = Callable[[], Outcome | None]
 
 
 class FileThreads:
-    """`deliver` gets (request, outcome) pairs on the loop's thread, a batch at a time."""
+    """The thread pools. `deliver` gets batches of (request, outcome) on the event loop thread."""
 
     def __init__(
         self,
@@ -60,24 +69,25 @@ class FileThreads:
         self._sync = ThreadPoolExecutor(1, thread_name_prefix="nbdserver-sync")
 
     def close(self) -> None:
-        """Wait until all is done. What was not delivered never will be."""
+        """Wait for all submitted work to finish. Undelivered outcomes are never delivered."""
         for pool in (self._single, self._long, self._sync):
             pool.shutdown(wait=True)
 
     def run(self, request: Request, work: Work) -> None:
-        """Do a single operation."""
+        """Run a single operation in a worker thread."""
         self._single.submit(self._do, request, work)
 
     def run_steps(self, request: Request, step: Step, progressed: Callable[[], None]) -> None:
-        """Do a long operation, step by step, in turn with others of its kind.
+        """Run a long operation step by step, taking turns with the other long operations.
 
-        `progressed` is called on the loop's thread after every step but the last. Once the client
-        is gone no further step begins: nobody was told that any of it is done, and others wait.
+        `progressed` is called on the event loop thread after every step but the last. Once the
+        connection is closed, no further step starts: the request was never acknowledged, and other
+        clients are waiting for it to end.
         """
         self._long.submit(self._do_step, request, step, progressed)
 
     def sync(self, work: Callable[[], Outcome], done: Callable[[Outcome], None]) -> None:
-        """Do a sync and call `done` on the loop's thread."""
+        """Run a sync in the sync thread, then call `done` on the event loop thread."""
         self._sync.submit(self._do_sync, work, done)
 
     def _do(self, request: Request, work: Work) -> None:
@@ -116,5 +126,5 @@ class FileThreads:
 def _guarded(work: Step) -> Outcome | None:
     try:
         return work()
-    except Exception as bug:  # ours: it is shown where the request is answered
+    except Exception as bug:  # a server bug: logged when the outcome is delivered
         return Outcome(bug=bug)

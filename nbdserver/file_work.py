@@ -1,9 +1,11 @@
-"""What is done to a file for one request, blocking: the only code here that a thread runs.
+"""The blocking file operations behind each request. Worker threads run only these.
 
-Knows the descriptor and nothing of connections. Errors of the disk become an `Outcome` with the
-number for the client and a sentence; the first of each kind is logged. After a failed fdatasync the
-kernel may have dropped what it could not write, so from then on nothing is written or synced. Nor
-is anything read that may be older than a write that failed so.
+This code knows the file descriptor but nothing about connections. A disk error becomes an `Outcome`
+with an NBD error number and a message. The first error of each operation and errno is logged.
+
+After a failed fdatasync, the kernel may have dropped the pages that it could not write. From then
+on every write and sync fails. Reads also fail after a writeback error, because they could return
+data older than an acknowledged write.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from nbdserver.replies import Extents
 from nbdserver.requests import Request, StatusRequest
 from nbdserver.zeroing import Aim, Zeroing, punching_zeroes
 
-#: What one CACHE reads ahead at most.
+#: The most bytes that one CACHE request reads ahead.
 CACHE_BYTES_MAX: Final = 64 << 20
 
 _NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
@@ -50,13 +52,14 @@ class FileWork:
         self._punching_zeroes = punching_zeroes(descriptor)
         self._errors_logged: set[tuple[str, int]] = set()
         self.lost = LostWrites.of(str(path))
-        #: For the loop's thread: never waits, and may take what is in the page cache for a hole.
+        #: For the event loop thread. It never blocks, but may report data that is only in the page
+        #: cache as a hole.
         self.allocation = Allocation(self._refusing(next_data_now, size_bytes), block_bytes)
         self._allocation = Allocation(self._refusing(next_data, size_bytes), block_bytes)
         self.sync_failed = False
 
     def close(self) -> None:
-        """Let go of what it has opened itself."""
+        """Close the writeback error watch, `lost`. The caller's descriptor stays open."""
         self.lost.close()
 
     def _refusing(self, look: LookForData, size_bytes: int) -> NextData:
@@ -69,13 +72,16 @@ class FileWork:
         return find
 
     def _refuse_old_data(self) -> None:
-        """To be called before the disk may be read, and after something was found that need not be
-        in the page cache."""
+        """Raise OSError if a writeback has failed, because the disk may then hold stale data.
+
+        Call this before an operation that may read the disk, and again after getting a result that
+        may not have come from the page cache.
+        """
         if self.lost.look():
             raise OSError(errno.EIO, "something could not be written before")
 
     def failed(self, operation: str, error: OSError, at: int | None = None) -> Outcome:
-        """The outcome for an error of the disk."""
+        """Return the outcome for a disk error, and log the error if it is the first of its kind."""
         number = error.errno or errno.EIO
         if (operation, number) not in self._errors_logged:
             self._errors_logged.add((operation, number))
@@ -84,9 +90,9 @@ class FileWork:
         return Outcome(wire, f"{operation}: {error.strerror}", at)
 
     def write(self, request: Request) -> Outcome:
-        """A WRITE."""
+        """Execute a WRITE."""
         data, offset = request.payload, request.offset
-        self.lost.look_before_write(offset, request.length)  # reads meet what it finds
+        self.lost.look_before_write(offset, request.length)  # an error found here fails later reads
         try:
             self._refuse_after_failed_sync()
             while data:
@@ -98,7 +104,7 @@ class FileWork:
         return Outcome()
 
     def read(self, request: Request, data: memoryview, hold: Chunk | None) -> Outcome:
-        """A READ of all of its range into `data`."""
+        """Execute a READ by reading its whole range into `data`."""
         outcome = self._fill(data, request.offset)
         outcome.hold = hold
         if not outcome.error:
@@ -112,7 +118,7 @@ class FileWork:
         data: memoryview,
         hold: Chunk | None,
     ) -> Outcome:
-        """A READ whose holes are known: only the rest is read, each part to its place in `data`."""
+        """Execute a READ with known holes, reading each data extent to its position in `data`."""
         position = 0
         outcome = Outcome()
         for length, status in parts:
@@ -140,7 +146,7 @@ class FileWork:
         return Outcome()
 
     def zeroing(self, request: Request) -> tuple[Zeroing, Step]:
-        """A TRIM or a WRITE_ZEROES, and what does its next step."""
+        """Prepare a TRIM or WRITE_ZEROES. Return its state and a function that runs one step."""
         trims = request.command == NBD_CMD_TRIM
         fast = bool(request.flags & NBD_CMD_FLAG_FAST_ZERO)
         aim = Aim.TRIM if trims else Aim.FAST_ZEROES if fast else Aim.ZEROES
@@ -167,9 +173,12 @@ class FileWork:
         return zeroing, step
 
     def cache(self, request: Request) -> Outcome:
-        """A CACHE: a hint to the kernel, bounded; where it takes none, nothing is lost."""
+        """Execute a CACHE by asking the kernel to read ahead at most `CACHE_BYTES_MAX`.
+
+        This is only a hint, so the request succeeds even if the kernel rejects it.
+        """
         length = min(request.length, CACHE_BYTES_MAX)
-        self.lost.look()  # before anybody finds in the cache what this reads
+        self.lost.look()  # detect a writeback error before readahead can cache stale data
         try:
             os.posix_fadvise(self._descriptor, request.offset, length, os.POSIX_FADV_WILLNEED)
         except OSError as error:
@@ -177,7 +186,7 @@ class FileWork:
         return Outcome()
 
     def status(self, request: StatusRequest) -> Outcome:
-        """A BLOCK_STATUS of the one context that a file has."""
+        """Execute a BLOCK_STATUS for `base:allocation`, the only context of a file."""
         count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
         try:
             extents: Extents = self._allocation.extents(request.offset, request.length, count_max)
@@ -186,11 +195,12 @@ class FileWork:
         return Outcome(statuses=dict.fromkeys(request.contexts, extents))
 
     def sync(self) -> Outcome:
-        """Make all that was written durable."""
+        """Make all completed writes durable."""
         try:
             self._refuse_after_failed_sync()
             os.fdatasync(self._descriptor)
-            # Another call on this descriptor may have been told of the failure in its place.
+            # The kernel reports a writeback error once per open file. Another call on this
+            # descriptor may have consumed it, so that fdatasync succeeded.
             self._refuse_old_data()
         except OSError as error:
             self.sync_failed = True
