@@ -1,24 +1,25 @@
-"""Fixed-newstyle option haggling, sans-IO: bytes in, bytes and events out.
+"""Fixed-newstyle option negotiation, sans-IO: bytes in, bytes and events out.
 
-Owns everything between `accept` and the first request, for one client. It never touches a
-socket or a clock: the driver keeps the deadline of `Limits` and decides about exports.
-A client is answered one option at a time; while the driver owes an answer (an export may be held
-until it may be served) later bytes are only collected, up to a bound.
+`Handshake` covers one client from `accept` to the first request. It never touches a socket or a
+clock. The caller enforces the deadline in `Limits` and decides which exports the client may use.
 
-Driving it:
+Options are handled one at a time. The caller may delay its answer to an event, for example until an
+export can be served. Bytes that arrive meanwhile are only buffered, up to `Limits.waiting_bytes`.
+
+Usage:
 
     handshake.receive_data(received)
     while event := handshake.next_event(): ...   # answer ExportAsked, ListAsked and TlsAsked
     send(handshake.data_to_send())
 
-Options that this server does not know are refused with their data consumed, so that the next one
-parses; to add one, add a row to `_OPTION_METHODS`. Whatever could be announced in a length is
-bounded before anything waits for it; `option_data.py` takes the data apart.
+An unknown option is refused and its data is consumed, so that the next option can be parsed. To
+support a new option, add a row to `_OPTION_METHODS`. An announced length is checked against its
+limit before the data is waited for. Functions such as `parse_info_request` decode the data.
 
-What was negotiated so far is one object, `_Negotiated`. STARTTLS replaces it by a new one, and a
-client that has sent anything beyond its STARTTLS by then is dropped: nothing that came in
-plaintext, from the client or from somebody between, counts afterwards. The greeting is not
-repeated.
+`_Negotiated` holds everything that has been negotiated so far. STARTTLS replaces it with a fresh
+object, and a client that has already sent bytes after its STARTTLS is disconnected. So nothing that
+the client or a man in the middle sent in plaintext has any effect after the upgrade. The greeting
+is not repeated after STARTTLS.
 
 Spec: proto.md, "Fixed newstyle negotiation", "Option types", "Option reply types", "TLS support";
 its branch extension-ext-header for EXTENDED_HEADERS.
@@ -69,8 +70,11 @@ from nbdserver.terms import ReplyStyle, Terms
 
 @dataclass(frozen=True, slots=True)
 class ExportAsked:
-    """The client asks for `name` by `option`, or about it (INFO, the two META_CONTEXTs); answer
-    with `found()` or `refuse()`."""
+    """Event: the client named an export in `option`. Answer with `found()` or `refuse()`.
+
+    GO and EXPORT_NAME open the export. INFO, LIST_META_CONTEXT and SET_META_CONTEXT only need
+    information about it.
+    """
 
     name: str
     option: Option
@@ -78,12 +82,15 @@ class ExportAsked:
 
 @dataclass(frozen=True, slots=True)
 class ListAsked:
-    """The client asks what there is; answer with `listed()` or `refuse()`."""
+    """Event: the client asked for the list of exports. Answer with `listed()` or `refuse()`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    """Transmission begins after the data to send; `leftover` was received beyond the handshake."""
+    """Event: the handshake succeeded. Transmission begins once `data_to_send()` has been sent.
+
+    `leftover` holds the bytes that were received after the last option.
+    """
 
     export: ExportInfo
     terms: Terms
@@ -92,32 +99,36 @@ class Agreed:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The connection is to be closed once the data to send is sent; nobody did anything wrong."""
+    """Event: the handshake ended without a protocol violation. Send `data_to_send()` and close."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class TlsAsked:
-    """Send the data to send, begin TLS, and answer with `secured()`, or close."""
+    """Event: STARTTLS was accepted.
+
+    Send `data_to_send()` and run the TLS handshake. Then call `secured()`, or close the connection
+    if TLS failed.
+    """
 
 
 Event = ExportAsked | ListAsked | TlsAsked | Agreed | Ended
 
 
 class State(Enum):
-    """What the handshake waits for."""
+    """The input that the handshake is waiting for."""
 
     CLIENT_FLAGS = auto()
     OPTION = auto()
-    ANSWER = auto()  # the driver's
-    TLS = auto()  # nothing of the client's may be received in this state
+    ANSWER = auto()  # the caller's answer to an event
+    TLS = auto()  # the TLS handshake; `receive_data` must not be called in this state
     OVER = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    """An option whose answer the driver owes."""
+    """A parsed option that is waiting for the caller's answer."""
 
     option: Option
     name: str = ""
@@ -127,22 +138,23 @@ class _Question:
 
 @dataclass(slots=True)
 class _Negotiated:
-    """What options before GO have settled. Contexts count only for the export that they name."""
+    """The results of the options before GO. `contexts` apply only to `contexts_export`."""
 
     style: ReplyStyle = ReplyStyle.SIMPLE
     contexts_export: str | None = None
     contexts: tuple[str, ...] = ()
 
     def terms(self, asked_name: str, export: ExportInfo) -> Terms:
-        """The terms on which a client that asks by this name gets the export."""
+        """Return the negotiated options for `export`, which the client opened as `asked_name`."""
         chosen: Sequence[str] = ()
         if asked_name == self.contexts_export:
-            # The export may have changed since; what is gone cannot be answered.
+            # The export may have changed since SET_META_CONTEXT. Drop the contexts that it no
+            # longer offers, because BLOCK_STATUS could not report them.
             chosen = [name for name in self.contexts if name in export.contexts]
         return Terms(self.style, tuple(chosen))
 
 
-#: What a client may say before TLS where that is required.
+#: The options that are allowed in plaintext when TLS is required.
 _BEFORE_TLS: Final = (Option.STARTTLS, Option.ABORT)
 _EXPORT_OPTIONS: Final = (
     Option.EXPORT_NAME,
@@ -174,31 +186,37 @@ class Handshake:
 
     @property
     def state(self) -> State:
-        """What is being waited for; the driver's deadline runs except in `State.ANSWER`."""
+        """The current state. The caller's handshake deadline is paused in `State.ANSWER`."""
         return self._state
 
     def receive_data(self, received: bytes | bytearray | memoryview) -> None:
-        """Take bytes from the client. Raises HandshakeViolation if it broke a rule."""
+        """Process bytes from the client.
+
+        Raises HandshakeViolation if the client broke the protocol or exceeded a limit, and
+        LocalError if called in `State.TLS` or `State.OVER`.
+        """
         if self._state in (State.OVER, State.TLS):
             raise LocalError(f"bytes given to a handshake in state {self._state.name}")
         self._received += received
         self._advance()
 
     def data_to_send(self) -> bytes:
-        """What to send now; each byte is given out once."""
+        """Return the bytes to send to the client, and remove them from the output buffer."""
         outgoing = bytes(self._outgoing)
         self._outgoing.clear()
         return outgoing
 
     def next_event(self) -> Event | None:
-        """The next thing for the driver to act on, oldest first."""
+        """Remove and return the oldest pending event, or return None if there is none."""
         return self._events.popleft() if self._events else None
 
-    # The driver's answers.
+    # The caller's answers to events.
 
     def found(self, export: ExportInfo) -> None:
-        """Answer `ExportAsked`: the client may have `export`. All but GO and EXPORT_NAME go on
-        haggling."""
+        """Answer `ExportAsked` by granting `export` to the client.
+
+        GO and EXPORT_NAME end the handshake. After any other option, negotiation continues.
+        """
         question = self._answered(*_EXPORT_OPTIONS)
         option = question.option
         if option in (Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
@@ -226,7 +244,7 @@ class Handshake:
             names = contexts.selected(export.contexts, question.queries)
             self._negotiated.contexts_export = question.name
             self._negotiated.contexts = tuple(names)
-            # `Terms.context_ids` numbers them the same way.
+            # This numbering must match `Terms.context_ids`.
             numbers: Sequence[int] = range(1, len(names) + 1)
         else:
             names = contexts.listed(export.contexts, question.queries)
@@ -236,10 +254,13 @@ class Handshake:
         self._reply(question.option, Reply.ACK)
 
     def refuse(self, refusal: Refusal) -> None:
-        """Answer `ExportAsked` or `ListAsked` with an error; the client may ask something else."""
+        """Answer `ExportAsked` or `ListAsked` with an error.
+
+        The client may then send another option, unless the refused one was EXPORT_NAME.
+        """
         question = self._answered(Option.LIST, *_EXPORT_OPTIONS)
         if question.option is Option.EXPORT_NAME:
-            # This option has no error reply: the protocol demands a closed connection.
+            # EXPORT_NAME has no error reply. The protocol requires closing the connection.
             self._end(f"refused export {printable(question.name)}: {refusal.message}")
             return
         self._refuse(question.option, refusal.option_error, refusal.message)
@@ -254,7 +275,7 @@ class Handshake:
         self._advance()
 
     def secured(self) -> None:
-        """Answer `TlsAsked`: whatever comes from now on was encrypted."""
+        """Answer `TlsAsked`: TLS is established, and all further input arrives through it."""
         if self._state is not State.TLS:
             raise LocalError("TLS that the client did not ask for")
         assert not self._received, "plaintext is never carried over the upgrade"
@@ -285,7 +306,7 @@ class Handshake:
         self._state = State.OPTION
 
     def _take_option(self) -> bool:
-        """Act on one complete option; False if more bytes are needed."""
+        """Handle the next option if it is complete. Return False if more bytes are needed."""
         if len(self._received) < OPTION_HEADER.size:
             return False
         magic, number, length = OPTION_HEADER.unpack_from(self._received)
@@ -314,7 +335,7 @@ class Handshake:
         return True
 
     def _demand_tls(self, number: int) -> None:
-        """Refuse anything that would tell, or take, something in plaintext."""
+        """Refuse an option that arrived in plaintext although TLS is required."""
         if number == Option.EXPORT_NAME:
             self._end("named an export without TLS, which is required")
         else:
@@ -341,7 +362,8 @@ class Handshake:
         elif self._tls is TlsMode.OFF:
             self._refuse(option, Reply.ERR_UNSUP, "this listener does not offer TLS")
         elif self._received:
-            # It may have been put there by somebody between, to be taken for the client's later.
+            # A man in the middle may have injected these bytes, so that they would be treated as
+            # the client's after the upgrade.
             raise HandshakeViolation("sent plaintext behind NBD_OPT_STARTTLS")
         else:
             self._reply(option, Reply.ACK)
@@ -352,7 +374,7 @@ class Handshake:
         try:
             name, infos = parse_info_request(option_data)
         except HandshakeViolation as violation:
-            # Framing is intact, so the protocol asks for an error reply and not for a hang-up.
+            # The framing is intact, so the protocol requires an error reply, not a disconnect.
             self._refuse(option, Reply.ERR_INVALID, str(violation))
             return
         self._ask(_Question(option, name, infos))
@@ -374,7 +396,7 @@ class Handshake:
 
     def _meta_context(self, option: Option, option_data: bytes) -> None:
         if option is Option.SET_META_CONTEXT:
-            # The earlier selection ends whatever becomes of this one.
+            # SET_META_CONTEXT clears the previous selection even if it fails.
             self._negotiated.contexts_export = None
             self._negotiated.contexts = ()
         try:
@@ -388,10 +410,10 @@ class Handshake:
             return
         self._ask(_Question(option, name, queries=queries))
 
-    # Small steps.
+    # Shared steps.
 
     def _has_no_data(self, option: Option, option_data: bytes) -> bool:
-        """Whether the option came as it should; refused if not."""
+        """Return True if the option carries no data. Otherwise refuse it and return False."""
         if option_data:
             self._refuse(option, Reply.ERR_INVALID, f"NBD_OPT_{option.name} takes no data")
         return not option_data

@@ -1,7 +1,7 @@
-"""Sockets: where clients connect, and how a client's socket is set up.
+"""Creation of listening sockets, and socket options for accepted clients.
 
-Owns the rules for addresses: an address that is in use is an error that says so, and a Unix
-socket's file is only removed after nobody answered on it. Never accepts or negotiates.
+An address that is in use is reported as such. An existing Unix socket file is removed only if a
+test connection to it is refused. Accepting and negotiating are left to `Server`.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ BACKLOG = 512
 SEND_BUFFER_BYTES = 4 << 20
 UNIX_SOCKET_MODE = 0o660
 UNIX_PATH_BYTES_MAX = 107
-#: A silent client is asked this often in the last half of its time to answer.
+#: Keepalives sent to a silent client during the second half of `Limits.half_open_s`.
 KEEPALIVE_PROBES = 3
-KEEPALIVE_S_MAX = 32767  # the kernel takes no more
-# Linux's own numbers, which the socket module does not export.
+KEEPALIVE_S_MAX = 32767  # the kernel's maximum
+# Linux constants that the socket module does not export.
 SO_SNDBUFFORCE = 32
-IP_FREEBIND = 15  # holds for IPv6 sockets too
+IP_FREEBIND = 15  # also applies to IPv6 sockets
 
 
 def prepare_client_socket(sock: socket.socket, limits: Limits | None = None) -> None:
-    """Non-blocking, no Nagle, a send buffer for large reads, and a look after vanished clients.
+    """Configure an accepted socket: non-blocking, with a send buffer sized for large reads.
 
+    For TCP, also disable Nagle's algorithm and enable the detection of half-open connections.
     Raises OSError.
     """
     limits = limits or Limits()
@@ -46,20 +47,22 @@ def prepare_client_socket(sock: socket.socket, limits: Limits | None = None) -> 
 
 
 def grow_send_buffer(sock: socket.socket, size_bytes: int) -> None:
-    """Let the kernel hold so much of what is sent, as far as it permits. Raises OSError."""
+    """Raise the send buffer to `size_bytes`, as far as the kernel permits. Raises OSError."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, size_bytes)
     except PermissionError:
-        # What an ordinary user gets is cut to net.core.wmem_max. For TCP the kernel's own
-        # growth, which setting any size would switch off, then reaches further.
+        # Without privileges the size is capped at net.core.wmem_max. Leave TCP sockets alone:
+        # autotuning grows their buffer beyond that cap, and setting any size would disable it.
         if sock.family == socket.AF_UNIX:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size_bytes)
 
 
 def _watch_for_half_open(sock: socket.socket, after_s: float) -> None:
-    """Have the kernel end a TCP connection whose other end has acknowledged nothing for so long,
-    be it an answer of ours or, while nothing is to be sent, a question whether it is there."""
-    # Half of the time silent, then as many questions as fit into the other half.
+    """Make the kernel end a TCP connection whose client acknowledges nothing for `after_s`.
+
+    This covers unacknowledged replies and, on an idle connection, unanswered keepalives.
+    """
+    # Stay idle for the first half of the time, and spread the keepalives over the second half.
     idle_s = min(max(1, round(after_s / 2)), KEEPALIVE_S_MAX)
     interval_s = min(max(1, round(after_s / 2 / KEEPALIVE_PROBES)), KEEPALIVE_S_MAX)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -70,7 +73,7 @@ def _watch_for_half_open(sock: socket.socket, after_s: float) -> None:
 
 
 def listen_on_unix(path: Path, mode: int = UNIX_SOCKET_MODE) -> socket.socket:
-    """A listening socket at `path`, in place of a stale one. Raises ListenError."""
+    """Return a socket that listens at `path`, replacing a stale socket file. Raises ListenError."""
     if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
         raise ListenError(str(path), f"the path is over {UNIX_PATH_BYTES_MAX} bytes") from OSError(
             errno.ENAMETOOLONG, "too long"
@@ -88,11 +91,13 @@ def listen_on_unix(path: Path, mode: int = UNIX_SOCKET_MODE) -> socket.socket:
 
 
 def listen_on_tcp(host: str, port: int, *, dual_stack: bool = False) -> list[socket.socket]:
-    """A listening socket for each address of `host`; port 0 lets the kernel choose one for all.
+    """Return a listening socket for each address of `host`.
 
-    An address that this machine does not have yet is bound all the same, and works once it appears.
-    With port 0 at least one address must be there. With `dual_stack`, "::" takes IPv4 clients too,
-    unless that port is taken for IPv4. Raises ListenError; then no socket is left open.
+    An address that this machine does not have yet is bound anyway, and works once it appears. With
+    port 0 the kernel chooses one port for all the sockets, and at least one address must already
+    exist. With `dual_stack`, "::" also accepts IPv4 clients, unless the port is in use for IPv4.
+
+    Raises ListenError, in which case no socket is left open.
     """
     where = f"[{host}]:{port}" if ":" in host else f"{host or '*'}:{port}"
     try:
@@ -161,7 +166,7 @@ def waits_for_address(sock: socket.socket) -> bool:
 
 
 def client_address(sock: socket.socket) -> str:
-    """Who is at the other end, as text for logs and status."""
+    """Describe the client for logs and status: its address and port, or its process id."""
     try:
         peer = sock.getpeername()
     except OSError:
@@ -175,7 +180,7 @@ def client_address(sock: socket.socket) -> str:
 
 
 def client_origin(sock: socket.socket) -> str:
-    """Where the other end comes from, as a `Crowd` counts."""
+    """Return the origin under which `Crowd` counts this client's handshake slot."""
     if sock.family == socket.AF_UNIX:
         return client_address(sock)
     try:
@@ -185,15 +190,18 @@ def client_origin(sock: socket.socket) -> str:
 
 
 def _bind_with_mode(sock: socket.socket, path: Path, mode: int) -> None:
-    """Bind so that the file never has more rights than `mode`, not even for a moment."""
-    # On Linux a socket's own mode, cut by the umask, becomes the mode of the file.
+    """Bind so that the socket file never has wider permissions than `mode`, even briefly."""
+    # On Linux the file is created with the socket's own mode, masked by the umask.
     os.fchmod(sock.fileno(), mode)
     sock.bind(os.fspath(path))
     os.chmod(path, mode)
 
 
 def _remove_stale(path: Path) -> None:
-    """Unlink a socket on which nobody listens. Raises ListenError if anything else is there."""
+    """Unlink `path` if it is a socket without a listener.
+
+    Raises ListenError if the socket is in use, if the file is not a socket, or if the check fails.
+    """
     try:
         status = path.lstat()
     except FileNotFoundError:
@@ -205,7 +213,7 @@ def _remove_stale(path: Path) -> None:
             errno.ENOTSOCK, "not a socket"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        # A listener whose backlog is full must not make us wait: it is there, that is enough.
+        # Do not block on a listener with a full backlog. EAGAIN already proves that it exists.
         probe.setblocking(False)
         try:
             probe.connect(os.fspath(path))

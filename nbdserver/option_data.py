@@ -1,8 +1,9 @@
-"""The data of options and of their replies, as pure functions: bytes to values and back.
+"""Pure functions that decode option data and encode option replies.
 
-Every length that a client gives is checked against what is there before it is used, and the parts
-must add up to the whole. A violation here leaves the stream in step: whoever calls answers with an
-error reply. Only names travel into the rest of the program: UTF-8, bounded, without NUL.
+Every length from a client is checked against the available data before it is used, and the fields
+must fill the data exactly. A violation found here leaves the stream's framing intact, so the caller
+can send an error reply. The only client strings that reach the rest of the program are names and
+context queries, which are checked to be UTF-8, of bounded length and free of NUL.
 
 Spec: proto.md, "Option types", "Values", "Terminology" (strings).
 """
@@ -24,7 +25,7 @@ from nbdserver.protocol import (
 
 
 def name_from(encoded: bytes, what: str = "name") -> str:
-    """A string of the protocol. Raises HandshakeViolation if the protocol forbids such a one."""
+    """Decode a protocol string. Raises HandshakeViolation if the protocol forbids it."""
     if len(encoded) > STRING_BYTES_MAX:
         raise HandshakeViolation(f"{what} of {len(encoded)} bytes is over {STRING_BYTES_MAX}")
     if b"\0" in encoded:
@@ -36,9 +37,10 @@ def name_from(encoded: bytes, what: str = "name") -> str:
 
 
 def parse_info_request(option_data: bytes) -> tuple[str, frozenset[int]]:
-    """Data of INFO and GO: u32 name length, name, u16 count, count x u16 information request.
+    """Parse the data of INFO or GO into the export name and the requested information types.
 
-    Raises HandshakeViolation.
+    Layout: u32 name length, name, u16 count, count x u16 information request. Raises
+    HandshakeViolation.
     """
     if len(option_data) < U32.size + U16.size:
         raise HandshakeViolation("data too short for a name and a count")
@@ -55,8 +57,11 @@ def parse_info_request(option_data: bytes) -> tuple[str, frozenset[int]]:
 
 
 def parse_context_queries(option_data: bytes) -> tuple[str, tuple[str, ...]]:
-    """Data of LIST and SET_META_CONTEXT: the export's name and the queries, each u32 length and
-    string, with a u32 count before the queries. Raises HandshakeViolation."""
+    """Parse the data of LIST_META_CONTEXT or SET_META_CONTEXT into export name and queries.
+
+    Layout: u32 name length, name, u32 count, count x (u32 length, query). Raises
+    HandshakeViolation.
+    """
     encoded_name, position = _string_at(option_data, 0, "name")
     if len(option_data) - position < U32.size:
         raise HandshakeViolation("data too short for a count of queries")
@@ -64,7 +69,7 @@ def parse_context_queries(option_data: bytes) -> tuple[str, tuple[str, ...]]:
     position += U32.size
     queries = []
     for _ in range(count):
-        # A count that lies ends at the first query that is not there.
+        # A huge count is harmless: `_string_at` raises at the first missing query.
         encoded, position = _string_at(option_data, position, "query")
         queries.append(name_from(encoded, "query"))
     if position != len(option_data):
@@ -73,7 +78,7 @@ def parse_context_queries(option_data: bytes) -> tuple[str, tuple[str, ...]]:
 
 
 def _string_at(option_data: bytes, position: int, what: str) -> tuple[bytes, int]:
-    """A u32 length and as many bytes; (the bytes, where they end)."""
+    """Read a string with a u32 length prefix. Return its bytes and the position after it."""
     left = len(option_data) - position - U32.size
     if left < 0:
         raise HandshakeViolation(f"data too short for a {what}")
@@ -85,7 +90,11 @@ def _string_at(option_data: bytes, position: int, what: str) -> tuple[bytes, int
 
 
 def info_replies(export: ExportInfo, flags: int, requested: frozenset[int]) -> Sequence[bytes]:
-    """The data of each NBD_REP_INFO. EXPORT is mandatory and block sizes are worth telling all."""
+    """Return the data of each NBD_REP_INFO reply.
+
+    NBD_INFO_EXPORT is mandatory. Block sizes are useful to every client, so they are sent even if
+    they were not requested.
+    """
     infos = [
         INFO_EXPORT.pack(Info.EXPORT, export.size_bytes, flags),
         INFO_BLOCK_SIZE.pack(
@@ -103,16 +112,16 @@ def info_replies(export: ExportInfo, flags: int, requested: frozenset[int]) -> S
 
 
 def server_reply(name: str, description: str) -> bytes:
-    """The data of an NBD_REP_SERVER."""
+    """Encode the data of an NBD_REP_SERVER reply."""
     encoded = name.encode()
     return U32.pack(len(encoded)) + encoded + description.encode()
 
 
 def error_text(message: str) -> bytes:
-    """A sentence as an error reply may carry it: a cut never leaves half a character."""
+    """Encode an error reply's message, truncated at a character boundary if it is too long."""
     return message.encode()[:STRING_BYTES_MAX].decode(errors="ignore").encode()
 
 
 def printable(name: str) -> str:
-    """A client's string as it may appear in a log: one line, bounded."""
+    """Quote a client's string for a log: on one line, and cut after 200 characters."""
     return ascii(name if len(name) <= 200 else name[:200] + "…")

@@ -1,8 +1,8 @@
-"""Numbers and layouts of the NBD protocol, under the names that proto.md gives them.
+"""Constants and message layouts of the NBD protocol, named as in proto.md.
 
-All integers on the wire are big-endian. Commands, flags and errors are plain integers because
-they are compared for every request; what appears only in the handshake is an `IntEnum`, which
-prints its own name. This file holds no behaviour.
+All integers on the wire are big-endian. Commands, flags and errors are plain integers because they
+are compared for every request. Values that appear only in the handshake are `IntEnum` members,
+which print their names. This module contains no logic.
 """
 
 from enum import IntEnum
@@ -11,7 +11,7 @@ from typing import Final
 
 NBD_DEFAULT_PORT: Final = 10809
 
-# Handshake: greeting, client flags, option haggling ("Fixed newstyle negotiation").
+# Handshake: greeting, client flags, options ("Fixed newstyle negotiation").
 
 NBD_MAGIC: Final = 0x4E42444D41474943  # "NBDMAGIC"
 NBD_OPTION_MAGIC: Final = 0x49484156454F5054  # "IHAVEOPT"
@@ -151,14 +151,14 @@ NBD_CMD_FLAG_REQ_ONE: Final = 1 << 3
 NBD_CMD_FLAG_FAST_ZERO: Final = 1 << 4
 NBD_CMD_FLAG_PAYLOAD_LEN: Final = 1 << 5
 
-PAYLOAD_BYTES_MAX: Final = 32 << 20  # what every client may send or read in one request
+PAYLOAD_BYTES_MAX: Final = 32 << 20  # the most that any client may write or read in one request
 
-# Metadata contexts: what the bits of a block's status mean ("base:allocation").
+# Status bits of the "base:allocation" metadata context.
 
 NBD_STATE_HOLE: Final = 1 << 0
 NBD_STATE_ZERO: Final = 1 << 1
 
-# Error numbers on the wire. They equal Linux's, but the wire's list is closed.
+# Error numbers on the wire. They equal Linux's errno values, but the protocol allows only these.
 
 NBD_EPERM: Final = 1
 NBD_EIO: Final = 5

@@ -1,16 +1,17 @@
-"""The front: accepts clients, negotiates with them, and hands their sockets on.
+"""The listener: accepts clients, runs their handshakes and passes their sockets on.
 
-Owns listening sockets, the deadline and the caps of the handshake. After agreement the raw,
-non-blocking socket and every byte received beyond the handshake go to `on_agreed`, which may serve
-them here or pass them to another process; the front has then forgotten the client, and
-`client_gone()` tells it that the place is free. No stream object ever buffers a client's bytes.
+`Server` owns the listening sockets and enforces the handshake's deadline and limits. After a
+successful handshake it calls `on_agreed` with the raw, non-blocking socket and any bytes received
+after the last option. The callback may serve the client in this process or pass it to another. From
+then on the listener only counts the client, until `client_gone()` frees its slot. No stream object
+is used, so none of the client's bytes can be left behind in a stream's buffer.
 
-A client that begins TLS goes on over the plaintext socket that a proxy process gives for it
-(`tls_proxies.py`); what is handed on then is that socket, with the client's connection beside it to
-see when the client is gone. Clients on a Unix socket may begin TLS, but need not.
+After STARTTLS the handshake continues on a plaintext socket from a TLS proxy process (see
+`TlsProxies`). `on_agreed` then gets that socket, and also the client's own connection, which shows
+when the client has disconnected. On a Unix socket TLS is never required.
 
-While `Lookup.find` has not answered, the deadline stands still: an export may be held for as long
-as its owner likes, and a client that hangs up meanwhile cancels the question.
+The deadline is paused while `Lookup.find` is pending, so the lookup may hold a client for as long
+as the export is unavailable. If the client disconnects meanwhile, the lookup is cancelled.
 """
 
 from __future__ import annotations
@@ -46,25 +47,27 @@ from nbdserver.tls import TlsRefused, TlsServerFiles
 from nbdserver.tls_proxies import TlsProxies
 
 RECEIVE_BYTES = 16 << 10
-ACCEPT_RETRY_S = 0.5  # after the process ran out of descriptors or memory
+ACCEPT_RETRY_S = 0.5  # delay after the process ran out of descriptors or memory
 
 T = TypeVar("T")
-#: The client's socket, what was agreed, the client's name for logs, and its wire: the connection
-#: that it came by where the socket is only the plaintext of that, else None.
+#: Arguments: the socket to serve, the handshake's result, the client's name for logs, and the
+#: `wire`. With TLS the first socket carries the plaintext and `wire` is the client's own
+#: connection. Without TLS `wire` is None.
 OnAgreed = Callable[[socket.socket, Agreed, str, socket.socket | None], None]
 
 
 class Lookup(Protocol):
-    """Who knows the exports. Both methods may be cancelled when the client goes away."""
+    """The source of exports. Either method may be cancelled if the client disconnects."""
 
     async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
-        """The export called `name` ("" is the default one), now or when it may be served.
+        """Return the export called `name`, or a refusal. May wait until the export can be served.
 
-        `option` is what asks: GO and EXPORT_NAME begin transmission, the others only want to know.
+        The name "" means the default export. `option` is the option that the client sent: GO and
+        EXPORT_NAME start transmission, and the others only ask for information.
         """
 
     async def list(self, client: Credentials) -> Sequence[tuple[str, str]]:
-        """(name, description) of every export that this client may see."""
+        """Return (name, description) of every export that this client may see."""
 
 
 class ClientLeft(Exception):
@@ -72,7 +75,7 @@ class ClientLeft(Exception):
 
 
 class Server:
-    """Listens, negotiates, hands on. All methods belong to the thread of the running loop."""
+    """The NBD listener. Call all methods on the thread of the running event loop."""
 
     def __init__(
         self,
@@ -83,7 +86,11 @@ class Server:
         tls_files: TlsServerFiles | None = None,
         proxy_lost: Callable[[str], None] | None = None,
     ) -> None:
-        """`proxy_lost`, or else the log, is told of a TLS process that ends by itself."""
+        """Set up the listener, and start the TLS proxies if `tls_files` is given.
+
+        If a proxy ends unexpectedly, `proxy_lost` is called with a message. Without that callback
+        the message is logged.
+        """
         assert (tls is TlsMode.OFF) == (tls_files is None), "TLS and its files come together"
         self.counters = HandshakeCounters()
         self.handshakes = 0
@@ -93,9 +100,10 @@ class Server:
         self._on_agreed = on_agreed
         self._limits = limits or Limits()
         self._tasks: set[asyncio.Task[None]] = set()
-        #: Those whose turn it is to say something: held clients have a limit of their own.
+        #: The handshake slots. A client that waits for the lookup gives up its slot and counts
+        #: against `Limits.held` instead.
         self._crowd: Crowd[_Negotiation] = Crowd(self._limits.handshakes)
-        #: Where clients connect.
+        #: The listening sockets.
         self.sockets: list[socket.socket] = []
         self._unix_paths: list[tuple[Path, int]] = []
         self.tls = tls
@@ -114,7 +122,7 @@ class Server:
         self.adopt(sock)
 
     def listen_tcp(self, host: str, port: int, *, dual_stack: bool = False) -> int:
-        """Accept clients on every address of `host`; returns the port. See `listen_on_tcp`."""
+        """Accept clients on every address of `host` and return the port. See `listen_on_tcp`."""
         sockets = listen_on_tcp(host, port, dual_stack=dual_stack)
         bound_port: int = sockets[0].getsockname()[1]
         for sock in sockets:
@@ -122,20 +130,20 @@ class Server:
         return bound_port
 
     def adopt(self, sock: socket.socket) -> asyncio.Task[None]:
-        """Accept clients on a socket that listens already, and close it at `stop()`.
+        """Accept clients on a socket that is already listening. `stop()` closes the socket.
 
-        Returns the task that accepts. It ends only when it is cancelled, or by a bug.
+        Returns the accepting task, which ends only if it is cancelled or hits a bug.
         """
         sock.setblocking(False)
         self.sockets.append(sock)
         return self._start(self._accept(sock))
 
     def client_gone(self) -> None:
-        """A socket that was handed to `on_agreed` is closed."""
+        """Free a client's slot. Call this when a socket that `on_agreed` received is closed."""
         self.clients -= 1
 
     async def stop(self) -> None:
-        """Stop listening and drop whoever is still negotiating; sockets handed on live on."""
+        """Stop listening and abort all handshakes. Sockets passed to `on_agreed` stay open."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -144,20 +152,22 @@ class Server:
             sock.close()
         self.sockets.clear()
         for path, inode in self._unix_paths:
-            # Somebody may have replaced the file by his own socket meanwhile.
+            # Another process may have replaced the file with its own socket.
             if path.exists() and path.stat().st_ino == inode:
                 path.unlink()
         self._unix_paths.clear()
 
     async def end_tls(self) -> None:
-        """End the TLS proxies, and with them every client of theirs that is still connected; to be
-        called when the sockets handed on are closed."""
+        """Stop the TLS proxies, which disconnects their remaining clients.
+
+        Call this after the sockets passed to `on_agreed` have been closed.
+        """
         if self._proxies is not None:
             await self._proxies.close()
 
     @property
     def tls_proxy_pids(self) -> list[int]:
-        """The processes that encrypt now."""
+        """The process ids of the running TLS proxies."""
         return self._proxies.pids if self._proxies is not None else []
 
     def _proxy_lost(self, why: str) -> None:
@@ -173,7 +183,8 @@ class Server:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            # Our own bug, or the lookup's: it cost one client, and it must be seen.
+            # A bug in the server or in the lookup. It has ended only one client's handshake, so
+            # report it or it would go unnoticed.
             task.get_loop().call_exception_handler(
                 {"message": "NBD negotiation failed", "exception": error, "task": task}
             )
@@ -185,10 +196,11 @@ class Server:
             try:
                 sock, _ = await loop.sock_accept(listening)
             except ConnectionError:
-                continue  # That client was gone before it was accepted.
+                continue  # The client disconnected before it was accepted.
             except OSError as error:
                 if not failed:
-                    # Once, however long it lasts, because clients can make it last.
+                    # Log only the first of consecutive failures. Clients can prolong this state and
+                    # would otherwise flood the log.
                     log.error("cannot accept a client: %s", error.strerror)
                 failed = True
                 await asyncio.sleep(ACCEPT_RETRY_S)
@@ -197,11 +209,12 @@ class Server:
             self.counters.accepted += 1
             try:
                 negotiation = _Negotiation(self, sock, client_address(sock))
-            except Exception:  # it must cost one client, not the listener
+            except Exception:  # a bug must end only this client, not the listener
                 log.exception("closed a new client because of an error of this server")
                 sock.close()
                 continue
-            # Counted here and not in the task, so that a burst of clients cannot pass the limit.
+            # Count here rather than in the task, so that a burst of clients cannot exceed the limit
+            # before their tasks start.
             self.handshakes += 1
             negotiation.task = self._start(self._negotiate(negotiation))
             negotiation.task.add_done_callback(partial(self._never_begun, negotiation))
@@ -217,7 +230,10 @@ class Server:
         negotiation.task.cancel()
 
     def _never_begun(self, negotiation: _Negotiation, _task: asyncio.Task[None]) -> None:
-        """A task that is cancelled before its first step never comes to its end."""
+        """Clean up after a task that was cancelled before it started.
+
+        Such a task never runs the `finally` block of `_negotiate`.
+        """
         if not negotiation.begun:
             self.handshakes -= 1
             self._crowd.leave(negotiation)
@@ -256,12 +272,13 @@ class Server:
 
 
 class _Negotiation:
-    """One client's handshake, driven over its socket."""
+    """The I/O for one client's `Handshake`."""
 
     def __init__(self, server: Server, sock: socket.socket, peer_name: str) -> None:
         self._server = server
         self._limits = server._limits
-        #: What is spoken on, and the connection below it once that is encrypted.
+        #: `sock` carries the NBD bytes. After STARTTLS it is the proxy's plaintext socket, and
+        #: `wire` is the client's encrypted connection.
         self.sock = sock
         self.wire: socket.socket | None = None
         self.peer_name = peer_name
@@ -275,9 +292,10 @@ class _Negotiation:
         self._left_s = self._limits.handshake_deadline_s
 
     async def run(self) -> Agreed | None:
-        """The agreement, or None if client and server parted by the rules.
+        """Run the handshake. Return `Agreed`, or None if it ended cleanly without an export.
 
-        Raises ClientError (TlsRefused is one), ClientLeft, OSError of the socket, TimeoutError.
+        Raises ClientError (including TlsRefused), ClientLeft, TimeoutError, or the socket's
+        OSError.
         """
         handshake = self._handshake
         while True:
@@ -288,7 +306,8 @@ class _Negotiation:
                 question = self._server._lookup.list(self._credentials)
                 handshake.listed(await self._while_connected(question))
             if handshake.state is not State.OVER:
-                # An agreement is out of the crowd: nobody takes it away on its last step.
+                # Take a handshake slot again after a lookup. A finished handshake takes none, so a
+                # new client cannot evict it while its last reply is being sent.
                 spent_s = self._limits.handshake_deadline_s - self._left_s
                 self._server._crowd.come_back(self, self.origin, self._loop.time() - spent_s)
             await self._send()
@@ -304,7 +323,7 @@ class _Negotiation:
                 await self._receive()
 
     def close(self) -> None:
-        """The client gets nothing. Its connection ends even while a TLS proxy has a part in it."""
+        """Close the client's sockets. The connection ends even if a TLS proxy also holds it."""
         self.sock.close()
         if self.wire is not None:
             self.wire.close()
@@ -315,7 +334,8 @@ class _Negotiation:
         try:
             plain, credentials = await self._in_time(proxies.secure(self.sock))
         except (TimeoutError, asyncio.CancelledError):
-            # The proxy has a descriptor of it, too, and need not wait for its own deadline.
+            # The proxy also has a descriptor for this socket. The shutdown lets it give up now
+            # instead of at its own deadline.
             with contextlib.suppress(OSError):
                 self.sock.shutdown(socket.SHUT_RD)
             raise
@@ -350,7 +370,11 @@ class _Negotiation:
             self._handshake.refuse(answer)
 
     async def _while_connected(self, question: asyncio.Task[T] | Coroutine[Any, Any, T]) -> T:
-        """The answer to `question`, unless the client leaves or misbehaves before it comes."""
+        """Await the lookup `question` while watching the client's socket.
+
+        If the client disconnects or breaks the protocol first, cancel the lookup and raise
+        ClientLeft, ClientError or OSError.
+        """
         task = asyncio.ensure_future(question)
         trouble: list[Exception] = []
 
@@ -388,7 +412,7 @@ class _Negotiation:
             if not readable.done():
                 readable.set_result(None)
 
-        # The loop's own sock_recv may lose what it received when it is cancelled by a deadline.
+        # Avoid `loop.sock_recv`: it can lose received bytes when the deadline cancels it.
         self._loop.add_reader(self.sock.fileno(), on_readable)
         try:
             await self._in_time(readable)
@@ -408,7 +432,7 @@ class _Negotiation:
             await self._in_time(self._loop.sock_sendall(self.sock, outgoing))
 
     async def _in_time(self, step: asyncio.Future[T] | Coroutine[Any, Any, T]) -> T:
-        """Wait for the client, on its own time."""
+        """Await `step` and charge the time to the handshake deadline. Raises TimeoutError."""
         begun_s = self._loop.time()
         async with asyncio.timeout(self._left_s):
             done = await step
@@ -417,7 +441,7 @@ class _Negotiation:
 
 
 async def _answered_at_once(question: asyncio.Task[Any]) -> bool:
-    """Whether nobody has to wait for the answer; if he had to, it is not asked for any more."""
+    """Return whether the lookup finishes within one loop iteration. Cancel it if it does not."""
     try:
         await asyncio.sleep(0)
         return question.done()

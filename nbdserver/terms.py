@@ -1,8 +1,7 @@
-"""What one client and the server agreed on beside the export: the form of requests and replies, and
-the metadata contexts that BLOCK_STATUS answers.
+"""The options negotiated with one client: the wire format and the metadata contexts.
 
-Terms live as long as their connection. They can be passed to another process as JSON, together
-with the export, because a front may negotiate for a process that serves.
+`Terms` stay fixed for the life of a connection. They can be serialized as JSON together with the
+export, because the listener may negotiate in one process while another process serves the client.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from nbdserver.protocol import NBD_FLAG_BLOCK_STATUS_PAYLOAD, NBD_FLAG_SEND_DF
 
 
 class ReplyStyle(Enum):
-    """How requests and replies look on the wire."""
+    """The wire format of requests and replies."""
 
     SIMPLE = "simple"
     STRUCTURED = "structured"  # compact requests, replies in chunks
@@ -26,13 +25,17 @@ class ReplyStyle(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """`contexts` are the names that the client selected; the n-th has the id n + 1."""
+    """The negotiated options of one connection.
+
+    `contexts` are the metadata contexts that the client selected for BLOCK_STATUS. `contexts[n]`
+    has the id n + 1.
+    """
 
     style: ReplyStyle = ReplyStyle.SIMPLE
     contexts: tuple[str, ...] = ()
 
     def transmission_flags(self, export: ExportInfo) -> int:
-        """The u16 that the client is told: the export's, and what these terms add to them."""
+        """Return the export's u16 transmission flags plus those that these options enable."""
         flags = export.transmission_flags
         if self.style is not ReplyStyle.SIMPLE:
             flags |= NBD_FLAG_SEND_DF
@@ -41,12 +44,12 @@ class Terms:
         return flags
 
     def context_ids(self) -> dict[int, str]:
-        """The selected contexts by the ids that the client was given."""
+        """Return a map from the ids that the client was given to the selected contexts' names."""
         return dict(enumerate(self.contexts, 1))
 
 
 def to_json(export: ExportInfo, terms: Terms) -> dict[str, Any]:
-    """An agreement as JSON values; `from_json` undoes it."""
+    """Serialize an export and its negotiated options as JSON values. See `from_json`."""
     return {
         "export": dataclasses.asdict(export),
         "style": terms.style.value,
@@ -55,7 +58,7 @@ def to_json(export: ExportInfo, terms: Terms) -> dict[str, Any]:
 
 
 def from_json(agreement: dict[str, Any]) -> tuple[ExportInfo, Terms]:
-    """What `to_json` was given. Raises KeyError, TypeError or ValueError for anything else."""
+    """Reverse `to_json`. Raises KeyError, TypeError or ValueError for malformed input."""
     export = dict(agreement["export"])
     export["contexts"] = tuple(export["contexts"])
     terms = Terms(ReplyStyle(agreement["style"]), tuple(agreement["contexts"]))
