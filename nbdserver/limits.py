@@ -1,8 +1,9 @@
-"""Every limit of the server: its name, its default, its bounds, and what it bounds.
+"""The server's limits, each with its name, default, valid range and description.
 
-One flat set, so that the command line, a configuration file and the documentation name the same
-things. The last part of a name is its unit: `_s` seconds, `_bytes` bytes, else a count. A time of
-0 means "never" where its text says so. Nothing here enforces anything.
+The limits form one flat set, so that the command line, configuration files and the documentation
+use the same names. A name's suffix is its unit: `_s` for seconds and `_bytes` for bytes. Any other
+name is a count. A time of 0 disables a limit only where its description says so. This module
+defines the limits but does not enforce them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _UNITS: Final = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 
 class LimitInvalid(ValueError):
-    """A limit that does not exist, or a value that it cannot have; the text is a sentence."""
+    """An unknown limit or an invalid value. The message is a sentence for the user."""
 
 
 def _limit(default: float, low: float, high: float, text: str) -> Any:
@@ -28,7 +29,7 @@ def _limit(default: float, low: float, high: float, text: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What clients may have, one each or all together. Raises LimitInvalid."""
+    """Per-client and server-wide limits. Raises LimitInvalid for a value out of range."""
 
     # All clients of a server.
     clients: int = _limit(256, 1, 65536, "clients that are served at once")
@@ -59,7 +60,7 @@ class Limits:
     spare_buffer_bytes: int = _limit(
         20 << 20, 0, 1 << 30, "receive buffers that one client keeps for its next requests"
     )
-    # One client's silence.
+    # Timeouts for one client.
     payload_stall_s: float = _limit(
         *(30.0, 0.01, 86400),
         "without a byte of a payload that holds a large buffer; a MiB while others wait for bytes",
@@ -81,7 +82,8 @@ class Limits:
             check(each.name, getattr(self, each.name))
 
 
-#: What can be met in a handshake, and in transmission, under the names that their counters have.
+#: The limits that can be reached in the handshake, and those that can be reached in transmission.
+#: Each has a counter of the same name.
 IN_HANDSHAKE: Final = (
     *("clients", "handshakes", "held"),
     *("handshake_deadline_s", "options", "option_bytes", "waiting_bytes"),
@@ -95,23 +97,23 @@ _FIELDS: Final = {each.name: each for each in dataclasses.fields(Limits)}
 
 
 def names() -> Iterable[str]:
-    """Every limit's name, in the order in which they are documented."""
+    """Return the names of all limits, in the order in which they are documented."""
     return _FIELDS.keys()
 
 
 def is_count(name: str) -> bool:
-    """Whether the limit is a whole number (a count or bytes) and not a time."""
+    """Return whether the limit is an integer (a count or bytes) rather than a time."""
     return not name.endswith("_s")
 
 
 def text_of(name: str) -> str:
-    """What the limit bounds, as half a sentence."""
+    """Return the limit's description, which is a sentence fragment."""
     text: str = _FIELDS[name].metadata["text"]
     return text
 
 
 def check(name: str, value: float) -> None:
-    """Raise LimitInvalid unless the limit `name` may have this value."""
+    """Raise LimitInvalid unless the limit `name` exists and `value` is within its range."""
     bounds = _known(name).metadata
     low, high = bounds["low"], bounds["high"]
     if not low <= value <= high:
@@ -119,7 +121,7 @@ def check(name: str, value: float) -> None:
 
 
 def parse(name: str, text: str) -> float:
-    """The value that `text` gives the limit `name`: "16", "2.5", "64MiB". Raises LimitInvalid."""
+    """Parse a value for the limit `name`, such as "16", "2.5" or "64MiB". Raises LimitInvalid."""
     _known(name)
     form, pattern = "a whole number", r"([0-9]+)()"
     if name.endswith("_bytes"):
@@ -136,14 +138,14 @@ def parse(name: str, text: str) -> float:
 
 
 def make(values: Mapping[str, float]) -> Limits:
-    """The limits with these values and defaults for the rest. Raises LimitInvalid."""
+    """Build `Limits` from `values`, with defaults for the rest. Raises LimitInvalid."""
     for name in values:
         _known(name)
     return Limits(**values)  # type: ignore[arg-type]
 
 
 def table() -> str:
-    """All limits as lines of text: name, default, what it bounds."""
+    """Format all limits as a table with one line each: name, default and description."""
     default = Limits()
     rows = [(name, _shown(name, getattr(default, name)), text_of(name)) for name in _FIELDS]
     width = max(len(name) for name, _, _ in rows)

@@ -1,7 +1,7 @@
-"""Mistakes on the command line, in words that help: what is wrong, and what was probably meant.
+"""Command-line error messages that say what is wrong and which option was probably meant.
 
-Owns nothing but how argparse complains: three lines instead of its wall of options, which `--help`
-shows better.
+Only argparse's error output is changed. It becomes three lines instead of the full list of options,
+which `--help` presents better.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 
 EXIT_USAGE: Final = 2
 
-#: What other servers call it.
+#: Maps the option names of other NBD servers to this server's equivalents.
 _ELSEWHERE: Final = {
     "-r": "--read-only",
     "--readonly": "--read-only",
@@ -34,12 +34,12 @@ _ELSEWHERE: Final = {
 
 
 class HelpfulParser(argparse.ArgumentParser):
-    """As its base, with other words for mistakes; `example` is a command line that works."""
+    """An argument parser with short error messages. Set `example` to a working argument string."""
 
     example = ""
 
     def error(self, message: str) -> NoReturn:
-        """End with status 2 after saying what is wrong and what to do next."""
+        """Print the error and a suggested next step, then exit with status 2."""
         words = message.removeprefix("unrecognized arguments: ")
         meant = self._meant(words.split()) if words != message else ""
         if meant:
@@ -53,7 +53,7 @@ class HelpfulParser(argparse.ArgumentParser):
         raise SystemExit(EXIT_USAGE)
 
     def _meant(self, unknown: list[str]) -> str:
-        """The option that is nearest to the first one that is not known, or nothing."""
+        """Return the known option closest to the first unknown one, or "" if none is close."""
         known = list(self._option_string_actions)
         for word in unknown:
             name = word.partition("=")[0]

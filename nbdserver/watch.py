@@ -1,4 +1,4 @@
-"""A look at something that must go on, every so often. One timer, and only while it is needed."""
+"""Stall detection by periodic progress checks. A timer runs only while a watch is active."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Callable
 
 
 class Watch:
-    """Calls `expired` when `progress()` is the same at two looks that are `period_s` apart.
+    """A watchdog that calls `expired` if `progress()` does not change within `period_s`.
 
-    `progress()` returns anything that compares unequal once something went on, and None when there
-    is nothing to watch any more; then looking ends until the next `start()`.
+    `progress()` is sampled once per period, and may return any value that compares unequal after
+    progress. If it returns None, there is nothing left to watch, and sampling stops until the next
+    `start()`.
     """
 
     __slots__ = ("_expired", "_loop", "_mark", "_period_s", "_progress", "_timer")
@@ -30,13 +31,13 @@ class Watch:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Look again after one period, unless that is going on already."""
+        """Sample the progress now and check it after one period. Do nothing if already running."""
         if self._timer is None:
             self._mark = self._progress()
             self._timer = self._loop.call_later(self._period_s, self._look)
 
     def stop(self) -> None:
-        """Look no more."""
+        """Cancel the pending check."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -53,7 +54,7 @@ class Watch:
 
 
 class ClientWatches:
-    """The three things that one client must go on with."""
+    """One client's watchdogs: for a stalled payload, for unread replies, and for idleness."""
 
     __slots__ = ("idle", "payload", "replies")
 
@@ -63,6 +64,6 @@ class ClientWatches:
         self.idle = idle
 
     def stop(self) -> None:
-        """The client is gone."""
+        """Stop all three watchdogs. Called when the connection closes."""
         for watch in (self.payload, self.replies, self.idle):
             watch.stop()
