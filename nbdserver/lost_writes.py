@@ -1,12 +1,13 @@
-"""Whether the system failed to write what it had taken for a file.
+"""Detection of writeback errors: writes that the kernel accepted but failed to store.
 
-It writes when it likes, and counts as clean what it could not write. Such pages are dropped like
-others when memory is short, and what is read then is what the disk had before. Otherwise only a
-sync tells, and the next one may be a while away.
+The kernel writes dirty pages back at any time, and marks them clean even if the write fails. Under
+memory pressure it drops those pages like any others, and a later read returns the disk's old data.
+Normally only a sync reports the error, and the next sync may be a long way off.
 
-Whoever reads the disk leaves what it finds in the page cache, for everybody who asks there only. So
-the question comes before anything that is known to do so. It comes again before what was read is
-sent: others read, too, and since Linux 6.12 a read of cached pages may read ahead from the disk.
+A read from the disk also puts the old data into the page cache, where cache-only reads then find
+it. So callers check for errors before any operation that is known to read from the disk. They check
+again before they send the data that they read. Other readers may have filled the cache, and since
+Linux 6.12 even a read of cached pages can trigger readahead from the disk.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ import threading
 
 _WAIT_BEFORE = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
-#: Behind the end of any file, so that there is nothing to wait for.
+#: An offset beyond the end of any file, so that `sync_file_range` has nothing to wait for.
 _NOWHERE = 1 << 62
-#: Errors that say "not here", as opposed to "some write failed".
+#: Errors which mean that the call is unavailable or did not run, rather than that a write failed.
 NOT_HERE = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.EPERM, errno.EINTR})
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -30,20 +31,22 @@ _libc.sync_file_range.restype = ctypes.c_int
 
 
 def write_range_out(descriptor: int, offset: int, length: int) -> None:
-    """Wait until the disk, or its cache, has what was written to a range. Raises OSError."""
+    """Write a range back and wait until the disk or its cache has it. Raises OSError."""
     if _libc.sync_file_range(descriptor, offset, length, _WRITE_AND_WAIT) != 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
 
 
 class LostWrites:
-    """Asks about one file, from its opening on."""
+    """A watch for writeback errors on one file, from the time the file was opened."""
 
     def __init__(self, fd: int) -> None:
-        """`fd` is closed with this object, and nobody else may use it: each open file is told of an
-        error once."""
+        """Take ownership of `fd`, which `close` closes.
+
+        No other code may use `fd`, because the kernel reports an error only once per open file.
+        """
         self._fd = fd
-        # Each read asks: to make these anew would be a third of its time.
+        # Every read runs this check. Building the arguments each time would be a third of its cost.
         self._question = (
             *(ctypes.c_int(fd), ctypes.c_int64(_NOWHERE)),
             *(ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)),
@@ -54,21 +57,28 @@ class LostWrites:
 
     @classmethod
     def of(cls, path: str) -> LostWrites:
-        """Ask about the file at `path` from now on. Raises OSError when it cannot be opened."""
+        """Open `path` and watch it from now on. Raises OSError if it cannot be opened."""
         return cls(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def look(self) -> bool:
-        """Whether any was lost; it stays so. For any thread, and never waits for the disk."""
-        # Nobody may be told "none" while somebody else has just been told the contrary.
+        """Return whether a write has been lost. Once true, the result stays true.
+
+        Safe to call from any thread. Never waits for the disk.
+        """
+        # The kernel reports the error to only one caller. Without the lock, another thread could
+        # return False before that caller has set `found`.
         with self._looks:
             if not self.found and _libc.sync_file_range(*self._question) != 0:
                 self.found = ctypes.get_errno() not in NOT_HERE
             return self.found
 
     def look_before_write(self, offset: int, length: int) -> bool:
-        """As `look`, if this range has a part of a block: the system reads the rest of that."""
+        """Run `look` if the range covers part of a block. Otherwise return False.
+
+        For a partial block the kernel reads the rest of the block from the disk.
+        """
         return bool(offset % self.block_bytes or length % self.block_bytes) and self.look()
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the descriptor."""
         os.close(self._fd)

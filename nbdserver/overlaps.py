@@ -1,12 +1,13 @@
-"""Requests that meet a long operation in progress wait for it, in their order.
+"""Ordering of requests that overlap a long operation (WRITE_ZEROES or TRIM).
 
-A zeroing may take minutes, in many steps. A request that touches its range is held until it is
-done, and so is a later one that touches a range of one that is held: whatever overlaps happens in
-the order in which it came. Everything else goes on.
+Zeroing a range can take minutes and many steps. A request that overlaps the range is held until the
+operation is done with the request's part of it. A later request that overlaps a held request is
+held too, so overlapping requests run in arrival order. All other requests proceed at once.
 
-Every byte has at most one owner: whoever came last of those who work there or wait. A newcomer
-waits for the owners of its range, for they wait for all who came before; so it is enough to count
-them. What a request costs does not grow with the square of how many there are.
+Each byte has at most one owner: the newest running or held request that covers it. A new request
+waits only for the owners of its range, because those in turn wait for all earlier requests. A count
+of these owners is therefore enough, and the cost does not grow quadratically with the number of
+held requests.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _LONG: Final = frozenset((NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES))
 
 
 class _Held:
-    """A request that works or waits. `position` is from where on it still has to work."""
+    """A running or held request. Its range is finished up to `position`."""
 
     __slots__ = ("behind", "end", "number", "position", "request", "start", "waits_for")
 
@@ -34,32 +35,34 @@ class _Held:
         self.end = request.offset + request.length
         self.position = request.offset
         self.waits_for = 0
-        #: Those who wait for this one, by where they end: the work frees them in that order.
+        #: Heap of the requests that wait for this one, as (end offset, arrival number, request).
+        #: The operation advances through its range, so it releases them in that order.
         self.behind: list[tuple[int, int, _Held]] = []
 
 
 class Overlaps:
-    """The long operations on one export and those who wait for them. `busy` is cheap to ask."""
+    """The long operations on one export, and the requests that wait for them."""
 
     __slots__ = ("_count", "_ends", "_owners", "_starts", "_working")
 
     def __init__(self) -> None:
         self._working: dict[Request, _Held] = {}
         self._count = 0
-        # Disjoint ranges in their order, and whose each is.
+        # Sorted, disjoint ranges and the owner of each, as parallel lists.
         self._starts: list[int] = []
         self._ends: list[int] = []
         self._owners: list[_Held] = []
 
     @property
     def busy(self) -> bool:
-        """Whether anything is in progress, so that requests have to ask `must_wait`."""
+        """Whether a long operation is running. This cheap test lets callers skip `must_wait`."""
         return bool(self._working)
 
     def begin(self, request: Request) -> None:
-        """`request`, which need not wait, is a long operation and works from now on until `end`.
+        """Register `request` as a running long operation, until `end` is called for it.
 
-        One that has waited works since it was given out.
+        The request must have nothing to wait for. If `advance` or `end` released it, it is already
+        registered and this call does nothing.
         """
         if request not in self._working:
             held = self._new(request)
@@ -68,7 +71,10 @@ class Overlaps:
             self._working[request] = held
 
     def must_wait(self, request: Request) -> bool:
-        """Whether the request is held here; a later `advance` or `end` gives it out."""
+        """Hold `request` if it overlaps a running or held request, and return whether it is held.
+
+        A later call of `advance` or `end` releases a held request.
+        """
         held = self._new(request)
         owners = self._owners_for(held)
         if not owners:
@@ -80,14 +86,17 @@ class Overlaps:
         return True
 
     def advance(self, request: Request, position: int) -> Sequence[Request]:
-        """The operation is done before `position`: those who need not wait any more, in their
-        order. They go on now, without asking again; the long ones among them work already."""
+        """Record that `request` is finished up to `position`. Return the requests this releases.
+
+        The caller must start them now, in the returned order, without calling `must_wait` again.
+        Long operations among them are already registered as running.
+        """
         held = self._working[request]
         held.position = position
         return self._given_out(held, position if position < held.end else None)
 
     def end(self, request: Request) -> Sequence[Request]:
-        """The operation is done: those who need not wait any more; see `advance`."""
+        """Record that `request` is finished. Return the requests this releases; see `advance`."""
         held = self._working.pop(request)
         self._disown(held)
         return self._given_out(held, None)
@@ -97,7 +106,10 @@ class Overlaps:
         return _Held(request, self._count)
 
     def _given_out(self, held: _Held, position: int | None) -> Sequence[Request]:
-        """Who waited only for what `held` has done before `position`, or for all of it."""
+        """Release the requests that `held` no longer blocks, and return them in arrival order.
+
+        `held` is finished up to `position`, or completely if that is None.
+        """
         ready: list[tuple[int, _Held]] = []
         _free(held, position, ready)
         heapify(ready)
@@ -117,19 +129,19 @@ class Overlaps:
         return given_out
 
     def _owners_for(self, held: _Held) -> set[_Held]:
-        """Whom it has to wait for."""
+        """Return the owners that `held` must wait for."""
         first, behind = self._met(held)
         end = held.end
         owners = self._owners[first:behind]
         return {each for each in owners if each.position < end and each.position < each.end}
 
     def _met(self, held: _Held) -> tuple[int, int]:
-        """The first of the ranges that it overlaps, and the first behind them."""
+        """Return the slice bounds (first, last + 1) of the ranges that `held` overlaps."""
         first = bisect_right(self._ends, held.start)
         return first, max(first, bisect_left(self._starts, held.end))
 
     def _claim(self, held: _Held) -> None:
-        """All of its range is its own now; those who had parts of it keep the rest."""
+        """Make `held` the owner of its range. Previous owners keep their parts outside it."""
         first, behind = self._met(held)
         starts, ends, owners = [held.start], [held.end], [held]
         if first < behind:
@@ -144,7 +156,7 @@ class Overlaps:
         self._replace(first, behind, starts, ends, owners)
 
     def _disown(self, held: _Held) -> None:
-        """Nothing is its own any more."""
+        """Remove the ranges that `held` still owns."""
         first, behind = self._met(held)
         kept = [index for index in range(first, behind) if self._owners[index] is not held]
         self._replace(
@@ -164,7 +176,10 @@ class Overlaps:
 
 
 def _free(held: _Held, position: int | None, ready: list[tuple[int, _Held]]) -> None:
-    """Those who end before `position` wait no longer for `held`; add who waits for nobody."""
+    """Stop waiting for `held` in each waiter that ends at or before `position` (None: in all).
+
+    A waiter that has no other owner to wait for is appended to `ready`.
+    """
     behind = held.behind
     while behind and (position is None or behind[0][0] <= position):
         _, number, waiter = heappop(behind)

@@ -1,8 +1,8 @@
-"""Make a range of a file read as zeroes, by the cheapest way the file system offers, in steps.
+"""Stepwise zeroing of a file range, by the cheapest method that the file system offers.
 
-Owns the calls of fallocate(2), which Python does not wrap, and the fallback that writes. A step
-blocks for as long as the disk takes, so it belongs into a thread; between two steps others get
-their turn. Never touches a byte outside the range.
+This module wraps fallocate(2), which Python does not expose, and falls back to writing zeroes. Each
+step blocks on the disk, so run it in a thread. Other work can run between steps. No byte outside
+the range is changed.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ FALLOC_FL_KEEP_SIZE: Final = 0x01
 FALLOC_FL_PUNCH_HOLE: Final = 0x02
 FALLOC_FL_ZERO_RANGE: Final = 0x10
 
-# The unit in which a block device can be zeroed without writing; every sector size divides it.
+# The alignment for zeroing a block device without writing. Every sector size divides it.
 DEVICE_GRANULARITY_BYTES: Final = 4096
-#: One step: an operation on the file system's records, or so many bytes written.
+#: The most bytes that one step covers: with fallocate, which changes metadata, and with writes.
 FALLOCATE_STEP_BYTES: Final = 1 << 30
 WRITE_STEP_BYTES: Final = 16 << 20
 
@@ -42,15 +42,15 @@ _libc.fallocate.restype = ctypes.c_int
 
 
 class Aim(Enum):
-    """What has to be reached."""
+    """The result that a `Zeroing` must achieve."""
 
-    ZEROES = auto()  # zeroes, whatever it costs
-    FAST_ZEROES = auto()  # zeroes, or nothing at all if that would cost as much as writing them
-    TRIM = auto()  # space given back as far as possible, which is a hint and no duty
+    ZEROES = auto()  # zero the range, by writing if necessary
+    FAST_ZEROES = auto()  # zero the range, or change nothing if that is as slow as writing
+    TRIM = auto()  # free as much space as possible; only a hint, so doing nothing is allowed
 
 
 def fallocate(descriptor: int, mode: int, offset: int, length: int) -> None:
-    """fallocate(2). Raises OSError."""
+    """Call fallocate(2), retrying on EINTR. Raises OSError."""
     while _libc.fallocate(descriptor, mode, offset, length):
         error = ctypes.get_errno()
         if error != errno.EINTR:
@@ -58,10 +58,10 @@ def fallocate(descriptor: int, mode: int, offset: int, length: int) -> None:
 
 
 def punching_zeroes(descriptor: int) -> bool:
-    """Return whether a punched hole is sure to read as zeroes in this file or device.
+    """Return whether a punched hole is guaranteed to read as zeroes in this file or device.
 
-    It is not on FUSE: nbdfuse, for one, sends a TRIM, which its server may ignore. A loop device
-    passes the request on to its file.
+    FUSE gives no such guarantee: nbdfuse, for example, sends a TRIM, which its server may ignore. A
+    loop device passes the request on to its backing file, so that file is checked.
     """
     status = os.fstat(descriptor)
     if not stat.S_ISBLK(status.st_mode):
@@ -71,7 +71,7 @@ def punching_zeroes(descriptor: int) -> bool:
 
 
 def _device_punches_zeroes(device: Path) -> bool:
-    """As `punching_zeroes` for a device's folder in sysfs, and for all devices below it."""
+    """Apply `punching_zeroes` to a device's sysfs directory and to all devices below it."""
     if (device / "partition").exists():
         device = device.parent
     if not (device / "loop").exists():
@@ -88,11 +88,15 @@ def _device_punches_zeroes(device: Path) -> bool:
 
 
 class Zeroing:
-    """`length` bytes from `offset` on their way to zero; without `may_punch` they stay allocated.
+    """One operation that zeroes or trims `length` bytes at `offset`.
 
-    A device can be asked only for whole multiples of `DEVICE_GRANULARITY_BYTES`; the edges are
-    written (or, for a trim, left). It has no fast way that can be tried: before Linux finds out
-    that the device knows none, it drops what was written there and is not on the disk yet.
+    Without `may_punch` the range stays allocated.
+
+    On a block device, fallocate is used only for whole multiples of `DEVICE_GRANULARITY_BYTES`. The
+    unaligned edges are written, or left alone for a trim.
+
+    `Aim.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux drops the
+    range's dirty pages before it finds out that the device has no fast method.
     """
 
     def __init__(
@@ -103,7 +107,7 @@ class Zeroing:
         self._descriptor = descriptor
         self._device = device
         self._aim = aim
-        #: After a step, everything before it is done.
+        #: After each step, the range is finished up to this offset.
         self.position = -(-offset // unit) * unit
         self._end = end // unit * unit
         self._edges = [(offset, self.position), (self._end, end)]
@@ -112,16 +116,16 @@ class Zeroing:
             self._edges = [(offset, end)]
         self._changed = False
         self._modes = [FALLOC_FL_PUNCH_HOLE] if may_punch else []
-        if aim is not Aim.TRIM:  # which gains nothing by it
+        if aim is not Aim.TRIM:  # ZERO_RANGE frees no space, so a trim gains nothing from it
             self._modes.append(FALLOC_FL_ZERO_RANGE)
         if device and aim is Aim.FAST_ZEROES:
             self._modes = []
 
     def step(self) -> bool:
-        """Do the next part; True once nothing is left to do.
+        """Process the next part of the range. Return True when the whole range is finished.
 
-        Raises OSError; then any part of the range may be zero, but for ENOTSUP of FAST_ZEROES,
-        which has changed nothing.
+        Raises OSError, after which any part of the range may have been zeroed. The exception is
+        ENOTSUP for `Aim.FAST_ZEROES`, which means that nothing was changed.
         """
         if self._aim is Aim.ZEROES:
             self._write_edges()
@@ -130,7 +134,7 @@ class Zeroing:
         elif self._aim is Aim.FAST_ZEROES:
             raise OSError(errno.ENOTSUP, "nothing of it can be zeroed faster than by writing")
         if self._aim is Aim.FAST_ZEROES:
-            # Not before it is known that the way is fast.
+            # Write the edges only after the fast method has worked: ENOTSUP must change nothing.
             self._write_edges()
         return self.position >= self._end
 
@@ -143,19 +147,21 @@ class Zeroing:
         while self._modes:
             length = min(self._end - self.position, FALLOCATE_STEP_BYTES)
             mode = self._modes[0] | FALLOC_FL_KEEP_SIZE
-            # Linux drops what is cached of it first. An error would leave what the disk had before,
-            # and so would a power loss, though a sync that runs meanwhile found nothing to write.
+            # fallocate first drops the range's cached pages, so write them back beforehand.
+            # Otherwise an error would expose the disk's old data. So would a power loss, even after
+            # a concurrent sync that succeeded because it found no dirty pages.
             write_range_out(self._descriptor, self.position, length)
             has_room = False
             try:
                 if not self._device and self._modes[0] == FALLOC_FL_ZERO_RANGE:
-                    # Whether there is room is found out before.
+                    # Allocate first, so that a lack of space shows before any data is changed.
                     fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, self.position, length)
                     has_room = True
                 fallocate(self._descriptor, mode, self.position, length)
             except OSError as error:
                 if has_room and error.errno in _NO_ROOM:
-                    # For its records only: the blocks are there, and are written.
+                    # Only the metadata lacked space. The data blocks are allocated, so fall back to
+                    # writing zeroes into them.
                     self._changed = True
                 elif error.errno not in _NOT_POSSIBLE_HERE:
                     raise
