@@ -1,7 +1,8 @@
-"""Which requests a client may make of an export, and which error the others get. Pure.
+"""Request validation: which requests an export accepts, and the error for each invalid one.
 
-Everything that this module refuses never reaches a backend. Which error when: proto.md, "Error
-values" and the sections of the commands; the sentences are ours, and say what would be legal.
+The checks are pure. A request that they refuse never reaches a backend. The error numbers follow
+proto.md, "Error values" and the sections on the commands. The messages are this server's own, and
+say what would be valid.
 """
 
 from __future__ import annotations
@@ -54,19 +55,22 @@ _WRITING_COMMANDS: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_TRIM, NBD_CMD_WRITE
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Why a request is refused. `offset` is the first byte at fault, if it lies in the request."""
+    """The reason for refusing a request.
+
+    `offset` is the first offending byte, if that byte lies within the request.
+    """
 
     error: int
     text: str
     offset: int | None = None
 
 
-#: Nothing is to be done and nothing is wrong: a request of length zero.
+#: The result for a valid request of length zero, which succeeds without reaching the backend.
 NOTHING_TO_DO: Final = Fault(0, "")
 
 
 class Legality:
-    """The rules for one connection."""
+    """The request validator of one connection."""
 
     __slots__ = ("_allowed", "_export", "_status_is_known")
 
@@ -78,7 +82,7 @@ class Legality:
         zeroes = fua | NBD_CMD_FLAG_NO_HOLE
         if export.can_fast_zero:
             zeroes |= NBD_CMD_FLAG_FAST_ZERO
-        # FUA is legal on every command; where nothing is written it means nothing.
+        # FUA is valid on every command. It has no effect on commands that write nothing.
         self._allowed = {
             NBD_CMD_READ: fua | (NBD_CMD_FLAG_DF if fragments else 0),
             NBD_CMD_WRITE: fua,
@@ -90,7 +94,11 @@ class Legality:
         }
 
     def judge(self, command: int, flags: int, offset: int, length: int) -> Fault | None:
-        """None if the backend shall have it, `NOTHING_TO_DO`, or why not."""
+        """Validate a request.
+
+        Returns None if it should go to the backend, `NOTHING_TO_DO` if it is valid but empty, and
+        otherwise the `Fault` to reply with.
+        """
         allowed = self._allowed.get(command)
         name = COMMAND_NAMES.get(command, f"command {command}")
         if allowed is None:
@@ -121,7 +129,7 @@ class Legality:
             return Fault(NBD_EINVAL, f"{what}: over the largest payload, {longest} bytes")
         if offset + length > size:
             full = command in (NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES)
-            # The first byte past the end, where that is a byte of the request at all.
+            # Report the request's first byte past the end. An empty request has no such byte.
             first = max(offset, size) if length else None
             return Fault(
                 NBD_ENOSPC if full else NBD_EINVAL,

@@ -1,7 +1,8 @@
-"""Where received bytes are put: a window on a chunk that moves as requests are parsed.
+"""The receive buffer of a connection: a window on a `Chunk` that advances with parsing.
 
-The kernel fills chunks, payloads are slices of them, and nothing is copied in Python but the part
-of a request that straddles the end of a chunk, once. Parsing is the subclasses'.
+The kernel receives directly into chunks, and payloads are slices of them. Python copies only the
+received part of a request that would straddle the end of a chunk, and copies it once. Subclasses do
+the parsing.
 """
 
 from __future__ import annotations
@@ -10,19 +11,23 @@ from typing import Final
 
 from nbdserver.buffers import CHUNK_BYTES, Chunk, ChunkPool
 
-# Below this a receive would mostly pay for the system call, so the next chunk is begun.
+# With less free space than this, the system call would dominate the cost of a receive, so the next
+# chunk is started.
 ROOM_BYTES_MIN: Final = 32 << 10
-# From here on it pays to end a receive at the end of a request, so that none straddles a chunk.
+# For requests of at least this size, it pays to end a receive at a request boundary, so that the
+# next request does not straddle the end of the chunk.
 LARGE_REQUEST_BYTES: Final = 64 << 10
-# On a boundary the next request is expected to be as large as the last one, up to this.
+# At a request boundary, the next request is assumed to be as large as the last one, up to this
+# size.
 EXPECTED_REQUEST_BYTES_MAX: Final = 4 << 20
 
 
 class ReceiveWindow:
-    """The bytes of one connection that are received and not parsed.
+    """The received but unparsed bytes of one connection, from `_start` to `_end` in `_chunk`.
 
-    `_wanted_bytes` is how long the request at `_start` is, or on a boundary is expected to be;
-    `_skip_bytes` of what comes next are of no interest. `header_bytes` is a request's least size.
+    `_wanted_bytes` is the length of the request at `_start`, or at a request boundary the expected
+    length of the next one. `_skip_bytes` is the number of incoming bytes to discard. `header_bytes`
+    is the minimum size of a request.
     """
 
     __slots__ = (
@@ -52,7 +57,7 @@ class ReceiveWindow:
 
     @property
     def waits_for_large_payload(self) -> bool:
-        """True while a buffer beyond the ordinary is held for a payload that is not complete."""
+        """True while a chunk larger than `CHUNK_BYTES` is held for an incomplete payload."""
         return (
             self._start != self._end
             and self._chunk is not None
@@ -60,9 +65,9 @@ class ReceiveWindow:
         )
 
     def room(self) -> memoryview | None:
-        """Where to receive next, never empty; None while the pool's limits allow no buffer.
+        """Return a non-empty buffer to receive into, or None if the pool's limits allow none.
 
-        Not to be asked while complete requests wait behind limits: those have to be taken first.
+        If a limit has left complete requests unparsed, take those before calling this.
         """
         chunk, wanted = self._chunk, self._wanted_bytes
         if chunk is None or not self._fits(chunk, wanted):
@@ -70,33 +75,38 @@ class ReceiveWindow:
             if chunk is None:
                 return None
         start, end = self._start, self._end
-        # What is not parsed then fits into an ordinary chunk, or is one request that fits here: so
-        # it can be moved when others need bytes.
+        # Cap the receive so that the unparsed bytes either fit into an ordinary chunk, or are a
+        # single request that fits into this one. `_give_up_unused` relies on that to move them when
+        # other clients need memory.
         most = start + (CHUNK_BYTES if start == end else max(wanted, CHUNK_BYTES))
         if wanted >= LARGE_REQUEST_BYTES and start + 2 * wanted > chunk.capacity:
-            # A second one of this size would straddle the end of the chunk and be moved.
+            # A second request of this size would straddle the end of the chunk and need copying.
             most = min(most, start + wanted)
         return chunk.view[end:most]
 
     def received(self, count_bytes: int) -> None:
-        """`count_bytes` were put at the beginning of the last `room()`."""
+        """Record that `count_bytes` were received into the start of the last `room()`."""
         self._end += count_bytes
 
     def close(self) -> None:
-        """Give the current chunk back; nothing is parsed any more."""
+        """Release the current chunk and discard all unparsed input."""
         self._let_go()
         self._skip_bytes = 0
 
     def _let_go(self) -> None:
-        """Give up the chunk; requests in it keep it for as long as they need it."""
+        """Release the window's reference to the chunk. Requests in it keep their own references."""
         chunk, self._chunk = self._chunk, None
         self._start = self._end = 0
         if chunk is not None:
             chunk.release()
 
     def _give_up_unused(self) -> None:
-        """Others need bytes: let go of a chunk that counts as theirs, unless what it is for is on
-        its way. Part of a request that needs less, or more, moves to one that costs nothing."""
+        """Release a chunk that is charged to the shared budget, because other clients need memory.
+
+        The chunk is kept if a parsed request still refers to it, or if it is receiving a large
+        request that fits into it. A partial request that needs only an ordinary chunk, or a larger
+        chunk than this one, is moved to a chunk that is not charged to the budget.
+        """
         chunk = self._chunk
         if chunk is None or not chunk.charged_bytes or chunk.holders != 1:
             return
@@ -113,7 +123,7 @@ class ReceiveWindow:
 
     def _fits(self, chunk: Chunk, wanted: int) -> bool:
         if self._start == self._end and chunk.holders == 1:
-            # Everything received was parsed and answered.
+            # All received requests are parsed and replied to, so reuse the chunk from its start.
             self._start = self._end = 0
         capacity = chunk.capacity
         if self._start + wanted > capacity:
@@ -123,26 +133,29 @@ class ReceiveWindow:
         return self._start != self._end and wanted > ROOM_BYTES_MIN
 
     def _make_room(self, chunk: Chunk | None, wanted: int) -> Chunk | None:
-        """Move the incomplete request, if any, to where `wanted` bytes fit."""
+        """Move the incomplete request, if any, to a place where `wanted` bytes fit.
+
+        Returns the chunk to receive into, or None if the pool's limits allow none.
+        """
         start, end = self._start, self._end
         pending = end - start
         if chunk is not None:
             if chunk.holders == 1 and wanted <= chunk.capacity:
-                # No request holds this chunk, so it serves again. The slices may overlap.
+                # No request refers to this chunk, so reuse it. The two slices may overlap.
                 chunk.view[:pending] = chunk.view[start:end]
                 self._start, self._end = 0, pending
                 return chunk
             if not pending:
-                # Give it back first: it may be the very one that the pool can give out.
+                # Release the chunk first: it may be the only one that the pool can hand out.
                 self._let_go()
                 chunk = None
         fresh = self._pool.take(wanted)
         if fresh is None and not pending:
-            # Nobody has asked for so much yet: what comes next may be small.
+            # `wanted` is only a prediction here. The next request may fit into a smaller chunk.
             fresh = self._pool.take(self._header_bytes)
         if fresh is None:
             return None
-        chunk = self._chunk  # which may have been exchanged for want of bytes
+        chunk = self._chunk  # `take` may have exchanged it through `_give_up_unused`
         if chunk is not None:
             fresh.view[:pending] = chunk.view[self._start : self._end]
             chunk.release()
@@ -151,19 +164,22 @@ class ReceiveWindow:
         return fresh
 
     def _rest_at(self, position: int, wanted: int) -> None:
-        """Parsing ends here, before a request that needs or, on a boundary, may need `wanted`."""
+        """Record that parsing stopped at `position`.
+
+        `wanted` is the length of the request there, or at a request boundary the expected length.
+        """
         self._start = position
         if position == self._end and wanted > EXPECTED_REQUEST_BYTES_MAX:
-            # A very large buffer is not kept for the chance that another such request follows.
+            # Do not keep a very large buffer just in case another such request follows.
             wanted = self._header_bytes
             self._let_go()
         self._wanted_bytes = wanted
         if self._pool.budget.contended:
-            # Whoever waits has asked for unused buffers before, when this one was in use.
+            # A waiting client has already asked for unused buffers, but this one was in use then.
             self._give_up_unused()
 
     def _skip(self) -> bool:
-        """Pass over bytes of no interest; True once none of them is left to come."""
+        """Discard received bytes up to `_skip_bytes`. Return True once all have been skipped."""
         skipped = min(self._skip_bytes, self._end - self._start)
         self._start += skipped
         self._skip_bytes -= skipped

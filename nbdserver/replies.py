@@ -1,8 +1,10 @@
-"""The replies of one connection on their way out: what is queued, and what the socket took.
+"""The queue of one connection's outgoing replies.
 
-Owns the order and the bytes, never a decision. Data of a READ is not copied: the queue keeps the
-backend's buffers until the kernel has them, and releases a chunk that was handed over with them.
-This is the queue of simple replies; replies in chunks are `chunked_replies.py`'s.
+The queue encodes replies and sends them in order. It does not decide their outcome. READ data is
+not copied: the queue keeps the backend's buffers until the kernel has taken them, and then releases
+the `Chunk` that was passed with them, if any.
+
+`ReplyQueue` encodes simple replies. `StructuredReplies` and `ExtendedReplies` encode chunked ones.
 
 Spec: proto.md, "Simple reply message".
 """
@@ -35,16 +37,16 @@ from nbdserver.protocol import (
 from nbdserver.requests import Request
 
 Data = bytes | bytearray | memoryview
-#: What waits to be sent.
+#: An entry in the send queue.
 Piece = Data | FileData
-#: A part of what a READ found: its data, or the length of a hole.
+#: A part of a READ's result: data, or the length of a hole.
 Part = Data | int
-#: (length, status) of consecutive ranges, from the offset of a BLOCK_STATUS on.
+#: (length, status) of consecutive ranges, starting at the offset of a BLOCK_STATUS.
 Extents = Sequence[tuple[int, int]]
 
 IOVECS_MAX: Final = 1024
 
-#: What a socket says of itself when it is given a file's data; anything else is the file's.
+#: The sendfile errors that come from the socket. Any other error is attributed to the file.
 _SOCKETS_OWN: Final = frozenset(
     (
         errno.EAGAIN,
@@ -77,12 +79,12 @@ _WIRE_ERRORS: Final = frozenset(
 
 
 def wire_error(error: int) -> int:
-    """`error` if the protocol's closed list has it, else EIO."""
+    """Return `error` if the protocol defines it, and EIO otherwise."""
     return error if error in _WIRE_ERRORS else NBD_EIO
 
 
 class ReplyQueue:
-    """Pieces in the order in which they are sent; `unsent_bytes` is what they add up to."""
+    """A queue of simple replies. `pieces` holds the unsent data in sending order."""
 
     __slots__ = (
         "_early_bytes",
@@ -100,23 +102,27 @@ class ReplyQueue:
         self._has_files = False
         #: Bytes of the next reply that were sent before that reply was queued.
         self._early_bytes = 0
-        # Totals over the connection's life. A hold is a chunk to release once as much is sent.
+        # Byte totals over the connection's lifetime. Each entry of `_holds` is (total, chunk): the
+        # chunk is released when `sent_bytes` reaches that total.
         self._queued_bytes = self.sent_bytes = 0
         self._holds: deque[tuple[int, Chunk]] = deque()
 
     @property
     def unsent_bytes(self) -> int:
-        """Queued and not taken by the socket yet."""
+        """The number of queued bytes that the socket has not accepted yet."""
         return self._queued_bytes - self.sent_bytes
 
     def add_success(self, request: Request) -> None:
-        """Queue the success of a request that brings nothing back."""
+        """Queue a successful reply without data."""
         self.pieces.append(_SUCCESS + request.cookie)
         self._queued_bytes += SIMPLE_REPLY_BYTES
 
     def add_error(self, request: Request, error: int, text: str, at: int | None) -> None:
-        """Queue a failure. `text` says why and `at` which byte of the export is at fault, where
-        the form of replies has a place for them."""
+        """Queue an error reply.
+
+        `text` is the reason and `at` the offset of the offending byte in the export. They are sent
+        only in reply formats that have fields for them.
+        """
         self.pieces.append(
             SIMPLE_REPLY.pack(NBD_SIMPLE_REPLY_MAGIC, wire_error(error), request.cookie)
         )
@@ -125,7 +131,11 @@ class ReplyQueue:
     def add_data(
         self, request: Request, data: Data | Sequence[Data] | None, hold: Chunk | None
     ) -> None:
-        """Queue what a READ found, in one piece or several; LocalError for another length."""
+        """Queue a READ reply with its data, given as one buffer or several.
+
+        `hold` is released once the reply is sent. Raises LocalError if the length of the data
+        differs from the request's.
+        """
         length = request.length
         if isinstance(data, (bytes, bytearray, memoryview)) and len(data) == length:
             self.pieces += (_SUCCESS + request.cookie, data)
@@ -137,7 +147,7 @@ class ReplyQueue:
             self._holds.append((self._queued_bytes, hold))
 
     def add_file(self, request: Request, data: FileData) -> None:
-        """Queue what a READ found, which `send_to` must be called for in the same turn."""
+        """Queue a READ reply to be sent from the page cache. Call `send_to` in the same turn."""
         self._add_file(_SUCCESS + request.cookie, request.length, data)
 
     def _add_file(self, header: bytes, length: int, data: FileData) -> None:
@@ -148,11 +158,14 @@ class ReplyQueue:
         self._queued_bytes += len(header) + length
 
     def add_parts(self, request: Request, parts: Sequence[Part], hold: Chunk | None) -> None:
-        """Queue what a READ found, holes told apart. LocalError for another length."""
+        """Queue a READ reply made of data and holes. Raises LocalError for a wrong length."""
         self.add_data(request, with_zeroes(parts), hold)
 
     def add_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
-        """Queue the answer to a BLOCK_STATUS: extents by the id of their context."""
+        """Queue a BLOCK_STATUS reply. `statuses` maps context ids to extents.
+
+        Simple replies cannot express one, so this base version raises LocalError.
+        """
         raise LocalError("a BLOCK_STATUS was accepted from a client with simple replies")
 
     def _add_pieces(self, header: bytes, length: int, data: Data | Sequence[Data]) -> None:
@@ -171,9 +184,9 @@ class ReplyQueue:
         return NBD_SIMPLE_REPLY_MAGIC
 
     def send_byte_early(self, sock: socket.socket) -> bool:
-        """Send the next byte of the next reply's magic number; return whether one was sent.
+        """Send the next byte of the next reply's magic number. Return whether a byte was sent.
 
-        The caller must owe the client a reply. Raises OSError.
+        A request must be in flight, so that a reply is certain to follow. Raises OSError.
         """
         byte = self._magic().to_bytes(4, "big")[self._early_bytes : self._early_bytes + 1]
         if self.pieces or not byte:
@@ -186,8 +199,11 @@ class ReplyQueue:
         return True
 
     def send_to(self, sock: socket.socket) -> None:
-        """Give the non-blocking `sock` what it takes, one call if it takes all. Raises OSError, and
-        FileFailed if it is not the socket's."""
+        """Send as much as the non-blocking `sock` accepts.
+
+        Buffers go out in a single system call if the socket accepts them all. Raises OSError for a
+        socket error, and FileFailed if a file's data cannot be read.
+        """
         pieces = self.pieces
         if self._early_bytes and pieces:
             _drop_sent(pieces, self._early_bytes)
@@ -205,7 +221,8 @@ class ReplyQueue:
             else:
                 _drop_sent(pieces, sent)
         if self._has_files:
-            # The pages may be gone when the client takes more, and a disk be waited for.
+            # Copy the unsent file data now. Its pages could be evicted before the client reads on,
+            # and sending would then block on the disk.
             for index, piece in enumerate(pieces):
                 if isinstance(piece, FileData):
                     pieces[index] = piece.copied()
@@ -224,13 +241,14 @@ class ReplyQueue:
         return sock.sendmsg(pieces if len(pieces) <= IOVECS_MAX else pieces[:IOVECS_MAX])
 
     def _send_files(self, sock: socket.socket) -> int:
-        """The first piece if it is a file's, or all that lies before the first such one."""
+        """Send the first piece if it is `FileData`, or else the buffers before the first one."""
         buffers: list[Data] = []
         for piece in self.pieces:
             if isinstance(piece, FileData):
                 if not buffers:
                     return self._send_file(piece, sock)
-                # What follows at once; without it TCP would keep these back for 200 ms.
+                # MSG_MORE is safe only because the file's data follows at once. With nothing after
+                # them, TCP would hold these bytes back for 200 ms.
                 return sock.sendmsg(buffers, (), socket.MSG_MORE)
             if len(buffers) == IOVECS_MAX:
                 break
@@ -245,14 +263,14 @@ class ReplyQueue:
         except OSError as error:
             if error.errno in _SOCKETS_OWN:
                 raise
-        # Not every file can be sent so, nor always; what it fails to read may still be readable.
+        # sendfile does not work for every file or at all times. An ordinary read may still succeed.
         data = piece.copied()
         self.pieces[0] = data
         self._has_data = True
         return sock.send(data)
 
     def discard(self) -> None:
-        """Nobody is there to take anything any more."""
+        """Drop all queued replies and release their chunks, because the connection is closed."""
         self.pieces.clear()
         self._has_data = self._has_files = False
         self._queued_bytes = self.sent_bytes
@@ -262,7 +280,7 @@ class ReplyQueue:
 
 
 def with_zeroes(parts: Sequence[Part]) -> list[Data]:
-    """The same bytes with the holes written out; they share one buffer of zeroes."""
+    """Return `parts` with each hole replaced by views of one shared buffer of zeroes."""
     pieces: list[Data] = []
     for part in parts:
         if isinstance(part, int):

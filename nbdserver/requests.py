@@ -1,6 +1,7 @@
-"""Requests as a backend sees them. Offsets and lengths are bytes.
+"""Requests as a backend sees them. Offsets and lengths are in bytes.
 
-Made by a reader, carried out by a `Backend`, answered once on their connection.
+A `RequestReader` creates each request, and a `Backend` executes it and replies exactly once on its
+connection.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ if TYPE_CHECKING:
 class Request:
     """One request that passed validation.
 
-    `command` and `flags` are `NBD_CMD_*` and `NBD_CMD_FLAG_*`, `cookie` the client's eight bytes.
-    `payload` (WRITE only) is a slice of `chunk`. `connection` is None once it was answered.
+    `command` and `flags` are `NBD_CMD_*` and `NBD_CMD_FLAG_*` values. `cookie` is the client's
+    8-byte request id. `payload` (WRITE only) is a slice of `chunk`. `connection` becomes None once
+    the backend has replied.
     """
 
     __slots__ = ("chunk", "command", "connection", "cookie", "flags", "length", "offset", "payload")
@@ -47,7 +49,7 @@ class Request:
 
 
 class StatusRequest(Request):
-    """A BLOCK_STATUS; `contexts` maps the ids that it asks about to the contexts' names."""
+    """A BLOCK_STATUS request. `contexts` maps the ids of the queried contexts to their names."""
 
     __slots__ = ("contexts",)
 

@@ -1,14 +1,14 @@
-"""Requests out of a byte stream, sans-IO. This is the hot path.
+"""Parsing of requests from a byte stream, sans-IO. This is the hot path.
 
-The driver asks `room()` where to receive, says how much came by `received()`, and takes what is
-complete with `take_requests()`. A payload is never copied in Python: it is a slice of the chunk
-that the kernel filled.
+The caller receives into `room()`, reports the byte count with `received()`, and collects the
+complete requests with `take_requests()`. A payload is not copied in Python: it is a slice of the
+chunk that the kernel filled.
 
-What a client may not do never reaches a backend: it collects in `refusals`, to be answered by the
-driver. Bytes that cannot be followed raise TransmissionViolation.
+Invalid requests never reach a backend. They are collected in `refusals`, and the caller replies to
+them. Input that breaks the framing raises TransmissionViolation.
 
-No logging, no tasks, no f-strings per request; names are bound to locals where a loop uses them.
-Requests with extended headers are `extended_headers.py`'s, which shares all but the loop.
+For speed there is no logging, task or f-string per request, and the parsing loop binds attributes
+to locals. `ExtendedRequestReader` parses extended headers, and shares everything but that loop.
 
 Spec: proto.md, "Transmission phase", "Request types", "Command flags".
 """
@@ -39,20 +39,23 @@ from nbdserver.terms import Terms
 if TYPE_CHECKING:
     from nbdserver.connection import Connection
 
-#: With the types of what it returns: compiled code reckons with these numbers by itself then.
+#: The annotated return types let the compiled build use native arithmetic on the fields.
 _unpack: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
     REQUEST.unpack_from
 )
 
 
 class RequestReader(ReceiveWindow):
-    """The receiving half of one connection in transmission, with compact requests.
+    """The parser for one connection's requests with compact headers.
 
-    `stopped_early` says that complete requests may be waiting behind the limits that were given
-    to `take_requests`, `stopped_by_reads` that it was the limit of what is read. `taken_bytes` is
-    the data that its last batch carries or will read, and `taken_read_bytes` the part that will be
-    read. `refusals` are for the driver to answer and to clear; the fault of a request that needs no
-    work has error 0.
+    Each call of `take_requests` updates these attributes:
+
+    - `stopped_early`: a limit stopped parsing, so complete requests may remain in the buffer.
+    - `stopped_by_reads`: that limit was `read_bytes_max`.
+    - `taken_bytes`: the bytes that the returned requests carry or will read.
+    - `taken_read_bytes`: the part of `taken_bytes` that will be read.
+    - `refusals`: requests that the caller must reply to and then clear from the list. A valid
+      request that needs no work is listed here too, with error 0.
     """
 
     __slots__ = (
@@ -86,7 +89,7 @@ class RequestReader(ReceiveWindow):
         self._contexts = terms.context_ids()
         self._size_bytes = export.size_bytes
         self._payload_bytes_max = export.maximum_block_bytes
-        # Requests of these commands need no more than the range check of the fast path.
+        # Commands up to this number need no validation beyond the fast path's range check.
         self._fast_command_max = NBD_CMD_READ if export.read_only else NBD_CMD_WRITE
         if export.minimum_block_bytes > 1:
             self._fast_command_max = -1
@@ -98,10 +101,12 @@ class RequestReader(ReceiveWindow):
         self.disconnect_asked = False
 
     def take_requests(self, count_max: int, bytes_max: int, read_bytes_max: int) -> list[Request]:
-        """Every complete request, in order, as far as the three limits allow.
+        """Return the complete requests in order, as far as the three limits allow.
 
-        `count_max` bounds how many are taken or refused, `bytes_max` what they carry or will read,
-        `read_bytes_max` what they will read. Each holds its chunk until it is answered.
+        `count_max` limits the number of requests taken or refused. `bytes_max` limits the bytes
+        that they carry or will read, and `read_bytes_max` the bytes that they will read. Each WRITE
+        holds a reference to its chunk until it is replied to.
+
         Raises TransmissionViolation.
         """
         requests: list[Request] = []
@@ -131,7 +136,7 @@ class RequestReader(ReceiveWindow):
                 if self._turn_is_full(len(requests), count_max):
                     break
                 self._start = position
-                # Only a WRITE is followed by a payload, whatever length another command shows.
+                # Only a WRITE has a payload, regardless of the length field of other commands.
                 payload_bytes = length if command == NBD_CMD_WRITE else 0
                 if self._settled_here(command, flags, cookie, offset, length, payload_bytes):
                     position = self._start
@@ -176,18 +181,20 @@ class RequestReader(ReceiveWindow):
         )
 
     def _reject(self, violation: str, after_others: bool) -> None:
-        """What came before is valid and carried out first; then the next call comes here again.
+        """Raise TransmissionViolation, or defer it if valid requests precede the violation.
 
-        Raising before would also lose requests that hold their chunks already.
+        Those requests are returned and executed first, and the next `take_requests` meets the
+        violation again. Raising at once would drop them and leak their chunk references.
         """
         if not after_others:
             raise TransmissionViolation(violation)
         self.stopped_early = True
 
     def _turn_is_full(self, taken: int, count_max: int) -> bool:
-        """Whether as many requests were taken or refused as one turn may have.
+        """Return whether this turn has taken or refused `count_max` requests, and if so stop it.
 
-        A refusal costs more time than a request that is passed on, and other clients wait for it.
+        Refusals count because each costs more time than an accepted request, and other clients wait
+        meanwhile.
         """
         if taken + len(self.refusals) < count_max:
             return False
@@ -203,7 +210,10 @@ class RequestReader(ReceiveWindow):
         length: int,
         payload_bytes: int,
     ) -> bool:
-        """Deal with the request at `_start` if no backend needs to; then `_start` is behind it."""
+        """Handle the request at `_start` if it needs no backend, and return whether it was handled.
+
+        This covers DISC, invalid requests and empty requests. `_start` moves past a handled one.
+        """
         if command == NBD_CMD_DISC:
             self.disconnect_asked = True
             self._start = self._end
@@ -216,14 +226,14 @@ class RequestReader(ReceiveWindow):
         return True
 
     def _refuse(self, request: Request, fault: Fault, payload_bytes: int) -> None:
-        """Refuse the request at `_start`, once all of its payload has come and gone."""
+        """Refuse the request at `_start`. The refusal is recorded once its payload is skipped."""
         self._start += self._header_bytes
         self._refused = request, fault
         self._skip_bytes = payload_bytes
         self._skip_refused()
 
     def _skip_refused(self) -> bool:
-        """Pass over a refused payload; True, and its refusal recorded, once it is all there."""
+        """Skip a refused request's payload. At its end, record the refusal and return True."""
         if not self._skip():
             return False
         assert self._refused is not None
