@@ -1,23 +1,31 @@
-"""No client begins before every request of a client that left is finished.
+"""The reconnect barrier: a new client waits for the requests of clients that have left.
 
-A client that lost its connection sends again, on a new one, what was not answered. If a request of
-the abandoned connection took effect after that, it could undo what was written since. So whoever
-lets a client begin asks here first: it waits until nobody who left can still act.
+A client that loses its connection resends its unacknowledged requests on a new one. If a request
+from the old connection took effect after that, it could overwrite newer data. So a new client is
+served only once no client that has left can still change anything.
 
-Left means: closed with requests in flight, half-closed with answers still due, or shown by the
-socket to be gone while its last bytes are not read yet. A client that left but does not take its
-answers is closed after `leave_s`, with what it had not been served yet dropped, so that it holds up
-nobody; what is in flight in the backend is always waited for.
+A client has left if its connection is closed with requests in flight, if it is half-closed with
+replies still due, or if the socket reports a hang-up while input is still unread. If such a client
+does not read its replies, it is closed after `leave_s` so that it cannot block new clients. Its
+requests that have not started are dropped. Requests already in the backend are always waited for.
 
-A TCP client of which something was heard a moment ago may have left, too: its goodbye stands behind
-what is still on its way, or behind unread bytes that have closed its window. It is looked at until
-it is quiet with room for more, or until it has acknowledged an answer of now: one that has closed
-meets that with a reset. What is still read of it shows nothing, as it may have been sent before the
-end; so for as long as its window is closed and it is answered nothing (the volume is frozen, say)
-it is waited for. One that goes on sending for `leave_s` and takes no answer is taken to live.
+A TCP client that sent data a moment ago may also have left. Its FIN can be queued behind data in
+transit, or behind unread data that has closed the receive window. Such a client is polled until one
+of these holds:
 
-A close that the network delays for longer is not seen here. `write_barrier.py` keeps the writes of
-such a connection off newer data. Everything here runs on the loop's thread.
+- It is seen to have left.
+- It has been quiet for `QUIET_S` with the receive window open.
+- It has acknowledged reply data that was sent after polling began. A closed socket would have
+  responded with a reset.
+- It has kept sending for `leave_s` with the window open, without acknowledging a new reply. It is
+  then assumed to be alive.
+
+Reading more of the client's data proves nothing, because that data may have been sent before the
+close. So while the window is closed and no replies are sent, for example because the volume is
+frozen, the wait has no time limit.
+
+A close that the network delays for longer is not detected here. `WriteBarrier` stops the late
+writes of such a connection from overwriting newer data. Everything here runs on the loop's thread.
 """
 
 from __future__ import annotations
@@ -29,16 +37,16 @@ from typing import Final
 from nbdserver.connection import Connection
 from nbdserver.write_barrier import WriteBarrier
 
-#: How often a client that may hide its end is looked at, and how many looks in a row have to find
-#: it quiet: its goodbye has come by then, even if it was lost once. Linux sends that again after
-#: 0.2 s and the time there and back (TCP_RTO_MIN).
+#: The polling interval for a client whose close may be hidden, and the number of consecutive polls
+#: that must find it quiet. By then its FIN has arrived even if it was lost once: Linux retransmits
+#: it after 0.2 s (TCP_RTO_MIN) plus the round-trip time.
 LOOK_S: Final = 0.05
 LOOKS_TO_SHOW: Final = 6
 QUIET_S: Final = LOOK_S * LOOKS_TO_SHOW
 
 
 class _Look:
-    """At one client that may hide its end, from the moment on at which somebody wants to begin."""
+    """The polling state for one client whose close may be hidden, since a new client arrived."""
 
     __slots__ = ("_given_bytes", "_quiet", "_received_bytes", "_with_room")
 
@@ -49,7 +57,12 @@ class _Look:
         self._quiet = self._with_room = 0
 
     def again(self, connection: Connection, *, late: bool) -> bool:
-        """Whether it hides nothing: it has left for all to see, lives, or has nothing to add."""
+        """Poll the client once, and return whether polling can stop.
+
+        It can stop if the client has visibly left, has proved to be alive, or has stayed quiet.
+        `late` means that `leave_s` has passed. An open receive window then suffices, even if the
+        client is still sending.
+        """
         if connection.client_has_left:
             return True
         now = connection.tcp_progress()
@@ -63,7 +76,10 @@ class _Look:
 
 
 class Succession:
-    """The connections to one export. `gone` is called for each, once, when it can act no more."""
+    """The reconnect barrier for the connections to one export.
+
+    `gone` is called once for each connection, when it is closed and has no request in flight.
+    """
 
     def __init__(
         self,
@@ -71,7 +87,8 @@ class Succession:
         leave_s: float,
         gone: Callable[[Connection], None],
     ) -> None:
-        #: Everybody who began or waits to, until he can act no more.
+        #: The connections that have started or wait to start. Each stays here until it is closed
+        #: and has no request in flight.
         self.connections: set[Connection] = set()
         self._loop = loop
         self._leave_s = leave_s
@@ -80,15 +97,16 @@ class Succession:
         self._waiting: list[tuple[set[Connection], Callable[[], None]]] = []
 
     def begin(self, connection: Connection) -> None:
-        """Start to serve `connection`, now or when those who left are finished."""
+        """Start serving `connection` as soon as the clients that have left are finished."""
         connection.on_idle = self._ended
         self._barrier.add(connection)
         self.when_clear(connection.start)
         self.connections.add(connection)
 
     def when_clear(self, then: Callable[[], None]) -> None:
-        """Call `then` once nobody who has left by now can act any more; now if that is so."""
-        # Only who came before is waited for: two that wait for each other would never begin.
+        """Call `then` once the clients that have left by now are finished, possibly at once."""
+        # Wait only for earlier connections. Two connections that waited for each other would never
+        # start.
         before = set(self.connections)
         hiding = {
             each: _Look(each)
@@ -127,13 +145,16 @@ class Succession:
         self._loop.call_later(self._leave_s, self._hurry, leaving)
 
     async def clear(self) -> None:
-        """Wait until nobody who has left by now can act any more."""
+        """Wait until the clients that have left by now are finished."""
         done = self._loop.create_future()
         self.when_clear(lambda: None if done.done() else done.set_result(None))
         await done
 
     def _hurry(self, leaving: set[Connection]) -> None:
-        """Those who had their time are closed; only what the backend works on is waited for."""
+        """Close the connections that are still unfinished after `leave_s`.
+
+        Only their requests in the backend are waited for after that.
+        """
         for connection in list(leaving):
             connection.abandon("it left, and others wait", "leave_s")
 

@@ -1,10 +1,10 @@
-"""What Linux knows about a TCP connection, and how to make it probe the peer.
+"""Access to Linux's TCP connection statistics, and keepalive probing of the remote end.
 
-A peer that acknowledges new data has not closed its socket: a closed socket answers data with a
-reset. The answer to a keepalive proves less, because a closed socket that still has data to
+If the remote end acknowledges new data, its socket is still open, because a closed socket responds
+to data with a reset. An answered keepalive proves less: a closed socket that still has data to
 retransmit answers it too.
 
-See struct tcp_info in linux/tcp.h; all that is used here is there since Linux 4.19.
+See struct tcp_info in linux/tcp.h. All fields used here exist since Linux 4.19.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import socket
 from struct import Struct
 from typing import Final, NamedTuple
 
-#: The state; milliseconds since data came, and since an ACK; bytes acknowledged, and received;
-#: segments received; bytes taken and not sent yet, sent, and of those sent again.
+#: The fields, in order: state, ms since the last data, ms since the last ACK, bytes acknowledged,
+#: bytes received, segments received, bytes not yet sent, bytes sent, bytes retransmitted.
 _TCP_INFO: Final = Struct("=B51xII60xQQ4xII52xQQ")
 _TCP_CLOSE: Final = 7
 
-#: Linux sends no keepalive until the peer has been silent for this long (the least TCP_KEEPIDLE).
+#: Linux sends no keepalive until the remote end has been silent this long (minimum TCP_KEEPIDLE).
 KEEPALIVE_AFTER_S: Final = 1
-#: In this order: setting TCP_KEEPIDLE restarts the timer from the peer's last segment, but only
-#: while keepalives are on.
+#: The order matters. Setting TCP_KEEPIDLE restarts the timer from the last received segment, but
+#: only if keepalives are already enabled.
 _KEEPALIVE_OPTIONS: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL),
@@ -30,30 +30,36 @@ _KEEPALIVE_OPTIONS: Final = (
 
 
 class TcpProgress(NamedTuple):
-    """`given_bytes` were to be sent, whatever has become of them. Retransmissions do not count."""
+    """The counters of a TCP connection at one moment.
+
+    `given_bytes` counts all bytes written to the socket, whether or not they have been sent or
+    acknowledged. Retransmissions are not counted.
+    """
 
     given_bytes: int
     acknowledged_bytes: int
     received_bytes: int
-    #: Since the peer last sent data.
+    #: Time since the remote end last sent data.
     silent_s: float
-    #: Since the peer last sent data or an acknowledgement.
+    #: Time since the remote end last sent data or an acknowledgement.
     unheard_s: float = 0.0
     received_segments: int = 0
     unsent_bytes: int = 0
-    #: The peer reset the connection, or the kernel gave it up.
+    #: The remote end reset the connection, or the kernel timed it out.
     broken: bool = False
 
     @property
     def waits_for_window(self) -> bool:
-        """Whether the peer's window is closed. Linux then sends no keepalives, and its window
-        probes may be minutes apart."""
+        """Whether the remote end's receive window is closed.
+
+        Linux then sends no keepalives, and its window probes may be minutes apart.
+        """
         sent_bytes = self.given_bytes - self.unsent_bytes
         return self.unsent_bytes > 0 and self.acknowledged_bytes >= sent_bytes
 
 
 def progress_of(sock: socket.socket) -> TcpProgress:
-    """Ask the kernel. Raises OSError for a socket that is closed here or is none of TCP."""
+    """Read the socket's TCP_INFO. Raises OSError if the socket is closed locally or is not TCP."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     state, data_ms, ack_ms, acknowledged, received, segments, unsent, sent, sent_again = (
         _TCP_INFO.unpack(info)
@@ -71,7 +77,7 @@ def progress_of(sock: socket.socket) -> TcpProgress:
 
 
 class FastKeepalive:
-    """Makes the kernel send a keepalive as soon as it can, then one a second, until `stop`."""
+    """A temporary keepalive setting: one probe as soon as possible, then one per second."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -79,7 +85,7 @@ class FastKeepalive:
         self._set([1, KEEPALIVE_AFTER_S, KEEPALIVE_AFTER_S])
 
     def stop(self) -> None:
-        """Restore the socket's own settings. The socket must still be open."""
+        """Restore the previous keepalive settings. The socket must still be open."""
         self._set(self._before)
 
     def _set(self, values: list[int]) -> None:

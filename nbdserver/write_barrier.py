@@ -1,25 +1,28 @@
-"""Keeps the late writes of an abandoned connection off the data of a newer writer.
+"""Protection of newer data from the late writes of an abandoned connection.
 
-A client that gives up on a connection repeats its unacknowledged writes on a new one and goes on.
-Its kernel may deliver the old connection's bytes minutes later, and the FIN only behind them. The
-barrier acts on each connection's first write (WRITE, WRITE_ZEROES or TRIM), so a client that only
-reads never waits here and never affects another.
+A client that gives up on a connection resends its unacknowledged writes on a new one and continues.
+Its kernel may deliver the old connection's bytes minutes later, with the FIN only after them. The
+barrier acts on each connection's first write (WRITE, WRITE_ZEROES or TRIM). So a client that only
+reads never waits here and never affects another client.
 
-With `writers = "many"`:
+With `writers = "many"`, two rules apply:
 
-1. Before the first write starts, every other TCP connection is probed with keepalives. One that
-   stays silent for `leave_s` is reset. The write waits for the outcome, and for the requests that
-   such a connection has in the backend. `_must_answer` names the cases in which it does not wait.
-2. A keepalive does not show whether the peer has closed its socket. So the other connection's next
-   write is held until its peer has acknowledged data that was sent after the new writer's first
-   write arrived. If no reply is due, the first byte of the held write's reply is sent early. An
-   open socket acknowledges the byte. A closed one answers with a reset, and the write is dropped.
+1. Before a first write starts, every other TCP connection is probed with keepalives. A connection
+   that stays silent for `leave_s` is reset. The write waits for the outcome, and for the requests
+   that a reset connection has in the backend. `_must_answer` decides when the write need not wait
+   for a probe.
+2. A keepalive does not show whether a client has closed its socket. So each other connection's next
+   write is held until its client has acknowledged data that was sent after the new writer's first
+   write arrived. If no reply is due, the first byte of the held write's reply is sent early; the
+   code calls this a ping. An open socket acknowledges the byte. A closed socket responds with a
+   reset, and the write is dropped.
 
-With `writers = "one"` nothing depends on the network. The first write of a connection resets the
-previous writer and waits for its requests in the backend. A connection that is older than the
-newest writer may go on reading, and is reset if it writes.
+With `writers = "one"`, nothing depends on the network. A connection's first write resets the
+previous writer and waits for that writer's requests in the backend. A connection that is older than
+the newest writer may keep reading, but is reset if it writes.
 
-Everything here runs on the loop's thread. A connection that has passed costs nothing per request.
+Everything here runs on the loop's thread. Once a connection has passed the barrier, it has no cost
+per request.
 """
 
 from __future__ import annotations
@@ -33,17 +36,17 @@ from nbdserver.client_log import client_log
 from nbdserver.connection import Connection
 from nbdserver.tcp_progress import KEEPALIVE_AFTER_S, FastKeepalive, TcpProgress
 
-#: The kernel signals no acknowledgements, so they are polled for: while a write is held, and while
-#: only probes are under way.
+#: The kernel does not signal TCP acknowledgements, so the barrier polls for them. The first
+#: interval applies while a write is held, the second while only probes are pending.
 POLL_HELD_S: Final = 0.005
 POLL_PROBES_S: Final = 0.1
-#: However short `leave_s` is, a peer gets the time for two keepalives and their answers.
+#: However short `leave_s` is, a client gets enough time to answer two keepalives.
 ANSWER_S_MIN: Final = 2.5 * KEEPALIVE_AFTER_S
 
 
 @dataclass(slots=True)
 class _Probe:
-    """Keepalives that go on until more than `received_segments` have arrived."""
+    """A keepalive probe, which succeeds once more than `received_segments` segments arrived."""
 
     keepalive: FastKeepalive
     received_segments: int
@@ -52,24 +55,30 @@ class _Probe:
 
 @dataclass(slots=True, eq=False)
 class _Client:
-    """One connection. The three `_at` fields are readings of `WriteBarrier._sequence`."""
+    """The barrier's state for one connection.
+
+    The three `_at` fields are values of `WriteBarrier._sequence`, not times.
+    """
 
     connection: Connection
     began_at: int
-    #: When its first write was let through, and when its present hold began.
+    #: When its first write passed the barrier, and when its current hold began.
     wrote_at: int | None = None
     held_at: int = 0
-    #: Its next write is held until `acknowledged_bytes` exceeds this.
+    #: Its next write is held until the connection's `acknowledged_bytes` exceeds this.
     must_acknowledge_bytes: int | None = None
-    #: The connection's `given_bytes` when a byte of a reply was last sent early.
+    #: The connection's `given_bytes` at the last ping.
     pinged_bytes: int = -1
-    #: Set while its held write waits for the acknowledgement of such a byte.
+    #: Set while its held write waits for the acknowledgement of a ping.
     ping_deadline_s: float | None = None
 
 
 @dataclass(slots=True)
 class _FirstWrite:
-    """What a new writer waits for: the other clients, with their TCP state when the write came."""
+    """The clients that a new writer may have to wait for.
+
+    `others` maps each to its TCP state when the write arrived, or to None if it is not probed.
+    """
 
     others: dict[_Client, TcpProgress | None]
     leave_deadline_s: float
@@ -84,10 +93,11 @@ class WriteBarrier:
         self._answer_s = max(leave_s, ANSWER_S_MIN)
         self._sequence = itertools.count(1)
         self._clients: dict[Connection, _Client] = {}
-        #: Clients with a held write, oldest hold first; the value is None for a later write.
+        #: Clients with a held write, oldest hold first. The value is None unless it is a first
+        #: write.
         self._held: dict[_Client, _FirstWrite | None] = {}
         self._probes: dict[_Client, _Probe] = {}
-        #: `began_at` of the newest writer of an export with one writer, also after it has gone.
+        #: With `writers = "one"`: `began_at` of the newest writer, kept after it disconnects.
         self._newest_writer_at = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -103,7 +113,11 @@ class WriteBarrier:
         self._probes.pop(client, None)
 
     def _on_write(self, connection: Connection) -> bool:
-        """Return whether the write may start now; if not, a later poll releases or resets it."""
+        """Return whether the write may start now.
+
+        If it may not, either the connection has been reset, or a later poll releases the write or
+        resets the connection.
+        """
         client = self._clients[connection]
         client.held_at = next(self._sequence)
         first = None
@@ -169,10 +183,11 @@ class WriteBarrier:
         _reset(client, reason, "leave_s")
 
     def _try_to_pass(self, client: _Client) -> bool:
-        """End the client's hold if nothing stands against it; return whether it ended."""
+        """Release the client's hold if nothing blocks its write. Return whether it was released."""
         first = self._held[client]
         if first is not None:
-            # No short cut: looking at a client is what pings it.
+            # Do not short-circuit: `_waits_for` also sends the pings, and each client needs its
+            # own.
             waits = [self._waits_for(client, other, first) for other in first.others]
             if any(waits):
                 return False
@@ -196,7 +211,8 @@ class WriteBarrier:
         if connection.closed:
             return connection.requests_in_flight > 0
         if other.ping_deadline_s is not None and other.held_at < client.held_at:
-            # Overtaking it would ask it for a further proof, and a reply has few bytes to spare.
+            # Let the earlier held write go first. Overtaking it would require another ping of its
+            # client, and a reply has only four bytes that can be sent early.
             return True
         if _is_finishing(other) and other.began_at < client.began_at:
             if self._loop.time() > first.leave_deadline_s:
@@ -208,7 +224,7 @@ class WriteBarrier:
         if now.acknowledged_bytes > then.given_bytes:
             return False
         if connection.requests_in_backend:
-            # A long request of a live client need not be waited for.
+            # Ping the client: if it proves to be alive, its long request need not be waited for.
             _ping(other, now, then.given_bytes)
             return True
         silent = now.received_segments == then.received_segments and not now.waits_for_window
@@ -217,7 +233,7 @@ class WriteBarrier:
     def _has_proved_open(self, client: _Client) -> bool:
         """Return whether the client's socket was open after each newer writer's first write.
 
-        Resets a client that turns out to have gone.
+        Pings the client if there is no proof yet, and resets it if it has closed or stays silent.
         """
         connection, mark = client.connection, client.must_acknowledge_bytes
         if connection.closed or mark is None:
@@ -227,8 +243,8 @@ class WriteBarrier:
         proved = now.acknowledged_bytes > mark
         if proved and deadline_s is None:
             return True
-        # A socket that is shut down for sending alone acknowledges the ping. Without
-        # NBD_CMD_DISC that is a client that gave up.
+        # A socket that is shut down only for sending still acknowledges the ping. If the client did
+        # that without NBD_CMD_DISC, treat it as having abandoned the connection.
         if now.broken or (connection.client_has_left and not connection.disconnect_asked):
             _reset(client, "it had closed, and its writes arrived after those of a newer client")
         elif proved:
@@ -257,12 +273,12 @@ class WriteBarrier:
                     self._held.pop(client, None)
                 elif self._try_to_pass(client):
                     client.connection.release_held()
-        finally:  # an error of the backend must not leave the other clients held
+        finally:  # a backend error must not leave the other clients held
             self._schedule_poll()
 
 
 def _is_finishing(client: _Client) -> bool:
-    """Return whether the client has left and its last requests are being carried out."""
+    """Return whether the client has left and its last requests are still being executed."""
     connection = client.connection
     if connection.holds_requests and not connection.requests_in_backend:
         return False
@@ -270,11 +286,12 @@ def _is_finishing(client: _Client) -> bool:
 
 
 def _must_answer(other: _Client, then: TcpProgress, new: _Client) -> bool:
-    """Return whether a new writer waits until `other` has answered its probe.
+    """Return whether the writer `new` must wait until `other` has answered its probe.
 
-    The kernel cannot probe a peer that it heard within the last second. That second is waited out
-    only for an earlier writer that has just sent data. It would otherwise delay each connection
-    of a multi-conn client, and rule 2 covers a connection that was closed meanwhile.
+    The kernel cannot probe a client within one second of that client's last segment. The new writer
+    waits out that second only for an earlier writer that has just sent data. Waiting in every case
+    would delay each connection of a multi-conn client. If a connection was closed meanwhile, rule 2
+    in the module docstring covers it.
     """
     if then.unheard_s >= KEEPALIVE_AFTER_S:
         return True
@@ -283,8 +300,11 @@ def _must_answer(other: _Client, then: TcpProgress, new: _Client) -> bool:
 
 
 def _ping(client: _Client, now: TcpProgress, mark_bytes: int) -> bool:
-    """Send a byte beyond `mark_bytes` unless one is under way; return whether one was sent."""
-    # Over TLS, `given_bytes` grows only when the proxy has passed the last ping on.
+    """Send one reply byte early, for the client to acknowledge. Return whether it was sent.
+
+    Nothing is sent if data beyond `mark_bytes`, or an earlier ping, is already on its way.
+    """
+    # Over TLS, `given_bytes` grows only after the proxy has forwarded the last ping.
     if now.given_bytes > mark_bytes or now.unsent_bytes or client.pinged_bytes == now.given_bytes:
         return False
     if not client.connection.send_reply_byte_early():
