@@ -1,6 +1,7 @@
-"""TLS towards NBD clients: the files that it needs, and whether they fit together.
+"""Loading and validation of the certificate files for TLS with NBD clients.
 
-Reads files only when asked to. TLS itself runs in processes of its own (`tls_proxies.py`).
+Files are read only when a function here is called. TLS itself runs in separate processes; see
+`TlsProxies`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from nbdserver.errors import ClientError
 
 @dataclass(frozen=True, slots=True)
 class TlsServerFiles:
-    """Paths of PEM files. With an `authority` every client must show a certificate of it."""
+    """The paths of the server's PEM files.
+
+    If `authority` is set, every TLS client must present a certificate signed by that CA.
+    """
 
     certificate: str
     key: str
@@ -21,14 +25,14 @@ class TlsServerFiles:
 
 
 class TlsRefused(ClientError):
-    """The client's TLS handshake failed; the sentence says why."""
+    """The client's TLS handshake failed. The message gives the reason."""
 
 
 def server_context(files: TlsServerFiles) -> ssl.SSLContext:
-    """Return a TLS 1.3 context. Raises OSError (ssl.SSLError is one) for files that do not fit."""
+    """Return a TLS 1.3 context. Raises OSError, including ssl.SSLError, for unusable files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Connections are long and few: nobody would use a session ticket.
+    # Connections are few and long-lived, so clients have no use for session tickets.
     context.num_tickets = 0
     if files.authority:
         context.verify_mode = ssl.CERT_REQUIRED
@@ -42,7 +46,7 @@ def _no_password() -> str:
 
 
 def problem_of(files: TlsServerFiles) -> str:
-    """A sentence about what does not fit; empty if all is well."""
+    """Check the files. Return a description of the first problem, or "" if they are usable."""
     for path in (files.authority, files.certificate, files.key):
         if not path:
             continue
@@ -64,7 +68,7 @@ def problem_of(files: TlsServerFiles) -> str:
 
 
 def reason_of(error: OSError) -> str:
-    """Say in small letters what OpenSSL says in capitals."""
+    """Return a readable reason for `error`, turning OpenSSL's codes into lower-case words."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate not accepted: {error.verify_message}"
     reason = getattr(error, "reason", None)

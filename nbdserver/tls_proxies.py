@@ -1,9 +1,12 @@
-"""The processes that terminate TLS for a server, as the server sees them.
+"""The server's side of its TLS proxy processes.
 
-TLS never runs in the process that negotiates or serves: a client whose STARTTLS was accepted goes
-to a proxy process (`tls_proxy.py`), which gives back one end of a socket pair that carries the
-plaintext, and who the client is. Owns those processes; one that dies takes its own clients along,
-is reported, and is replaced for the next client. One that owes an answer for too long is killed.
+TLS never runs in the process that negotiates or serves. After STARTTLS is accepted, the client's
+socket is passed to a proxy process (see `Proxy`). The proxy returns the client's identity and one
+end of a socket pair that carries the plaintext.
+
+If a proxy dies, only its own clients are disconnected. The loss is reported, and the process is
+replaced when the next client needs it. A proxy that does not report a handshake's result in time is
+killed.
 
 Spec: proto.md, "TLS support"; NBD_OPT_STARTTLS.
 """
@@ -27,25 +30,30 @@ from nbdserver.admission import Credentials
 from nbdserver.signals import IGNORED_BY_PROXIES
 from nbdserver.tls import TlsRefused, TlsServerFiles
 
-#: The proxies' answers and questions: one JSON object a packet.
+#: The largest packet on the channel to a proxy. The server sends a request number with the client's
+#: descriptor, and the proxy replies with one JSON object per packet.
 PACKET_BYTES_MAX: Final = 64 << 10
-#: Where a proxy finds its end of the channel.
+#: The descriptor number of the channel in the proxy process.
 CHANNEL_FD: Final = 3
-#: Beyond the time of a handshake, for a proxy to say that it failed.
+#: The time that a proxy gets after the handshake deadline to report the failure.
 ANSWER_S: Final = 5.0
-#: For a proxy that is to end: to give its clients what the server has said, and to be killed.
+#: At shutdown, a proxy has `DRAIN_S` to deliver the server's last replies to its clients. It is
+#: killed after `END_S`.
 DRAIN_S: Final = 3.0
 END_S: Final = 5.0
-#: Proxies that one client is given to, while each dies before it has begun with it.
+#: The most proxies that are tried for one client, if each dies before it starts the handshake.
 TRIES: Final = 2
 
 
 class _Untouched(Exception):
-    """The proxy died before it read anything of the client, which can go to another one."""
+    """The proxy died before reading from the client, so another proxy can take the client."""
 
 
 class TlsProxies:
-    """A few processes. Belongs to the running loop. `lost` is told of one that ends by itself."""
+    """A pool of TLS proxy processes, bound to the running event loop.
+
+    `lost` is called with a message when a proxy ends unexpectedly.
+    """
 
     def __init__(
         self,
@@ -62,15 +70,15 @@ class TlsProxies:
         self._turn = itertools.cycle(range(processes))
 
     def start(self) -> None:
-        """Start the processes, so that the first clients need not wait for that."""
+        """Start the processes now, so that the first clients do not wait for them."""
         for index in range(len(self._proxies)):
             self._living(index)
 
     async def secure(self, sock: socket.socket) -> tuple[socket.socket, Credentials]:
-        """Shake hands on `sock`; return its plaintext and who the client is.
+        """Run the TLS handshake on `sock`. Return the plaintext socket and the client's identity.
 
-        The caller keeps `sock` and neither reads nor writes it any more. Nothing may have been
-        received from it beyond the client's STARTTLS. Raises TlsRefused.
+        The caller keeps `sock`, but must no longer read from it or write to it. The caller must not
+        have received any bytes after the client's STARTTLS. Raises TlsRefused.
         """
         index = next(self._turn)
         for _ in range(TRIES):
@@ -86,11 +94,11 @@ class TlsProxies:
 
     @property
     def pids(self) -> list[int]:
-        """The processes that run now."""
+        """The process ids of the running proxies."""
         return [proxy.pid for proxy in self._proxies if proxy is not None and proxy.alive]
 
     async def close(self) -> None:
-        """End the processes once every client has what the server sent before it closed."""
+        """Stop the proxies, giving each up to `DRAIN_S` to deliver the server's last replies."""
         await asyncio.gather(*(proxy.close() for proxy in self._proxies if proxy is not None))
 
     def _living(self, index: int) -> _Proxy:
@@ -101,7 +109,7 @@ class TlsProxies:
 
 
 class _Proxy:
-    """One proxy process."""
+    """The server's handle on one proxy process."""
 
     def __init__(
         self, files: TlsServerFiles, handshake_s: float, lost: Callable[[str], None]
@@ -111,10 +119,12 @@ class _Proxy:
         self._lost = lost
         self._numbers = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[tuple[socket.socket, Credentials]]] = {}
-        #: Questions whose client the proxy has not begun with. All clients of a process that was
-        #: killed come again at once, and some before the channel shows its end.
+        #: Requests whose handshake the proxy has not started, and which can therefore be retried.
+        #: When a proxy is killed, all its clients reconnect at once. Some of them are passed to it
+        #: before the channel reports EOF.
         self._untouched: set[int] = set()
-        #: When to give it up, by the question that it has not answered, whoever waits for that.
+        #: For each outstanding request, the timer that kills the proxy if no result arrives. It
+        #: keeps running even if the caller has stopped waiting.
         self._owed: dict[int, asyncio.TimerHandle] = {}
         self._closing = False
         self.alive = True
@@ -130,7 +140,7 @@ class _Proxy:
         self._loop.add_reader(near.fileno(), self._readable)
 
     def take(self, sock: socket.socket) -> int | None:
-        """Pass the socket on; the number of the question, or None if nothing was passed."""
+        """Pass `sock` to the proxy. Return the request's number, or None if sending failed."""
         number = next(self._numbers)
         try:
             socket.send_fds(self._channel, [str(number).encode()], [sock.fileno()])
@@ -147,7 +157,7 @@ class _Proxy:
         return number
 
     async def answer(self, number: int) -> tuple[socket.socket, Credentials]:
-        """What came of the question. Raises TlsRefused and _Untouched."""
+        """Wait for the result of request `number`. Raises TlsRefused or _Untouched."""
         answer = self._waiting[number]
         try:
             return await answer
@@ -215,11 +225,11 @@ class _Proxy:
             self._lost(f"TLS proxy process {self.pid} {how}; its clients are disconnected")
 
     async def close(self) -> None:
-        """Let it end by itself, within bounds."""
+        """Ask the proxy to exit, and kill it if it has not done so within `END_S`."""
         if not self.alive:
             return
         self._closing = True
-        # Its end of the channel shows the end; ours stays, to see when the process is gone.
+        # Half-close the channel. The proxy sees EOF, and this side can still detect its exit.
         self._channel.shutdown(socket.SHUT_WR)
         give_up_s = self._loop.time() + END_S
         gone = asyncio.Event()
@@ -242,9 +252,9 @@ class _Proxy:
 
 
 def receive_packet(channel: socket.socket) -> tuple[bytes, list[int]]:
-    """The next packet and the descriptor beside it, if it has one; b"" at the end of the channel.
+    """Return the next packet and the descriptor sent with it, if any. At EOF the packet is b"".
 
-    Raises BlockingIOError.
+    Raises BlockingIOError if no packet is waiting.
     """
     try:
         data, fds, _flags, _address = socket.recv_fds(channel, PACKET_BYTES_MAX, 1)
@@ -253,15 +263,16 @@ def receive_packet(channel: socket.socket) -> tuple[bytes, list[int]]:
     except OSError:
         return b"", []
     for fd in fds:
-        # A process that is started later, like the next proxy, would keep the connection open.
+        # A child started later, such as the next proxy, would inherit it and keep the connection
+        # open.
         os.set_inheritable(fd, False)
     return data, fds
 
 
 def _spawn(settings: str, channel: socket.socket) -> int:
-    """Start a process that has `channel`; its number."""
+    """Start a proxy process with `channel` as descriptor `CHANNEL_FD`. Return its process id."""
     environment = dict(os.environ)
-    # The proxy must run the very code of its server, wherever that was found.
+    # The proxy must run the same code as the server, wherever the server imported it from.
     package = str(Path(__file__).resolve().parents[1])
     paths = [package, *filter(None, [environment.get("PYTHONPATH")])]
     environment["PYTHONPATH"] = os.pathsep.join(paths)
@@ -272,6 +283,6 @@ def _spawn(settings: str, channel: socket.socket) -> int:
         [*command, *arguments],
         environment,
         file_actions=[(os.POSIX_SPAWN_DUP2, channel.fileno(), CHANNEL_FD)],
-        # Blocked until the new interpreter gets to ignore them.
+        # Keep these signals blocked until the new interpreter has set them to be ignored.
         setsigmask=IGNORED_BY_PROXIES,
     )

@@ -1,8 +1,10 @@
-"""`python -m nbdserver.tls_proxy`: a process that turns TLS into plaintext for a server.
+"""`python -m nbdserver.tls_proxy`: the process that terminates TLS for a server.
 
-Gets client sockets over a channel, shakes hands on each, answers with one end of a socket pair and
-the client's names, and then lets a `Relay` carry bytes between the two until either side ends.
-Knows nothing of NBD. Ends after the channel does: with what is under way finished, but soon.
+The proxy receives client sockets over a channel and runs the TLS handshake on each. It replies with
+the client's certificate names and one end of a socket pair. A `Relay` then forwards bytes between
+the client and the socket pair until either side closes. The proxy knows nothing of NBD.
+
+When the channel closes, the proxy gives its relays up to `DRAIN_S` to finish, and exits.
 """
 
 from __future__ import annotations
@@ -27,14 +29,15 @@ from nbdserver.tls_proxies import DRAIN_S, receive_packet
 from nbdserver.tls_relay import Relay
 
 _PR_SET_PDEATHSIG: Final = 1
-#: Names of one certificate that are passed on; nobody needs more, and a packet has an end.
+#: The most names of one certificate that are passed to the server. No real client needs more, and
+#: the reply must fit into one packet.
 NAMES_MAX: Final = 64
-#: Of one name as it is passed on, where an odd character takes up to twelve.
+#: The longest name that is passed on, measured as JSON, where a character takes up to 12 bytes.
 NAME_BYTES_MAX: Final = 400
 
 
 class Proxy:
-    """All clients of this process."""
+    """The proxy process's state: the channel to the server, and one relay per client."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, channel: socket.socket, settings: str
@@ -45,11 +48,13 @@ class Proxy:
         self._loop = loop
         self._channel = channel
         self._relays: set[Relay] = set()
-        #: Made of files that looked like that. Reading them costs more than a handshake does.
+        #: The cached TLS context, and the (device, inode, size, mtime) of the files it was loaded
+        #: from. Loading the files costs more than a handshake.
         self._context: ssl.SSLContext | None = None
         self._context_of: list[tuple[int, int, int, int]] = []
         self._ending = False
-        #: What the server has not taken yet, with its end of a socket pair; that is closed then.
+        #: Messages not yet sent to the server, each with the server's end of a socket pair, if any.
+        #: That socket is closed here once it has been sent.
         self._answers: deque[tuple[bytes, socket.socket | None]] = deque()
         self.finished: asyncio.Future[None] = loop.create_future()
         channel.setblocking(False)
@@ -84,26 +89,31 @@ class Proxy:
             else:
                 self._begin(number, relay)
 
-        # From here on no other process can take the client over.
+        # From here on the server must not retry this client with another proxy.
         self._answer({"number": number, "begun": True})
         relay = Relay(self._loop, client, context, shaken, self._ended)
         deadline = self._loop.call_later(self._handshake_s, relay.close, "it took too long")
         self._relays.add(relay)
 
     def _fresh_context(self) -> ssl.SSLContext:
-        """Of the files as they are now, so that renewed certificates are used without a restart.
-        Raises OSError."""
+        """Return the TLS context, reloading it if the files have changed. Raises OSError.
+
+        This lets renewed certificates take effect without a restart.
+        """
         paths = filter(None, (self._files.certificate, self._files.key, self._files.authority))
         found = [os.stat(path) for path in paths]
         seen = [(each.st_dev, each.st_ino, each.st_size, each.st_mtime_ns) for each in found]
         if self._context is None or seen != self._context_of:
-            # Looked at before it is read, so that what changes meanwhile is read again.
+            # `seen` was taken before loading, so a change during the load causes another reload.
             self._context, self._context_of = server_context(self._files), seen
         return self._context
 
     def _begin(self, number: int, relay: Relay) -> None:
-        """Give the server its end. Whatever fails, an answer is given: without one the server
-        would think that this process hangs, and end it with all of its clients."""
+        """Create the plaintext socket pair and send one end to the server.
+
+        A reply must be sent even on failure. Otherwise the server would conclude that this process
+        hangs, and would kill it together with all its clients.
+        """
         problem: Exception | None = None
         far: socket.socket | None = None
         try:
@@ -113,8 +123,8 @@ class Proxy:
             problem = error
         finally:
             if far is None:
-                # No descriptor is left, a name in its certificate is no text, or it is an error of
-                # ours, which goes on to the relay.
+                # The process is out of descriptors, a certificate name is not valid text, or there
+                # is a bug. A bug's exception propagates to the relay after this reply.
                 text = f"the TLS proxy cannot take it: {problem or sys.exception()}"
                 self._answer({"number": number, "error": text})
         if far is None:
@@ -143,8 +153,11 @@ class Proxy:
             self.finished.set_result(None)
 
     def _answer(self, said: dict[str, Any], plain: socket.socket | None = None) -> None:
-        """Tell the server, now or when it takes more. `plain`, which becomes this method's, goes
-        with it; if it cannot, its relay sees that it is closed."""
+        """Send a message to the server, or queue it until the channel is writable.
+
+        This method takes ownership of `plain` and sends it with the message. If sending fails,
+        `plain` is closed anyway, and its relay sees EOF.
+        """
         self._answers.append((json.dumps(said).encode(), plain))
         if len(self._answers) == 1 and not self._send_answers():
             self._loop.add_writer(self._channel.fileno(), self._writable)
@@ -154,7 +167,10 @@ class Proxy:
             self._loop.remove_writer(self._channel.fileno())
 
     def _send_answers(self) -> bool:
-        """Whether none is left. One that can never be sent is lost with the server."""
+        """Send the queued messages, and return whether the queue is now empty.
+
+        A message that fails with a permanent error is dropped.
+        """
         while self._answers:
             data, plain = self._answers[0]
             fds = [plain.fileno()] if plain is not None else []
@@ -163,7 +179,7 @@ class Proxy:
             except (BlockingIOError, InterruptedError):
                 return False
             except OSError:
-                pass  # The server is gone, which the channel's end says.
+                pass  # The server is gone. `_readable` will see EOF on the channel.
             self._answers.popleft()
             if plain is not None:
                 plain.close()
@@ -171,7 +187,7 @@ class Proxy:
 
 
 def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
-    """The names and the SHA-256 of the certificate that the client showed, empty for none."""
+    """Return the names and SHA-256 fingerprint of the client's certificate, empty without one."""
     raw = session.getpeercert(binary_form=True)
     shown: dict[str, Any] = session.getpeercert() or {}
     alternatives = cast(tuple[tuple[str, str], ...], shown.get("subjectAltName", ()))
@@ -184,7 +200,7 @@ def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Serve until the channel ends."""
+    """Run the proxy until the server closes the channel."""
     parser = argparse.ArgumentParser(prog="nbdserver.tls_proxy")
     parser.add_argument("--channel-fd", type=int, required=True)
     parser.add_argument("--settings", required=True)
@@ -195,7 +211,7 @@ def main(argv: list[str] | None = None) -> int:
     asyncio.set_event_loop(loop)
     proxy = Proxy(loop, socket.socket(fileno=arguments.channel_fd), arguments.settings)
     loop.run_until_complete(proxy.finished)
-    # Clients of a server that is gone are of no use to anybody.
+    # Exit at once: any remaining connections are useless without the server.
     os._exit(0)
 
 

@@ -1,11 +1,14 @@
-"""One client's TLS: a handshake, then bytes carried between the client and the server, both ways.
+"""One client's TLS session: the handshake, then forwarding between client and server.
 
-Runs in a proxy process (`tls_proxy.py`), on plain reader and writer callbacks of its loop. What one
-side does not take stops the other from being read, so that no client makes the process grow. An
-end is passed on as an end: a client that says goodbye, or closes for sending, still gets its
-answers, and when the server has closed the client gets what is left and a close_notify.
+A relay runs in a proxy process (see `Proxy`), on plain reader and writer callbacks of the loop. If
+one side stops reading, the relay stops reading from the other side, so no client can make the
+process's memory grow.
 
-An error of ours ends this client and no other.
+A half-close is forwarded as a half-close. A client that sends close_notify or shuts down its
+sending side still gets its replies. When the server closes, the client gets the remaining data and
+a close_notify.
+
+A bug in the relay ends only the client that triggered it.
 
 Spec: RFC 8446, section 6.1 (closure alerts).
 """
@@ -24,28 +27,30 @@ from typing import Final
 
 from nbdserver.tls import reason_of
 
-#: What one receive takes, in either direction. A TLS record has up to 16 KiB of plaintext.
+#: The size of one receive, in either direction. A TLS record holds up to 16 KiB of plaintext.
 RECEIVE_BYTES: Final = 256 << 10
-#: What a client does not take before it is not read any more. More than the server's own share,
-#: which is one receive: only a client that asks for new keys all the time gets that far.
+#: If more than this is waiting to be sent to a client, the relay stops reading from that client.
+#: The server's data accounts for at most one receive. So only a client that keeps requesting key
+#: updates reaches this limit.
 UNSENT_BYTES_MAX: Final = 1 << 20
-#: For a client to read what was sent before a close, while it still sends itself.
+#: The time that a client which is still sending gets to read the last data before the close.
 LINGER_S: Final = 1.0
-#: A client that takes nothing for so long is not waited for once the server has closed.
+#: Once the server has closed, a client that reads nothing for this long is disconnected.
 LOOK_S: Final = 5.0
 _GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
-#: Shared by all relays of a process, because nothing stays in them between two callbacks.
+#: All relays of a process share these buffers, because no data stays in them between callbacks.
 _received: Final = memoryview(bytearray(RECEIVE_BYTES))
 _plaintext: Final = memoryview(bytearray(RECEIVE_BYTES))
 _NOTHING: Final = memoryview(b"")
 
 
 class Relay:
-    """Between `client`, which it owns, and the socket given to `join`.
+    """A TLS relay between `client`, which it owns, and the server's socket given to `join`.
 
-    `shaken` is called once: with "" when the handshake is done, to call `join` or `close`, or with
-    why it is not. `ended` is called once, when everything is closed.
+    `shaken` is called once, when the TLS handshake ends. On success its second argument is "", and
+    it must call `join` or `close`. On failure that argument is the reason. `ended` is called once,
+    after both sockets are closed.
     """
 
     def __init__(
@@ -66,22 +71,23 @@ class Relay:
         self._to_server = self._to_client = _NOTHING
         self._client_ended = self._server_ended = False
         self._closed = False
-        #: While the client does not take what it is sent: the next look, and bytes that it took.
+        #: The timer of `_look`, which runs while the client has unsent data, and the total sent to
+        #: the client, by which `_look` measures progress.
         self._look_timer: asyncio.TimerHandle | None = None
         self._sent_bytes = 0
-        #: Callbacks that the loop has now, by descriptor and direction.
+        #: The descriptors that currently have a reader or a writer callback in the loop.
         self._reads: set[int] = set()
         self._writes: set[int] = set()
         client.setblocking(False)
         self._read(client, True, self._client_readable)
 
     def join(self, server: socket.socket) -> None:
-        """From now on what either side sends goes to the other. `server` becomes its own."""
+        """Start forwarding between the client and `server`. The relay takes over `server`."""
         server.setblocking(False)
         self._server = server
 
     def close(self, reason: str = "it left") -> None:
-        """Close both sides now, with no goodbye."""
+        """Close both sides immediately, without a close_notify."""
         if self._closed:
             return
         self._closed = True
@@ -92,7 +98,8 @@ class Relay:
                 self._read(sock, False)
                 self._write(sock, False)
                 with contextlib.suppress(OSError):
-                    # The server has a descriptor of the client's connection, too.
+                    # The server also holds the client's connection, so `close` alone would not end
+                    # it.
                     sock.shutdown(socket.SHUT_RDWR)
                 sock.close()
         self._to_server = self._to_client = _NOTHING
@@ -100,7 +107,7 @@ class Relay:
         self._ended(self)
 
     def _report(self, failure: str) -> None:
-        """Say once how the handshake ended."""
+        """Report the handshake's outcome to `shaken`, unless it has been reported already."""
         shaken, self._shaken = self._shaken, None
         if shaken is not None:
             shaken(self, failure)
@@ -142,7 +149,7 @@ class Relay:
             self._decrypt()
 
     def _decrypt(self) -> None:
-        """Pass on what was received, as far as the server takes it."""
+        """Decrypt the received data and forward as much as the server accepts."""
         try:
             while not self._to_server and not self._client_ended and not self._closed:
                 count = self._take_plaintext()
@@ -150,7 +157,7 @@ class Relay:
                     break
                 self._send_to_server(_plaintext[:count])
         except ssl.SSLError as error:
-            # Somebody changed bytes on the way: nothing that comes now can be believed.
+            # The stream was altered in transit, so no further data can be trusted.
             self.close(reason_of(error))
             return
         if self._outgoing.pending:
@@ -179,7 +186,7 @@ class Relay:
         except (BlockingIOError, InterruptedError):
             sent = 0
         except OSError:
-            # It has closed; what it sent before is still to be carried.
+            # The server has closed. The data that it sent earlier must still be forwarded.
             self._client_ended = True
             return
         if sent < len(data):
@@ -216,11 +223,11 @@ class Relay:
     def _say_goodbye(self) -> None:
         self._server_ended = True
         with contextlib.suppress(ssl.SSLError, ValueError):
-            # Its close_notify is sent; the client's own is not waited for.
+            # This queues the relay's close_notify. The client's close_notify is not waited for.
             self.session.unwrap()
 
     def _flush(self) -> None:
-        """Send what is encrypted, as far as the client takes it."""
+        """Send as much of the encrypted output as the client accepts."""
         if self._outgoing.pending:
             fresh = self._outgoing.read()
             rest = self._to_client
@@ -240,7 +247,10 @@ class Relay:
             self._look_timer = self._loop.call_later(LOOK_S, self._look, self._sent_bytes)
 
     def _look(self, sent_bytes: int) -> None:
-        """Give up a client that takes nothing of a server that is gone, which nobody counts."""
+        """Close the relay if the server has closed and the client has read nothing for `LOOK_S`.
+
+        The server's limits no longer count such a client.
+        """
         self._look_timer = None
         if self._closed or not self._to_client:
             return
@@ -250,7 +260,7 @@ class Relay:
         self._look_timer = self._loop.call_later(LOOK_S, self._look, self._sent_bytes)
 
     def _server_is_gone(self) -> bool:
-        """Whether the server has closed, even if not all that it sent is read yet."""
+        """Return whether the server has closed, even if some of its data is still unread."""
         if self._server is None or self._server_ended:
             return True
         poll = select.poll()
@@ -261,7 +271,7 @@ class Relay:
         self._flush()
         self._arrange()
 
-    # What is waited for, and the end.
+    # Loop callbacks and closing.
 
     def _arrange(self) -> None:
         server = self._server
@@ -280,7 +290,11 @@ class Relay:
         self._read(server, not self._server_ended and not self._to_client, self._server_readable)
 
     def _leave(self) -> None:
-        """Everything is sent: close such that no reset, which unread bytes cause, overtakes it."""
+        """Close gracefully after everything has been sent.
+
+        Closing a socket with unread input sends a reset, which could overtake the last data. So the
+        client's input is discarded until it closes, or for at most `LINGER_S`.
+        """
         if self._closed:
             return
         server, self._server = self._server, None
@@ -332,6 +346,6 @@ class Relay:
     def _guarded(self, callback: Callable[[], None]) -> None:
         try:
             callback()
-        except Exception as bug:  # ours; it ends this client and no other
+        except Exception as bug:  # a bug in the relay must end only this client
             traceback.print_exception(bug, file=sys.stderr)
             self.close("an error of the TLS proxy")
