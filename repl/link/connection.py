@@ -1,9 +1,11 @@
-"""One TCP connection to a peer: frames in and out, without copies on the way.
+"""One TCP connection to a peer: sends and receives frames without copying their payloads.
 
-Received payloads are slices of a large buffer; while somebody needs them (`keep_received`) it is
-filled up and then replaced, never overwritten. Sent payloads stay where they are until the kernel
-has taken them. One receive and one send per wake-up, whatever they hold. A broken frame or socket
-calls `on_lost` once, with the reason. Knows nothing of what frames mean.
+A received payload is a slice of a large receive buffer. If the caller still needs such slices
+(`keep_received`), the buffer is filled to its end and then replaced instead of being overwritten.
+An outgoing payload stays in its owner's buffer until the kernel has accepted it.
+
+A wake-up costs one receive and one send, however many frames they carry. After an invalid frame or
+a socket error, `on_lost` is called once with the reason. This module does not interpret frames.
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ from repl.link.drain import Drain
 from repl.link.tls import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
-#: Room that is always there for one whole frame.
+#: The receive buffer always has this much space from the start of the next frame.
 _FRAME_BYTES_MAX = HEADER_BYTES + PAYLOAD_BYTES_MAX
 SOCKET_BUFFER_BYTES = 4 << 20
-# Linux's own numbers, which the socket module does not export.
+# Linux socket options that the socket module does not export.
 SO_SNDBUFFORCE = 32
 SO_RCVBUFFORCE = 33
 #: Buffers per sendmsg (Linux IOV_MAX).
@@ -35,14 +37,14 @@ Piece = bytes | bytearray | memoryview
 
 
 class Owner(Protocol):
-    """Whoever owns a payload that is being sent; it is kept until the kernel has taken it."""
+    """The reference-counted buffer of a payload, retained until the kernel has accepted it."""
 
     def retain(self) -> None: ...
     def release(self) -> None: ...
 
 
 class PeerConnection:
-    """Drives one connected, non-blocking socket. Everything happens on the loop's thread."""
+    """A connected, non-blocking peer socket. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -54,7 +56,8 @@ class PeerConnection:
     ) -> None:
         self._loop = loop
         self._sock = sock
-        #: The same socket if it is encrypted: then it may hold bytes that no wake-up announces.
+        #: The same socket if it uses TLS, otherwise None. A TLS socket may hold received bytes for
+        #: which the event loop reports no readability.
         self._tls = sock if isinstance(sock, TlsSocket) else None
         self._fd = sock.fileno()
         self._on_frames = on_frames
@@ -63,13 +66,14 @@ class PeerConnection:
         self._start = 0
         self._end = 0
         self._outgoing: list[Piece] = []
-        #: Owners to release once so many bytes have been sent over the connection's life.
+        #: Pairs of (byte count, owners). The owners are released when `sent_bytes` reaches the
+        #: count.
         self._owners: deque[tuple[int, Sequence[Owner]]] = deque()
         self._queued_bytes = 0
         self._writing = False
         self._kept = False
         self.closed = False
-        #: Whether it ended because what arrived was no frame, or a damaged one.
+        #: True if the connection ended because a frame or TLS record was invalid or corrupt.
         self.broken = False
         self.received_bytes = 0
         self.sent_bytes = 0
@@ -77,30 +81,30 @@ class PeerConnection:
         tune(sock, peer_timeout_s)
 
     def start(self) -> None:
-        """Begin to receive."""
+        """Start receiving."""
         self._loop.add_reader(self._fd, self._readable)
         if self._tls is not None and self._tls.pending:
             self._loop.call_soon(self._readable_still)
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes queued and not yet taken by the kernel."""
+        """The number of queued bytes that the kernel has not accepted yet."""
         return self._queued_bytes - self.sent_bytes
 
     @property
     def congested(self) -> bool:
-        """Whether more waits here than the link takes within a bounded time."""
+        """Whether the send queue exceeds what the link carries in about two seconds (`Drain`)."""
         return self._queued_bytes - self.sent_bytes > self._drain.unsent_bytes_max
 
     def tick(self, now_s: float) -> None:
-        """Some times a second: see how fast the link is."""
+        """Update the estimate of the link's throughput. Call it several times a second."""
         self._drain.look(now_s, self.sent_bytes, self.unsent_bytes)
 
     def send(self, pieces: Sequence[Piece], owners: Sequence[Owner] = ()) -> None:
-        """Send the pieces, behind what is queued: once per turn.
+        """Send the pieces after any that are already queued. Call it once per turn.
 
-        What the kernel does not take now follows when it does, and the owners of the pieces are
-        retained until then. Nothing is sent on a closed connection.
+        Pieces that the kernel does not accept now are sent when the socket becomes writable, and
+        `owners` are retained until then. Does nothing on a closed connection.
         """
         if self.closed:
             return
@@ -115,11 +119,11 @@ class PeerConnection:
             self._owners.append((self._queued_bytes, owners))
 
     def keep_received(self) -> None:
-        """Slices of what was received are still needed: overwrite nothing after this turn."""
+        """Keep the receive buffer intact after this turn: the caller still uses slices of it."""
         self._kept = True
 
     def close(self) -> None:
-        """Close now; `on_lost` is not called for what this side does itself."""
+        """Close the connection at once, without calling `on_lost`."""
         if self.closed:
             return
         self.closed = True
@@ -142,7 +146,7 @@ class PeerConnection:
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
-            # A TLS record that was damaged on its way is what a damaged frame is without TLS.
+            # A corrupt TLS record is the equivalent of a corrupt frame on a plaintext connection.
             self.broken = isinstance(error, ssl.SSLError)
             self._lost(f"receiving failed: {error.strerror}")
             return
@@ -175,7 +179,7 @@ class PeerConnection:
         elif RECEIVE_BUFFER_BYTES - self._start < _FRAME_BYTES_MAX:
             rest = bytes(self._buffer[self._start : self._end])
             if self._kept:
-                # Whoever holds slices keeps the old buffer alive; it is theirs now.
+                # The slices that are still in use keep the old buffer alive.
                 self._buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
                 self._kept = False
             self._buffer[: len(rest)] = rest
@@ -192,7 +196,8 @@ class PeerConnection:
             except (BlockingIOError, InterruptedError):
                 break
             except OSError as error:
-                # Reported from the loop, so that no turn finds its own connection gone under it.
+                # Report this from the event loop, so that the connection never disappears in the
+                # middle of the turn that is sending.
                 self._loop.call_soon(self._lost, f"sending failed: {error.strerror}")
                 return
             self._sent(count)
@@ -223,7 +228,7 @@ class PeerConnection:
         self._send()
 
     def _flush_encrypted(self, tls: TlsSocket) -> bool:
-        """Send what is encrypted already; False if the connection is lost."""
+        """Send the bytes that are already encrypted. Return False if the connection is lost."""
         try:
             tls.flush()
         except OSError as error:
@@ -238,7 +243,7 @@ class PeerConnection:
 
 
 def _drop_sent(pieces: list[Piece], count: int) -> None:
-    """Remove the first `count` bytes."""
+    """Remove the first `count` bytes from `pieces`."""
     whole = 0
     for piece in pieces:
         if len(piece) > count:
@@ -251,14 +256,19 @@ def _drop_sent(pieces: list[Piece], count: int) -> None:
 
 
 def tune(sock: socket.socket | TlsSocket, peer_timeout_s: float) -> None:
-    """Non-blocking, no Nagle, large buffers, and an end for a connection that takes nothing."""
+    """Make the socket non-blocking, disable Nagle's algorithm and enlarge its buffers.
+
+    Also set TCP_USER_TIMEOUT, so that the kernel ends the connection if the peer accepts no data
+    for `peer_timeout_s`.
+    """
     sock.setblocking(False)
-    # A socket that is no TCP one (a test's pair) has none of these.
+    # Tests use Unix socket pairs, which lack the TCP options.
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(peer_timeout_s * 1000))
     for force in (SO_SNDBUFFORCE, SO_RCVBUFFORCE):
-        # Without the right to it the size would be cut to net.core.{w,r}mem_max, often 208 KiB, and
-        # the kernel's own growth, which reaches further, be switched off.
+        # Without CAP_NET_ADMIN, leave the buffers alone. Plain SO_SNDBUF and SO_RCVBUF are capped
+        # at net.core.{w,r}mem_max, often 208 KiB. They also disable the kernel's autotuning, which
+        # reaches larger sizes.
         with contextlib.suppress(PermissionError):
             sock.setsockopt(socket.SOL_SOCKET, force, SOCKET_BUFFER_BYTES)

@@ -1,7 +1,8 @@
-"""Dialling a peer for ever: connect, say who calls, hand the socket over, back off, again.
+"""Outgoing peer connections: connect, send the preamble, and retry with backoff indefinitely.
 
-Of two nodes only the one whose name sorts lower dials, so that connections never cross. Owns no
-connection once it is handed over; `lost` tells it to dial again.
+Of two nodes, only the one whose name sorts lower dials, so they never open two connections to each
+other at once. The dialer passes a connected socket to its owner and then stops. The owner calls
+`Dialer.lost` to make it dial again.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from repl.link.preamble import Preamble
 from repl.link.tls import TlsFailure, TlsSocket
 from repl.resolver import Endpoint, Resolver
 
-#: Shakes hands on a connected socket behind the preamble; raises TlsFailure, OSError.
+#: Runs the TLS handshake after the preamble has been sent. Raises TlsFailure or OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]
 BACKOFF_S_MIN = 0.05
-#: So many addresses of one name are called at once; further ones in later attempts.
+#: The most addresses of one host name that are dialled at once. Later attempts try the others.
 ADDRESSES_MAX = 8
 
 
 class Dialer:
-    """Keeps one connection to one peer alive. `addresses` are tried in turn."""
+    """The dialer for one peer. It tries the configured `addresses` in rotation."""
 
     def __init__(
         self,
@@ -54,22 +55,22 @@ class Dialer:
         self._attempts = 0
 
     def start(self) -> None:
-        """Dial now, unless that goes on already."""
+        """Start dialling, unless that is already in progress."""
         if self._task is None or self._task.done():
             self._task = spawn(self._loop, self._dial(), "dial the peer", essential=True)
 
     def stop(self) -> None:
-        """Dial no more until `start`."""
+        """Stop dialling until `start` is called."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     def lost(self) -> None:
-        """The connection that was handed over has ended: dial again, after a pause."""
+        """Dial again after the backoff delay. Call it when the connection has ended."""
         self.start()
 
     def established(self) -> None:
-        """The connection proved good: the next loss is answered at once."""
+        """Reset the backoff delay. Call it when the connection has proved usable."""
         self._backoff_s = BACKOFF_S_MIN
 
     async def _dial(self) -> None:
@@ -109,8 +110,11 @@ class Dialer:
         return ready
 
     async def _first_to_answer(self, endpoints: Sequence[Endpoint]) -> socket.socket:
-        """Call all addresses of a name (::1 and 127.0.0.1) at once: two nodes meet within a time on
-        which others rely, and one address that is silent could take all of it."""
+        """Connect to all endpoints (such as ::1 and 127.0.0.1) at once; return the first socket.
+
+        Promotion relies on reachable nodes connecting within `Timeouts.meeting_s`. If the endpoints
+        were tried in sequence, one that does not respond could use up all of that time.
+        """
         calls = [self._loop.create_task(self._call(endpoint)) for endpoint in endpoints]
         waiting, taken = set(calls), None
         try:
@@ -139,8 +143,10 @@ class Dialer:
 
 
 def _all_failed(errors: Sequence[BaseException | None]) -> BaseException:
-    """Return one error for all addresses of a name. Its text does not depend on their order,
-    because the caller logs each new text."""
+    """Combine the errors of all addresses of a host name into one.
+
+    Its text does not depend on their order, because the caller logs each new text.
+    """
     reasons = set()
     for error in errors:
         assert error is not None

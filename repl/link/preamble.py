@@ -1,7 +1,8 @@
-"""The fixed-size clear preamble that opens every peer connection, before any frame.
+"""The fixed-size plaintext preamble that precedes the first frame of every peer connection.
 
-The dialer sends it first; the acceptor's supervisor reads exactly these bytes, routes the
-connection to the volume's worker, and answers nothing. Layout in PROTOCOL.md. Pure: no sockets.
+The dialer sends it. The accepting node's supervisor reads exactly these bytes and passes the
+connection to the volume's worker. It replies only to refuse the connection. PROTOCOL.md gives the
+layout. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ class PreambleError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Preamble:
-    """Who calls whom, about which volume."""
+    """The volume, the name of the dialling node, and the name of the node it expects to reach."""
 
     volume: str
     sender: str
     expected: str
-    #: Whether TLS begins right behind the preamble.
+    #: Whether a TLS handshake follows the preamble.
     tls: bool = False
 
 
@@ -69,8 +70,10 @@ def decode(data: bytes) -> Preamble:
 
 
 def encode_refusal(code: str, sentence: str, *, primary: bool = False) -> bytes:
-    """Return the one frame with which an acceptor refuses a preamble before it closes; `primary` if
-    it serves the volume."""
+    """Return the GOODBYE frame that refuses a preamble, to be sent just before closing.
+
+    Set `primary` if the refusing node is the volume's primary.
+    """
     body = {"code": code, "sentence": sentence, **({"primary": True} if primary else {})}
     return wire.encode_control(wire.Type.GOODBYE, body)
 

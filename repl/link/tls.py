@@ -1,9 +1,11 @@
-"""TLS 1.3 between two nodes: both show a certificate, and each checks whose it is.
+"""Mutually authenticated TLS 1.3 between two nodes.
 
-A certificate is good if the configured authority signed it and it names the peer (a DNS name in
-its alternative names equal to the node's name); `fingerprint` in the peer's table pins one
-certificate besides. Contexts are made anew for every connection, so that renewed certificates are
-used without a restart. Never falls back to plaintext.
+A peer's certificate is accepted if the configured CA signed it and one of its DNS subject
+alternative names equals the peer's node name. If the peer's configuration has a `fingerprint`, the
+certificate must match that too.
+
+Each connection gets a new SSL context, so renewed certificates take effect without a restart. There
+is no fallback to plaintext.
 """
 
 from __future__ import annotations
@@ -18,22 +20,23 @@ from collections.abc import Sequence
 from repl.core import wire
 from repl.tls_files import TlsFiles, fingerprint_of, make_context
 
-#: What one receive from the socket may bring, still encrypted.
+#: The most ciphertext that one receive reads from the socket.
 RECEIVE_BYTES = 256 << 10
-#: Plaintext that is encrypted at once; a longer batch goes in several rounds.
+#: One `sendmsg` stops encrypting after this much plaintext. A longer batch takes several calls.
 ENCRYPT_BYTES_MAX = 1 << 20
-#: What TLS itself has to say goes with the next batch: answers to a peer that asks for new keys.
+#: The limit on queued records that TLS generates itself: replies to the peer's key update requests.
+#: They are only sent with the next batch, so the peer could otherwise make them pile up.
 OWN_BYTES_MAX = 1 << 20
-#: Of the names in somebody's certificate.
+#: The longest list of certificate names that an error message quotes.
 TOLD_CHARACTERS_MAX = 200
 
 
 class TlsFailure(Exception):
-    """The other side is not whom we expect, or does not speak TLS; the sentence says which."""
+    """The other side is not the expected peer, or does not speak TLS. The message says which."""
 
 
 class TlsRefusal(TlsFailure):
-    """The acceptor said before any TLS why it takes no connection, which nothing proves."""
+    """The accepting node refused the connection before TLS began; its reason is unauthenticated."""
 
     def __init__(self, code: str, sentence: str) -> None:
         super().__init__(sentence)
@@ -60,16 +63,16 @@ def check_identity(session: ssl.SSLObject, name: str, fingerprint: str) -> None:
 
 
 def _told(names: Sequence[str]) -> str:
-    """Names that the other side has chosen, for people: one line, and never long."""
+    """Format untrusted certificate names for a message: escaped, on one line and truncated."""
     told = ", ".join(ascii(name)[1:-1] for name in names) or "nobody"
     return told if len(told) <= TOLD_CHARACTERS_MAX else f"{told[:TOLD_CHARACTERS_MAX]}…"
 
 
 class TlsSocket:
-    """A non-blocking socket whose bytes are encrypted; made by `secure`.
+    """A non-blocking TLS socket, created by `secure`.
 
-    Speaks as much of `socket.socket` as `PeerConnection` uses. One receive and one send of the
-    socket per call, whatever number of TLS records they hold.
+    It implements the part of `socket.socket` that `PeerConnection` uses. Each call receives or
+    sends many TLS records at a time, instead of making one system call per record.
     """
 
     def __init__(
@@ -88,7 +91,7 @@ class TlsSocket:
 
     @property
     def pending(self) -> bool:
-        """Whether bytes were received that the last `recv_into` had no room for."""
+        """Whether received bytes remain that the last `recv_into` did not return."""
         return self._received.pending > 0 or self._session.pending() > 0
 
     @property
@@ -106,7 +109,7 @@ class TlsSocket:
         self._sock.setsockopt(level, option, value)
 
     def recv_into(self, room: memoryview) -> int:
-        """Fill `room` as far as there is plaintext. Raises BlockingIOError, OSError."""
+        """Decrypt into `room`; return the byte count, 0 at EOF. Raises BlockingIOError, OSError."""
         if self._to_send.pending > OWN_BYTES_MAX:
             raise OSError(errno.EPROTO, "the peer asks for new keys without end")
         count = self._decrypt(room)
@@ -137,7 +140,11 @@ class TlsSocket:
         return count
 
     def sendmsg(self, buffers: Sequence[bytes | bytearray | memoryview]) -> int:
-        """Encrypt as many buffers as one round takes; return how many of their bytes that were."""
+        """Encrypt and send buffers, stopping once `ENCRYPT_BYTES_MAX` is reached.
+
+        Returns the number of plaintext bytes consumed. Raises BlockingIOError while ciphertext from
+        an earlier call is still unsent.
+        """
         self.flush()
         if self._unsent:
             raise BlockingIOError
@@ -151,7 +158,7 @@ class TlsSocket:
         return count
 
     def flush(self) -> None:
-        """Send what is encrypted, as far as the kernel takes it. Raises OSError."""
+        """Send as much of the queued ciphertext as the kernel accepts. Raises OSError."""
         while self._unsent:
             try:
                 sent = self._sock.send(self._unsent)
@@ -160,8 +167,8 @@ class TlsSocket:
             self._unsent = self._unsent[sent:]
 
     def close(self) -> None:
-        """Say goodbye in TLS, as far as that needs no waiting, and close."""
-        # The other side's goodbye is not waited for, and a broken session says none.
+        """Send close_notify if that is possible without blocking, then close the socket."""
+        # Do not wait for the peer's close_notify. A broken session cannot send ours.
         with contextlib.suppress(OSError, ValueError):
             self._session.unwrap()
         self._unsent = memoryview(bytes(self._unsent) + self._to_send.read())
@@ -179,9 +186,10 @@ async def secure(
     *,
     server: bool,
 ) -> TlsSocket:
-    """Shake hands on a connected, non-blocking socket, and check who answers.
+    """Run the TLS handshake on a connected, non-blocking socket and verify the peer's identity.
 
-    The caller owns the deadline and, after a failure, the socket. Raises TlsFailure, OSError.
+    The caller must enforce a timeout, and must close the socket after a failure. Raises TlsFailure
+    or OSError.
     """
     context = make_context(files, server=server)
     received, to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -221,9 +229,10 @@ async def _send_rest(
 
 
 def refusal_in(data: bytes) -> TlsFailure:
-    """Return what a clear GOODBYE frame says, which an acceptor sends before any TLS.
+    """Return the `TlsRefusal` for a plaintext GOODBYE frame that arrived instead of TLS.
 
-    Anything else, a frame that is cut short included, is said to be no TLS.
+    For any other data, including a truncated frame, return a `TlsFailure` which says that the other
+    side does not speak TLS.
     """
     try:
         if len(data) < wire.HEADER_BYTES:
