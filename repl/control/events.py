@@ -1,13 +1,12 @@
-"""`GET /v1/events`: the node's events as NDJSON, one object a line, and on request as they come.
+"""`GET /v1/events`: the node's events as NDJSON, one object per line, optionally as a live stream.
 
-    ?after=N      only events with a higher number; without it, everything that is kept
-    ?volume=NAME  only that volume's
-    ?follow=1     stay, and send each event as it comes; an empty line now and then shows life
+    ?after=N      only events with a higher number; the default is all retained events
+    ?volume=NAME  only that volume's events
+    ?follow=1     keep the stream open for new events; empty lines serve as keepalives
 
-Owns how events reach a reader. It must never hold an event back from others or the daemon for a
-reader that is slow: a follower that the ring has passed gets an `EVENTS_LOST` line in place of what
-it missed, and its stream ends; it may come back with `after`. What events mean is
-`repl/events.py`'s business.
+A slow reader must never delay the daemon or other readers. If the ring buffer drops events that a
+follower has not received yet, the follower gets an `EVENTS_LOST` line and its stream ends. It may
+reconnect with `after`. `repl.events` defines the event codes.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ from repl.events import EVENTS
 
 JsonObject = dict[str, Any]
 
-#: Followers at one time; more are refused.
+#: The most concurrent followers. Further ones are refused.
 FOLLOWERS_MAX: Final = 32
-#: Events written before the reader's socket is looked at again.
+#: The most events in one write to a reader.
 BATCH_EVENTS: Final = 128
-#: A follower without events gets an empty line this often, and is noticed when it has gone.
+#: An idle follower gets an empty line this often. The write also detects a closed connection.
 ALIVE_S: Final = 5.0
-#: A follower that reads nothing for this long is cut off.
+#: A reader that blocks a write for this long is disconnected.
 STUCK_S: Final = 60.0
 NUMBER_MAX: Final = (1 << 63) - 1
 
 
 class Batch(NamedTuple):
-    """Events, the number up to which the ring was looked at, and whether some are gone."""
+    """The events found, the last number examined, and whether requested events were dropped."""
 
     events: list[JsonObject]
     cursor: int
@@ -44,7 +43,7 @@ class Batch(NamedTuple):
 
 
 class EventSource(Protocol):
-    """Where the events are kept."""
+    """A bounded store of numbered events."""
 
     @property
     def last_number(self) -> int:
@@ -52,7 +51,7 @@ class EventSource(Protocol):
 
     @property
     def dropped_number(self) -> int:
-        """The highest number that is not kept any more."""
+        """The number of the newest event that has been dropped from the store."""
 
     def after(self, number: int, volume: str | None, limit: int) -> Batch:
         """Return at most `limit` events with higher numbers."""
@@ -62,7 +61,7 @@ class EventSource(Protocol):
 
 
 class EventStreams:
-    """All readers of one source."""
+    """The event streams of all readers of one `EventSource`."""
 
     def __init__(self, source: EventSource) -> None:
         self._source = source
@@ -76,7 +75,7 @@ class EventStreams:
         self._closing.set()
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        """Answer one request."""
+        """Handle one request. Raises UsageError for a bad `after`, Refused at `FOLLOWERS_MAX`."""
         query = request.query
         after, volume = _number(query.get("after")), query.get("volume") or None
         follow = query.get("follow", "0") not in ("", "0", "false")
@@ -92,7 +91,7 @@ class EventStreams:
         self.followers += follow
         try:
             await response.prepare(request)
-            # A reader that went away in the middle is no error.
+            # A reader may disconnect in mid-stream; that is not an error.
             with contextlib.suppress(ConnectionError):
                 await self._send(request, response, after, volume, follow)
                 await response.write_eof()
@@ -131,7 +130,7 @@ class EventStreams:
                 await self._pause(request, response, cursor)
 
     async def _pause(self, request: web.Request, response: web.StreamResponse, cursor: int) -> None:
-        """Wait for the next event, the end of the server, or the next sign of life."""
+        """Wait for a new event or for shutdown. After `ALIVE_S` without one, send a keepalive."""
         waiting = asyncio.ensure_future(self._source.wait(cursor, ALIVE_S))
         closing = asyncio.ensure_future(self._closing.wait())
         try:
@@ -157,7 +156,7 @@ class EventStreams:
 
 
 def _gap(cursor: int, source: EventSource) -> JsonObject:
-    """Return the line that stands for events which this reader will not get."""
+    """Return the `EVENTS_LOST` line that replaces the events this reader has missed."""
     severity, _ = EVENTS["EVENTS_LOST"]
     beyond = cursor > source.last_number
     text = (

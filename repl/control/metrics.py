@@ -1,7 +1,8 @@
-"""Prometheus metrics over what the volumes said last; a scrape asks nobody and delays nobody.
+"""Prometheus metrics, and the HTTP server for `GET /metrics` on `[node] metrics`.
 
-Owns the names (prefix `repl_`, base units, states as 0/1 sets with few labels) and the small HTTP
-server for `GET /metrics` on `[node] metrics`.
+Metrics are built from the status that each worker last pushed, so a scrape never queries or delays
+a worker. Names have the prefix `repl_` and use base units. A state is exported as one 0/1 gauge per
+possible value, and labels are kept few.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ DISK_STATES: Final = (
 )
 CONNECTION_STATES: Final = ("disconnected", "connecting", "connected", "split-brain", "refused")
 CLOSE_TIMEOUT_S: Final = 1.0
-#: So long one page answers every scrape. The volumes speak twice a second, and to put their words
-#: into this format takes two milliseconds from the processors that serve clients.
+#: How long a rendered page is reused. Workers push their status twice a second, and rendering takes
+#: 2 ms of CPU time that could serve clients.
 PAGE_S: Final = 0.2
 
 
 class VolumeCollector(Collector):
-    """Turns the last known status into metric families, anew for every scrape."""
+    """A collector that builds the metric families from the last known status."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -206,7 +207,7 @@ def _copy_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
 
 
 def _order_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
-    """What waits for, or was ordered by, an operator; and how often a worker was started."""
+    """Yield the metrics for freezes, permits, resync throttling and worker starts."""
     frozen = GaugeMetricFamily(
         "repl_volume_frozen",
         "1 while requests wait instead of being carried out.",
@@ -265,7 +266,7 @@ def _event_families(counts: JsonObject) -> Iterator[Metric]:
 
 
 class MetricsServer:
-    """Serves `GET /metrics` on each socket that is given to `serve`, from `start` to `close`."""
+    """The HTTP server for `GET /metrics`. Call `start`, `serve` for each socket, then `close`."""
 
     def __init__(self, backend: Backend) -> None:
         self._registry = CollectorRegistry(auto_describe=False)

@@ -1,7 +1,8 @@
-"""The metrics of NBD clients, from counters that the fronts and workers show in the status.
+"""Metrics of NBD clients, built from the counters in the status.
 
-`nbd` of the node counts handshakes, `nbd` of a volume its clients in transmission; both are absent
-as long as nothing was counted. A worker that is restarted begins at zero again.
+The node's `nbd` object counts handshakes. A volume's `nbd` object counts clients in the
+transmission phase. Either set of counters may be absent before counting has begun. A volume's
+counters restart at zero when its worker is restarted.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from repl.control.schema import JsonObject
 
-#: How a handshake or a connection ended, as their counters are called.
+#: The names of the counters for the ways in which a handshake or a connection can end.
 HANDSHAKE_OUTCOMES: Final = (
     "agreed",
     "ended",
@@ -43,7 +44,7 @@ _VOLUME_COUNTERS: Final = (
 
 
 def nbd_families(status: JsonObject) -> Iterator[Metric]:
-    """The families of the node and of its volumes."""
+    """Yield the NBD metric families of the node and of its volumes."""
     node: JsonObject = status.get("nbd", {})
     if "accepted" in node:
         yield from _node_families(node)

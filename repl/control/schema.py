@@ -1,7 +1,7 @@
-"""The public shape of the control API: verbs with their fields, errors with their HTTP status.
+"""The schema of the control API: the verbs and their fields, and the HTTP status of each error.
 
-Owns what a request may say and how an answer is spelled; the objects themselves are design §11's.
-Fields may be added, never renamed. Nothing here does I/O or knows who carries a verb out.
+The objects in responses are those that `replctl --json` prints. They are a public interface: fields
+may be added, but never renamed. This module does no I/O and does not run commands.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ BODY_BYTES_MAX: Final = 16 << 10
 
 
 class Backend(Protocol):
-    """What the control API needs from the daemon. Objects are those of design §11."""
+    """The interface that the control API needs from the daemon."""
 
     async def status(self) -> JsonObject:
         """Return `{"node", "version", "nbd", "volumes": [...]}`, within a bounded time.
 
-        `nbd` says where the exports are: `socket` and `listen`, each a text or null, and `tls`, the
-        word of the configuration for it.
+        `nbd` says where the volumes are exported. Its `socket` and `listen` are strings or null,
+        and its `tls` is the configured TLS mode.
         """
 
     def last_status(self) -> JsonObject:
-        """Return the same from what is known already, without asking anybody."""
+        """Return the same object as `status` from cached data, without querying the workers."""
 
     async def volume(self, name: str) -> JsonObject:
         """Return one element of `volumes`. Raises NoSuchThing."""
@@ -51,16 +51,16 @@ class Backend(Protocol):
         timeout_s: float,
         caller_fd: int | None = None,
     ) -> JsonObject:
-        """Have the volume carry out `verb`. Raises any ReplError.
+        """Run the command `verb` on the volume `name`. Raises any ReplError.
 
-        caller_fd: the connection to whoever gave an order that is void once they hang up
-        (`Verb.needs_caller`). It stays the caller's.
+        caller_fd: the control client's connection, for a command that must not run once that client
+        has disconnected (`Verb.needs_caller`). This method does not close it.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """One field of a request's body: what it is, and what it is when it is not given."""
+    """A field of a request body: its type, its default, and its description for error messages."""
 
     kind: type
     default: Any
@@ -69,15 +69,16 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """Something that a volume can be told to do."""
+    """A command or query that a volume accepts."""
 
-    #: Its name towards the worker.
+    #: The verb's name in the request to the worker.
     request: str
-    #: How long the caller waits at most.
+    #: The longest time that the caller waits for the result.
     timeout_s: float
     fields: Mapping[str, Field] = field(default_factory=dict)
-    #: Void once its giver has hung up: who hears nothing may turn to the other node. What only
-    #: takes something back is carried out however late.
+    #: If true, the command is cancelled when its caller disconnects: a caller that got no result
+    #: may have turned to the other node. A command that only withdraws something, such as `demote`,
+    #: runs however late it arrives.
     needs_caller: bool = False
 
 
@@ -122,12 +123,12 @@ VERBS: Final[Mapping[str, Verb]] = {
     ),
 }
 
-#: What is asked by GET: the last part of the path, and the question.
+#: Read-only queries, made with GET. The key is the last segment of the path.
 QUESTIONS: Final[Mapping[str, Verb]] = {
     "metadata": Verb("metadata-dump", 10.0),
     "splitbrain": Verb("splitbrain", 10.0),
 }
-#: Added to a verb's arguments by the server, from the socket: who gave the order.
+#: The argument that identifies the caller. The server adds it from the socket's credentials.
 CALLER_KEY: Final = "by"
 
 _HTTP_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING_DOWN": 503}
@@ -143,7 +144,7 @@ _HTTP_OF_FAMILY: Final[Mapping[type[ReplError], int]] = {
 
 
 def caller_gone(verb_name: str) -> Refused:
-    """Return the refusal of an order for which nobody waits any more."""
+    """Return the error for a command whose caller has disconnected or timed out."""
     return Refused(
         f"{verb_name} was not carried out.",
         "whoever ordered it has hung up, or its time is over",
@@ -153,20 +154,20 @@ def caller_gone(verb_name: str) -> Refused:
 
 
 def http_status(error: ReplError) -> int:
-    """Return the HTTP status that goes with an error; what nobody foresaw is 500."""
+    """Return the HTTP status for an error, or 500 if the error has no mapping."""
     return _HTTP_OF_CODE.get(error.code) or _HTTP_OF_FAMILY.get(type(error), 500)
 
 
 def error_object(error: ReplError) -> JsonObject:
-    """Return the body of every answer that is not a success."""
+    """Return the body of an error response."""
     return {"error": error.to_json()}
 
 
 def parse_body(verb_name: str, body: bytes) -> JsonObject:
-    """Return the arguments of a verb, complete with defaults. Raises UsageError.
+    """Return the arguments of a verb, with defaults filled in. Raises UsageError.
 
-    An empty body stands for `{}`. A key that the verb does not have is an error, never ignored: it
-    might have been the one that made the command safe.
+    An empty body means `{}`. An unknown key is an error and is never ignored, because the caller
+    may have relied on it to make the command safe.
     """
     fields = VERBS[verb_name].fields
     try:
@@ -190,7 +191,10 @@ def parse_body(verb_name: str, body: bytes) -> JsonObject:
 
 
 def _encodable(text: str) -> bool:
-    """Whether a text can go to the worker and to a log: JSON may name half of a surrogate pair."""
+    """Return whether `text` can be encoded for the worker and the log.
+
+    JSON can express a lone surrogate, which UTF-8 cannot.
+    """
     return not any(0xD800 <= ord(letter) < 0xE000 for letter in text)
 
 

@@ -1,14 +1,14 @@
-"""The control API: HTTP with JSON on a Unix socket. Routes only.
+"""The control API's server: HTTP with JSON on a Unix socket.
 
-Owns how a request reaches the backend and how its answer or error is written. It must never
-decide anything about a volume, and never wait without a bound: every verb has its timeout
-(`schema.VERBS`). Who may connect is decided by the socket's permission bits alone.
+It passes requests to the backend and writes the result or error. It makes no decisions about
+volumes. It must never wait indefinitely, so every verb has a timeout (`schema.VERBS`). The socket's
+permission bits are the only access control.
 
     GET  /v1/version
     GET  /v1/status
     GET  /v1/volumes/NAME
     GET  /v1/volumes/NAME/{metadata|splitbrain}
-    GET  /v1/events[?after=N][&volume=NAME][&follow=1]                  NDJSON; see events.py
+    GET  /v1/events[?after=N][&volume=NAME][&follow=1]                  NDJSON; repl.control.events
     POST /v1/volumes/NAME/VERB      VERB: one of schema.VERBS; body: a JSON object
 """
 
@@ -43,7 +43,7 @@ from repl.errors import ReplError, UsageError
 
 #: `struct ucred` of unix(7).
 _CREDENTIALS: Final = struct.Struct("=iII")
-#: How long answers under way may take once the server closes.
+#: How long requests in progress may take to finish once the server is closing.
 CLOSE_TIMEOUT_S: Final = 2.0
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -52,7 +52,7 @@ _log = logging.getLogger("repl.control")
 
 
 class ControlServer:
-    """Serves `backend` on a listening Unix socket, from `start` to `close`."""
+    """The HTTP server for `backend` on a listening Unix socket. Call `start`, later `close`."""
 
     def __init__(
         self, sock: socket.socket, backend: Backend, events: EventSource | None = None
@@ -72,7 +72,7 @@ class ControlServer:
         self._server = await loop.create_unix_server(self._runner.server, sock=self._sock)
 
     async def close(self) -> None:
-        """Answer what is under way, for `CLOSE_TIMEOUT_S` at most, and close. Idempotent."""
+        """Give requests in progress `CLOSE_TIMEOUT_S` to finish, then close. Idempotent."""
         if self._server is not None:
             self._server.close()
         if self.streams is not None:
@@ -98,7 +98,7 @@ class ControlServer:
         assert self.streams is not None
         volume = request.query.get("volume")
         if volume:
-            # A volume that does not exist has no events, and never will: say so.
+            # Raise NoSuchThing for an unknown volume, whose stream would stay empty forever.
             await self._backend.volume(volume)
         return await self.streams.serve(request)
 
@@ -137,7 +137,7 @@ class ControlServer:
 
 
 def caller_of(request: web.Request) -> str:
-    """Return who is at the other end, as the kernel says (SO_PEERCRED): "uid 0"; "" if unknown."""
+    """Return the caller's user id from SO_PEERCRED, as in "uid 0", or "" if it is unknown."""
     transport = request.transport
     sock = transport.get_extra_info("socket") if transport is not None else None
     if sock is None or sock.family != socket.AF_UNIX:
@@ -148,9 +148,10 @@ def caller_of(request: web.Request) -> str:
 
 
 def connection_of(request: web.Request, verb_name: str) -> int:
-    """Return a descriptor of its own for the caller's connection: it tells when they hang up.
+    """Duplicate the caller's socket, so that the worker can detect a disconnect.
 
-    Raises Refused (`CALLER_GONE`) if they have: a daemon that stood still finds orders of the past.
+    Raises Refused (`CALLER_GONE`) if the caller has already disconnected. That happens after a
+    process pause, when the daemon reads commands that were sent long ago.
     """
     transport = request.transport
     if transport is None or transport.is_closing():
@@ -164,13 +165,14 @@ async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamR
         return await handler(request)
     except ReplError as error:
         if error.code == "CALLER_GONE":
-            # Nobody is left to be told.
+            # The caller will not see this error, so log it.
             _log.warning("%s: %s Why: %s.", request.path, error.what, error.why)
         return _error_response(error, http_status(error))
     except web.HTTPException as refusal:
         return _error_response(_of_http(request, refusal), refusal.status)
-    except Exception as bug:  # A barrier that ends one request only:
-        # its caller is told, the log has the trace, the volumes and other requests go on.
+    except Exception as bug:  # A bug must fail only this request.
+        # The caller gets an error and the log gets the traceback. Volumes and other requests are
+        # not affected.
         _log.exception("A control request failed: %s %s", request.method, request.path)
         return _error_response(
             ReplError(
