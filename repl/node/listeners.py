@@ -1,8 +1,8 @@
-"""Listening sockets of the daemon: bound with care, refused with a reason, removed after use.
+"""Creation and removal of listening sockets, with bind errors explained for the operator.
 
-Owns how an address or path becomes a listening socket and what each failure means to the operator.
-It must never take over what a living process serves: a Unix socket is unlinked only after nobody
-answered on it. A path is removed at the end only while it is still the one that was made here.
+The daemon must never take over a socket that a running process serves. It unlinks an existing Unix
+socket only if a connection to it is refused. On closing, it removes the path only if that still has
+the inode that it created.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ BACKLOG_CONNECTIONS = 512
 
 @dataclass(slots=True)
 class Listener:
-    """A bound socket, listening, non-blocking; `text` is how people write its address."""
+    """A non-blocking listening socket. `text` is its address as shown in messages."""
 
     sock: socket.socket
     text: str
-    #: Of a Unix socket: its path and inode.
+    #: The path and inode, set for a Unix socket only.
     path: str = ""
     inode: int = 0
     _closed: bool = False
@@ -44,7 +44,7 @@ class Listener:
 
 
 def listen_tcp(endpoint: Endpoint) -> Listener:
-    """Listen on one numeric address; "::" takes IPv4 too. Raises OSError."""
+    """Listen on one numeric address; "::" accepts IPv4 too. Raises OSError."""
     try:
         sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
     except OSError as error:
@@ -66,7 +66,7 @@ def listen_tcp(endpoint: Endpoint) -> Listener:
 
 
 def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplError:
-    """Return what an error of `listen_tcp` means; `setting` is the configuration key."""
+    """Translate an error from `listen_tcp` for the operator. `setting` is the configuration key."""
     if endpoint.lacks_zone:
         return ConfigInvalid(
             f"cannot listen on {endpoint}",
@@ -79,8 +79,8 @@ def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplErro
 def listen_unix(path: str, mode: int, setting: str) -> Listener:
     """Listen on a Unix socket at `path` with permission bits `mode`, replacing a stale one.
 
-    Its folder is made if absent. The mode is set before anybody can connect. Raises Refused
-    (ADDRESS_IN_USE), PermissionRefused or ConfigInvalid.
+    Creates the directory if it is missing. The mode is set before any client can connect. Raises
+    Refused (ADDRESS_IN_USE), PermissionRefused or ConfigInvalid.
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -101,7 +101,7 @@ def listen_unix(path: str, mode: int, setting: str) -> Listener:
 
 
 def _remove_stale(path: str, setting: str) -> None:
-    """Unlink a socket on which nobody listens; raise for anything else that is in the way."""
+    """Unlink `path` if it is a socket without a listener. Raise if anything else is there."""
     try:
         found = os.stat(path, follow_symlinks=False)
     except FileNotFoundError:
@@ -122,7 +122,7 @@ def _remove_stale(path: str, setting: str) -> None:
         except FileNotFoundError:
             return
         except BlockingIOError:
-            pass  # its backlog is full, so somebody listens
+            pass  # its backlog is full, so a process is listening
     raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
 
 

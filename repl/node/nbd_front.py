@@ -1,16 +1,18 @@
-"""NBD negotiation: which volume a client gets, when, or why not; then its worker has the socket.
+"""The NBD listener: grants, holds or refuses each client, then passes its socket to the worker.
 
-Owns the answers to GO, INFO, EXPORT_NAME and LIST. The haggling itself is `nbdserver`'s. It must
-never answer an export of which the worker does not say that it is served, and never turn a restart
-into an error: a client is refused for what an operator must change (it is secondary here), and
-otherwise held until the worker has decided, or disconnected, upon which it connects again.
+`nbdserver` runs the negotiation. This module decides the replies to GO, INFO, EXPORT_NAME and LIST.
+It must never grant an export unless the worker reports that it is serving.
+
+It must also never turn a restart into an error for the client. A client is refused only for a cause
+that an operator must change, such as the volume being secondary. Otherwise it is held until the
+worker has decided, or is disconnected so that it reconnects.
 
 | The volume | GO |
 |---|---|
 | is served | granted |
 | waits to resume its role after a restart | held |
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
-| is secondary, or cannot be opened | refused with the reason; held by when_secondary = "hold" |
+| is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 """
 
 from __future__ import annotations
@@ -37,16 +39,17 @@ from repl.node.volume_status import VolumeObject
 from repl.node.waiting_clients import Refusals
 from repl.node.worker_process import WorkerProcess
 
-#: For a worker that is not running to come back, before its client is disconnected.
+#: How long a client is held for a restarting or hung worker before it is disconnected.
 WORKER_WAIT_S: Final = 10.0
-#: A held client is looked at again this often even if nothing is heard of its volume.
+#: A held client is re-evaluated this often, even without a status update from the worker.
 HOLD_LOOK_S: Final = 5.0
-#: What a client sends ahead of the answer goes to the worker within one message, as base64.
+#: The most bytes that a client may send before negotiation ends. They are passed to the worker as
+#: base64 and must fit in one channel message.
 LEFTOVER_BYTES_MAX: Final = 64 << 10
 
 
 class NbdFront:
-    """Negotiates on the sockets given to `serve` until `close`."""
+    """The NBD listener. It negotiates with clients on each socket passed to `serve`."""
 
     def __init__(
         self,
@@ -60,8 +63,11 @@ class NbdFront:
         clients: Mapping[str, Sequence[str]] | None = None,
         proxy_lost: Callable[[str], None] | None = None,
     ) -> None:
-        """`clients` are, by volume, the names of the certificates that it is for; all if none.
-        `proxy_lost` is told, in a sentence, of a TLS process that ends by itself."""
+        """Set up the listener without accepting clients yet.
+
+        `clients` maps a volume to the certificate names that may use it; no names means any client.
+        `proxy_lost` is called with a message when a TLS proxy process ends unexpectedly.
+        """
         self._clients = clients or {}
         self._node_name = node_name
         self._workers = workers
@@ -77,7 +83,7 @@ class NbdFront:
             proxy_lost,
         )
         self._log = logger("nbd")
-        #: By volume.
+        #: Both are keyed by volume name.
         self._held: Counter[str] = Counter()
         self._refusals: defaultdict[str, Refusals] = defaultdict(Refusals)
 
@@ -91,15 +97,15 @@ class NbdFront:
             listening.close()
 
     async def close(self) -> None:
-        """Stop accepting, disconnect whoever still negotiates. Clients of workers live on."""
+        """Stop accepting and disconnect clients in negotiation. Workers keep their clients."""
         await self._server.stop()
 
     async def end_tls(self) -> None:
-        """End the TLS proxies; to be called once the workers have disconnected their clients."""
+        """Stop the TLS proxies. Call it after the workers have disconnected their clients."""
         await self._server.end_tls()
 
     def totals(self) -> dict[str, Any]:
-        """Counters of negotiations since the start, and how many go on now."""
+        """Return the negotiation counters, and current handshake, held-client and proxy counts."""
         return dataclasses.asdict(self._server.counters) | {
             "handshakes": self._server.handshakes,
             "held": self._server.held,
@@ -111,14 +117,17 @@ class NbdFront:
         return self._held[volume]
 
     def is_retried(self, volume: VolumeObject) -> bool:
-        """Whether a client keeps asking for the volume, and would still be refused."""
+        """Return whether a client keeps requesting the volume and would still be refused."""
         refuses = not volume["serving"] or volume["clients"] >= self._limits.clients
         return refuses and self._refusals[volume["name"]].is_retrying
 
-    # What `nbdserver.server.Lookup` asks.
+    # The `nbdserver.server.Lookup` interface.
 
     async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
-        """Return the export or the refusal, once it is known which. Raises TimeoutError."""
+        """Return the export or a refusal, holding the client until that is decided.
+
+        Raises TimeoutError if the worker does not respond for `WORKER_WAIT_S`.
+        """
         worker = self._worker(name)
         if worker is None:
             return Refusal(
@@ -154,8 +163,7 @@ class NbdFront:
                 waits_left_s -= await worker.changed(waits_left_s)
 
     async def list(self, client: Credentials) -> Sequence[tuple[str, str]]:
-        """Return the name of each volume that is for this client, and what a person wants to know
-        before choosing it."""
+        """Return the name and description of each volume that this client may use."""
         return [
             (name, self._description(worker.last_volume()))
             for name, worker in self._workers.items()
@@ -168,7 +176,7 @@ class NbdFront:
         return self._workers.get(name)
 
     def _answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal | None:
-        """Decide by the last status; None means that the client is held."""
+        """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
         export = volume["export"]
         if begins and export["serving"] and volume["clients"] >= self._limits.clients:
@@ -190,7 +198,7 @@ class NbdFront:
         return Refusal(Reply.ERR_POLICY, self._description(volume))
 
     def _description(self, volume: VolumeObject) -> str:
-        """Say in one line what the volume is here, and where else to look."""
+        """Describe in one line the volume's state on this node, and name its primary if known."""
         name, export, problem = volume["name"], volume["export"], volume["problem"]
         if problem is not None:
             return f"{name} is not available on {self._node_name}: {problem['what']}"
@@ -205,7 +213,7 @@ class NbdFront:
             return f"{here}; {'no node is known to be primary' if reason == here else reason}"
         return f"{here}; its primary is {primary}"
 
-    # After agreement.
+    # After negotiation.
 
     def _agreed(
         self, sock: socket.socket, agreed: Agreed, client: str, wire: socket.socket | None

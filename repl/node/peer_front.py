@@ -1,11 +1,9 @@
-"""The listener for peers: reads the preamble, decides whose connection it is, hands it over.
+"""The peer listener: reads each connection's preamble and passes the socket to the right worker.
 
-Owns every accepted peer connection until its 256 bytes are verified; then the volume's worker has
-it. It must never read beyond the preamble, wait for one connection at the cost of another, or say
-anything to bytes that are not a preamble. A well-formed preamble that is refused gets one frame
-that says why, and the log one line.
-
-Layout of the preamble: `repl/link/preamble.py`.
+It owns an accepted connection until the 256-byte preamble (`repl.link.preamble`) is verified. It
+must never read past the preamble of a connection that it passes on, let one connection delay
+another, or reply to bytes that are not a preamble. If it refuses a well-formed preamble, it sends
+one frame with the reason and logs one line.
 """
 
 from __future__ import annotations
@@ -25,25 +23,26 @@ from repl.link.preamble import Preamble, PreambleError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.worker_process import WorkerProcess
 
-#: From accept until the worker has the socket, a worker that is restarting included.
+#: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0
-#: Connections without a verified preamble. Beyond it the oldest is closed: a true peer sends its
-#: preamble at once, so that a crowd of silent connections keeps none of them out.
+#: The most connections without a verified preamble. Beyond this, the oldest is closed. A real peer
+#: sends its preamble at once, so a flood of silent connections cannot lock it out.
 UNVERIFIED_CONNECTIONS_MAX: Final = 64
-#: What a refused dialer may have sent behind its preamble is read, so that closing does not reset
-#: the connection and with it the refusal that is on its way.
+#: After a refusal, read and discard up to this much. Closing a socket with unread data resets the
+#: connection, which could destroy the refusal before the dialer reads it.
 DRAIN_BYTES_MAX: Final = 64 << 10
 DRAIN_TIMEOUT_S: Final = 1.0
-#: After accept failed for want of descriptors or memory.
+#: The delay after `accept` fails, as it does when descriptors or memory run out.
 ACCEPT_PAUSE_S: Final = 0.5
-#: A peer that is refused calls again every few seconds: one that was mended is forgotten soon.
+#: How long status shows a configuration mismatch after the last refusal. A refused peer redials
+#: every few seconds, so the note stays until the mismatch is fixed and then soon disappears.
 MISFIT_SHOWN_S: Final = 15.0
-#: The code of the one refusal that is an operator's wish.
+#: The refusal code after `replctl disconnect`. It is the only one that is not a mismatch.
 CUT_OFF: Final = "disconnected"
 
 
 class PeerFront:
-    """Takes peer connections on each socket that is given to `serve`."""
+    """The peer listener. It accepts connections on each socket passed to `serve`."""
 
     def __init__(
         self,
@@ -59,23 +58,23 @@ class PeerFront:
         self._tls = tls
         self._peers_of = peers_of
         self._workers = workers
-        #: Oldest first.
+        #: The tasks of unverified connections, as an ordered set, oldest first.
         self._unverified: dict[asyncio.Task[None], None] = {}
         self._log = logger("peers")
         self._limit = RepeatLimit()
-        #: Volume → what does not fit in the two configurations, and when that was seen.
+        #: Volume name → the last mismatch between the nodes' configurations, and when it was seen.
         self._misfits: dict[str, tuple[str, float]] = {}
 
     def with_misfit(self, volume: dict[str, Any]) -> dict[str, Any]:
-        """Return a `volume` object that names the reason if this node keeps its peer away.
+        """Return `volume`, with the reason added if this node recently refused its peer.
 
-        Its worker never hears of such a connection, and would say that the peer is gone.
+        The worker never sees a refused connection, and would only report the peer as unreachable.
         """
         sentence, seen_s = self._misfits.get(volume["name"], ("", 0.0))
         apart = any(peer["connection_state"] == "disconnected" for peer in volume["peers"])
         if not sentence or not apart or time.monotonic() - seen_s > MISFIT_SHOWN_S:
             return volume
-        # Added to what the worker says: that may be about its disk, or wait for an operator.
+        # Keep the worker's own text, which may report a disk problem or a needed operator action.
         before, otherwise = volume["why"], volume["next"]
         why = f"a connection was refused on this node: {sentence.rstrip('.')}"
         mend = "make the configurations of both nodes fit: names, addresses, volumes, [tls]"
@@ -113,7 +112,7 @@ class PeerFront:
                 oldest.cancel()
 
     def _ended(self, task: asyncio.Task[None], sock: socket.socket) -> None:
-        # A task that is cancelled before its first step never comes to closing its socket.
+        # A task that is cancelled before it first runs never closes its socket.
         sock.close()
         self._unverified.pop(task, None)
 
@@ -156,7 +155,7 @@ class PeerFront:
             self._drop(host, f"the worker of {asked.volume} takes no connection at the moment")
 
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
-        """Return the code and sentence of a refusal, or None when the connection is welcome."""
+        """Return the code and message of a refusal, or None if the connection is acceptable."""
         me = self._node_name
         if asked.sender == me:
             return "own-address", (
@@ -197,7 +196,7 @@ class PeerFront:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a numeric address, an IPv4 one in IPv6 form included, is of this machine only."""
+    """Return whether a numeric address is a loopback address, including IPv4-mapped ones."""
     return Address(host.partition("%")[0], 0).is_loopback
 
 

@@ -1,7 +1,8 @@
-"""TLS handshakes with the peer of one volume: for the dialer, and for accepted connections.
+"""TLS handshakes with one volume's peer, on both dialled and accepted connections.
 
-A connection that exists goes on until a new one has shown who it is. Owns accepted sockets until
-then, and never more than a few of them: silent ones make way, so that they keep no peer out.
+An existing peer connection stays in use until a new one has authenticated. Until then this module
+owns the accepted socket. At most `HANDSHAKES_MAX` are held, and stalled handshakes are evicted so
+that they cannot lock the peer out.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from repl.background import spawn
 from repl.link.tls import TlsFailure, TlsRefusal, TlsSocket, secure
 from repl.tls_files import TlsFiles
 
-#: Accepted connections that may be shaking hands at once; whoever they are is not known yet.
+#: The most concurrent handshakes on accepted, still unauthenticated connections.
 HANDSHAKES_MAX = 8
 
 
 class PeerTls:
-    """Made from a worker's settings that have a "tls" table."""
+    """The TLS handshakes of one worker. `settings` must have a "tls" table."""
 
     def __init__(
         self,
@@ -43,7 +44,7 @@ class PeerTls:
         self._crowd: Crowd[asyncio.Task[None]] = Crowd(HANDSHAKES_MAX)
 
     async def encrypt(self, sock: socket.socket) -> TlsSocket:
-        """Shake hands on a socket that this node dialled. Raises TlsFailure, OSError."""
+        """Run the handshake on a socket that this node dialled. Raises TlsFailure or OSError."""
         try:
             return await self._secure(sock, server=False)
         except TlsRefusal as refusal:
@@ -51,12 +52,12 @@ class PeerTls:
             raise
 
     def take_refusal(self) -> TlsRefusal | None:
-        """Return why the peer refused the last connection, once, if it did."""
+        """Return and clear the peer's refusal of the last dialled connection, if there was one."""
         refusal, self._refusal = self._refusal, None
         return refusal
 
     def take(self, sock: socket.socket) -> None:
-        """Shake hands on an accepted socket, then hand it to `accepted`."""
+        """Start the handshake on an accepted socket. It ends in `accepted` or `refused`."""
         task = spawn(self._loop, self._shake_hands(sock), "TLS handshake with the peer")
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
@@ -68,7 +69,7 @@ class PeerTls:
             self._refused(f"more than {HANDSHAKES_MAX} TLS handshakes were going on at once")
 
     def close(self) -> None:
-        """Give up all handshakes that are going on."""
+        """Cancel all handshakes on accepted sockets."""
         for task in self._handshakes:
             task.cancel()
 

@@ -1,11 +1,11 @@
-"""One configured TCP address of the daemon: listened on as soon as this machine has it.
+"""The listener for one configured TCP address, bound as soon as the machine has that address.
 
-At boot an address may be unconfigured or tentative, and a name may not resolve yet. The daemon
-runs without the listener meanwhile, and says so. It polls instead of binding with IP_FREEBIND,
-which would accept a mistyped address in silence.
+At boot an address may be unconfigured or tentative, and a host name may not resolve yet. The daemon
+runs without the listener meanwhile, and reports that in status and events. It polls instead of
+binding with IP_FREEBIND, which would silently accept a mistyped address.
 
-A name is listened on at each of its addresses that this machine has, and is followed when they
-change. Established connections are never closed here.
+For a host name, it listens on each resolved address that this machine has, and rebinds when the
+addresses change. It never closes established connections.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from repl.errors import ReplError
 from repl.node.listeners import Listener, listen_failure, listen_tcp
 from repl.resolver import Endpoint, Resolver
 
-#: Between two checks while nothing is listened on, and otherwise.
+#: The interval between checks: `RETRY_S` while not listening, `RECHECK_S` while listening.
 RETRY_S: Final = 0.5
 RECHECK_S: Final = 3.0
 #: How long one check, and so the daemon's start, waits for the name service.
@@ -46,9 +46,9 @@ class TcpListener:
         self._resolver = Resolver(address)
         self._bound: dict[Endpoint, Listener] = {}
         self._accepting: dict[Endpoint, asyncio.Task[None]] = {}
-        #: The bound endpoints that the address means now and that this machine has.
+        #: The bound endpoints that the address currently resolves to and that this machine has.
         self._usable: list[Endpoint] = []
-        #: Why nothing is listened on, and what to run; empty while something is.
+        #: Why no socket is listening, and the command to run. Both are empty while one listens.
         self._why = self._next = ""
         self._task: asyncio.Task[None] | None = None
 
@@ -84,7 +84,7 @@ class TcpListener:
 
     async def _watch(self, serve: Serve) -> None:
         loop = asyncio.get_running_loop()
-        # A numeric address that works from the start is not worth an event.
+        # Emit no event for a numeric address that works from the start.
         is_numeric = numeric_host(self._address.host) is not None
         told = ("", set(self._usable) if is_numeric else set())
         while True:
@@ -134,7 +134,7 @@ class TcpListener:
         return failure
 
     def _note(self, reason: str, command: str) -> None:
-        """Record why nothing is listened on, if that is so."""
+        """If no socket is listening, record the reason and the command to run. Else clear them."""
         self._why = self._next = ""
         if not self._usable:
             self._why = f"{self._setting} waits for {self._address}: {reason}"
@@ -161,7 +161,7 @@ class TcpListener:
 
 
 def _is_present(endpoint: Endpoint) -> bool:
-    """Whether the machine still has the address. A bound socket does not notice its removal."""
+    """Return whether the machine still has the address. A bound socket survives its removal."""
     if endpoint.host == "::":
         return True
     try:
