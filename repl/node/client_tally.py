@@ -1,7 +1,7 @@
-"""How many NBD clients came and went, told now and then instead of each time.
+"""Periodic summary events for NBD clients that connect and disconnect.
 
-A client that comes and goes a hundred times a second is one event every few seconds, with both
-counts; nothing of it is told in the data path.
+A client that reconnects a hundred times a second causes one event every `INTERVAL_S`, with both
+counts. No event is emitted from the data path.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-#: Between two events of one volume.
+#: The shortest time between two events for one volume.
 INTERVAL_S: Final = 5.0
-#: Names in one event.
+#: The most client names in one event.
 NAMES_MAX: Final = 8
 
 
 class ClientTally:
-    """Counts the clients of one volume. `tell(text, fields)` tells an event."""
+    """The client counts of one volume. `tell(text, fields)` emits an event."""
 
     def __init__(self, tell: Callable[[str, dict[str, object]], None]) -> None:
         self._tell = tell
@@ -26,11 +26,14 @@ class ClientTally:
         self._told_s: float | None = None
 
     def attached(self) -> None:
-        """A client was taken."""
+        """Count a newly accepted client."""
         self.attached_total += 1
 
     def look(self, names: Sequence[str], now_s: float) -> None:
-        """Tell what changed since the last event, if it is time; `names` are those there now."""
+        """Emit an event if clients came or went, at most once per `INTERVAL_S`.
+
+        `names` are the clients that are connected now.
+        """
         detached_total = self.attached_total - len(names)
         came = self.attached_total - self._told_attached
         went = detached_total - self._told_detached

@@ -1,4 +1,4 @@
-"""The status of a volume that could not be opened: its problem, in the shape of any volume."""
+"""The status of a volume that could not be opened, in the same format as any other volume's."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from repl.errors import ReplError
 def closed_status(
     settings: dict[str, Any], problem: ReplError | None, peer_names: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Return the object of design §11; nothing is served, nothing is known of the data."""
+    """Return a `volume` status object that shows `problem`, no export and no known data."""
     what = problem.what if problem is not None else "the volume is being opened"
     why = problem.why if problem is not None else ""
     next_step = problem.next_step if problem is not None else ""

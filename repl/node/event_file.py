@@ -1,9 +1,11 @@
-"""Events on disk, so that those of yesterday, or from before a restart, can still be asked for.
+"""The event log on disk, which keeps events available across a restart of the daemon.
 
-`STATE_DIR/events.ndjson` holds one event a line, `events.1.ndjson` the ones before it; together
-they are bounded. Appending is a matter of a thread: a disk that hangs delays nobody, and costs only
-events. Nothing is synced: a loss of power may take the newest lines, and a torn last line is passed
-over. No decision rests on this file.
+`STATE_DIR/events.ndjson` holds one event per line. At `FILE_BYTES_MAX` it is rotated to
+`events.1.ndjson`, which bounds the total size. A separate thread does the writing, so a hung disk
+loses events but does not delay the daemon.
+
+The files are never synced. A power loss may lose the newest lines, and a torn last line is skipped
+on loading. No decision depends on these files.
 """
 
 from __future__ import annotations
@@ -22,13 +24,14 @@ from repl.events import EVENTS
 
 FILE_NAME: Final = "events.ndjson"
 OLDER_NAME: Final = "events.1.ndjson"
-#: A file of this size becomes the older one.
+#: The file is rotated when it reaches this size.
 FILE_BYTES_MAX: Final = 1 << 20
-#: Events that wait for the disk; more are not stored.
+#: The most events queued for the writer thread. Further ones are not stored.
 WAITING_MAX: Final = 1024
-#: After an unclean stop the newest numbers are unknown; none is ever given twice.
+#: After an unclean stop, the last numbers used may not have been stored. Skip this many, to avoid
+#: reusing one.
 SKIPPED_NUMBERS: Final = 1000
-#: How long a stop waits for a disk that hangs.
+#: How long `close` waits for a hung disk.
 CLOSE_TIMEOUT_S: Final = 2.0
 
 Event = dict[str, Any]
@@ -37,20 +40,20 @@ _log = logging.getLogger("repl.events")
 
 
 class EventFile:
-    """The events of one state directory. `keep` is called on the loop's thread."""
+    """The event log of one state directory. Call `keep` on the event loop's thread."""
 
     def __init__(self, state_dir: str, *, file_bytes_max: int = FILE_BYTES_MAX) -> None:
         self._path = Path(state_dir) / FILE_NAME
         self._older = Path(state_dir) / OLDER_NAME
         self._file_bytes_max = file_bytes_max
         self._waiting: queue.Queue[Event | None] = queue.Queue(WAITING_MAX)
-        #: Events that could not be stored: the disk hangs, is full, or failed.
+        #: The number of events that were not stored because the disk hung, was full or failed.
         self.lost = 0
         self._failing = False
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
 
     def load(self, events_max: int) -> tuple[list[Event], int]:
-        """Return the newest events that are stored, and the number to go on from."""
+        """Return the newest stored events, and the number after which numbering continues."""
         events = [*_read(self._older), *_read(self._path)][-events_max:]
         if not events:
             return [], 0
@@ -59,18 +62,18 @@ class EventFile:
         return events, last if clean else last + SKIPPED_NUMBERS
 
     def start(self) -> None:
-        """Begin to store what is kept."""
+        """Start the writer thread."""
         self._thread.start()
 
     def keep(self, event: Event) -> None:
-        """Store an event, some time soon, if that is possible."""
+        """Queue an event for writing. If the queue is full, count it in `lost` instead."""
         try:
             self._waiting.put_nowait(event)
         except queue.Full:
             self.lost += 1
 
     def close(self) -> None:
-        """Store what waits, for `CLOSE_TIMEOUT_S` at most."""
+        """Stop the writer thread, waiting up to `CLOSE_TIMEOUT_S` for it to write the queue."""
         if not self._thread.is_alive():
             return
         with contextlib.suppress(queue.Full):
@@ -116,7 +119,7 @@ def _ends_a_line(path: Path) -> bool:
 
 
 def _read(path: Path) -> Iterator[Event]:
-    """Yield the events of a file that are whole and known; numbers must ascend."""
+    """Yield a file's events, skipping torn lines, unknown codes and numbers that do not ascend."""
     try:
         text = path.read_bytes()[-2 * FILE_BYTES_MAX :].decode("utf-8", "replace")
     except OSError:

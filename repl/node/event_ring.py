@@ -1,10 +1,13 @@
-"""The node's events: numbered, bounded, for everybody who asks or follows.
+"""The node's ring buffer of numbered events.
 
-Owns the newest `EVENTS_MAX` events of all volumes and of the daemon itself, in memory, whatever
-becomes of the workers that told them. Whoever follows holds a number, not a queue here: a slow
-follower costs nothing, and when the ring has passed it, it learns how many events it missed. A
-volume that tells too much loses events of its own (counted, and said with the next one that is
-kept), never those of others. Adding never waits for anything.
+It holds the newest `EVENTS_MAX` events of all volumes and of the daemon. It lives in the
+supervisor's memory, so events outlive the worker that emitted them. Adding an event never blocks.
+
+A follower has only a cursor and no queue of its own, so a slow follower costs nothing. If the ring
+drops events before a follower has read them, the follower learns which numbers it missed.
+
+Events are rate limited per volume and code, so a noisy volume loses its own events instead of
+crowding out those of others. The next event that passes the limit carries the suppressed count.
 """
 
 from __future__ import annotations
@@ -19,13 +22,13 @@ from repl.control.events import Batch, JsonObject
 from repl.plain_text import escaped, escaped_strings
 
 EVENTS_MAX: Final = 4096
-#: Of one code and volume so many come through at once, and then one in each interval.
+#: The rate limit per volume and code: a burst of `BURST_MAX` events, then one per `INTERVAL_S`.
 BURST_MAX: Final = 20
 INTERVAL_S: Final = 5.0
 
 
 class EventRing:
-    """Used on the loop's thread only. Implements `repl.control.events.EventSource`."""
+    """The ring buffer, an `EventSource`. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -35,7 +38,7 @@ class EventRing:
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """`keep` is given every event that is added, to be stored somewhere; it must not block."""
+        """`keep` is called with each added event, to store it. It must not block."""
         self._events: deque[JsonObject] = deque()
         self._events_max = events_max
         self._keep = keep
@@ -44,14 +47,15 @@ class EventRing:
         self._buckets: dict[tuple[str, str], _Bucket] = {}
         self._waiters: set[asyncio.Future[None]] = set()
         self.last_number = 0
-        #: The highest number that is not kept any more; whoever asks from before it missed some.
+        #: The number of the newest dropped event. A reader with a lower cursor has missed events.
         self.dropped_number = 0
-        #: Events told and events not taken up because one volume told too many, since the start.
+        #: Counts since the start. `told`: added events, by volume and severity. `suppressed`:
+        #: events that the rate limit rejected.
         self.told: dict[tuple[str, str], int] = {}
         self.suppressed = 0
 
     def resume(self, events: Iterable[JsonObject], last_number: int) -> None:
-        """Begin with what an earlier daemon kept; numbers go on after `last_number`."""
+        """Load the events of an earlier daemon. Numbering continues after `last_number`."""
         assert not self._events, "resume comes first"
         for event in events:
             self._append(event)
@@ -70,7 +74,7 @@ class EventRing:
         volume: str = "",
         time_s: float | None = None,
     ) -> bool:
-        """Take up an event; false when its volume has told too many of this code just now."""
+        """Add an event. Return False if the rate limit for its volume and code suppressed it."""
         bucket = self._buckets.setdefault((volume, code), _Bucket(self._clock()))
         if not bucket.admit(self._clock()):
             bucket.suppressed += 1
@@ -103,10 +107,10 @@ class EventRing:
             self.dropped_number = self._events.popleft()["number"]
 
     def after(self, number: int, volume: str | None, limit: int) -> Batch:
-        """Return at most `limit` events with higher numbers, of one volume if it is named.
+        """Return at most `limit` events after `number`, only those of `volume` if it is given.
 
-        `lost` is true when events after `number` are not kept any more, or when the number is one
-        that this node never gave.
+        `lost` is true if events after `number` have been dropped, or if `number` is higher than any
+        that this node has assigned.
         """
         lost = number < self.dropped_number or number > self.last_number
         cursor = self.dropped_number if lost else number
@@ -134,7 +138,7 @@ class EventRing:
 
 
 class _Bucket:
-    """How many events of one code and volume may still come."""
+    """The token bucket for one volume and event code."""
 
     __slots__ = ("_left", "_seen_s", "suppressed")
 

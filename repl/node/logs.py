@@ -1,9 +1,10 @@
-"""The daemon's log: structlog over the standard library's logging, to stderr.
+"""The daemon's log: structlog on top of the standard library's logging, written to stderr.
 
-Owns the format (text for people and the journal, or one JSON object a line) and the limit on
-repeated messages. One sentence an event; facts that a machine may want are fields beside it.
-A record is always one line: control characters are escaped, in tracebacks too.
-It must never fail the caller: a reader of stderr that went away costs the lines, nothing else.
+The format is either text, for terminals and the journal, or one JSON object per line. A record is
+one sentence plus machine-readable fields. It always takes one line, because control characters are
+escaped, in tracebacks too. Repeated messages are rate limited.
+
+Logging must never fail the caller. If the reader of stderr has gone, the lines are simply lost.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from repl.plain_text import escaped_strings
 
 LogFormat = Literal["text", "json"]
 
-#: The same message is written at most once in this time; the next line says how many were not.
+#: A message is written at most once in this time. Its next line counts the suppressed repeats.
 REPEAT_INTERVAL_S: Final = 5.0
-#: Keys remembered by one limiter; whoever makes up more of them only loses counts of old ones.
+#: The most keys that one limiter tracks. A flood of distinct keys only evicts the oldest counts.
 REPEAT_KEYS_MAX: Final = 1024
 
 
 def configure(log_format: LogFormat) -> None:
-    """Send everything, that of the libraries too, to stderr in `log_format`."""
+    """Send all log records, including those of libraries, to stderr in `log_format`."""
     renderer: Any
     if log_format == "json":
         renderer = structlog.processors.JSONRenderer()
@@ -57,7 +58,7 @@ def configure(log_format: LogFormat) -> None:
             ],
         )
     )
-    # A stderr that is gone (a restarted journal) would otherwise print tracebacks to itself.
+    # If stderr is broken (after a journald restart), logging would try to print tracebacks to it.
     logging.raiseExceptions = False
     logging.getLogger("nbdserver").addFilter(_RepeatFilter())
     logging.captureWarnings(True)
@@ -67,7 +68,7 @@ def configure(log_format: LogFormat) -> None:
 
 
 def _escape(_logger: Any, _method: str, record: MutableMapping[str, Any]) -> Any:
-    """Escape all text, so that a client or a peer can neither forge a line nor move a terminal."""
+    """Escape all text, so that a client or peer cannot forge log lines or control the terminal."""
     return escaped_strings(dict(record))
 
 
@@ -81,12 +82,12 @@ def _render_text(
 
 
 def logger(part: str) -> structlog.stdlib.BoundLogger:
-    """Return a logger whose lines carry `part`, the concept that speaks."""
+    """Return a logger whose records carry `part`, the name of the component."""
     return cast(structlog.stdlib.BoundLogger, structlog.get_logger("repl").bind(part=part))
 
 
 def log_event(log: structlog.stdlib.BoundLogger, said: dict[str, Any]) -> None:
-    """Write an event, or a line without a code, at its level and with its fields."""
+    """Log an event, or a plain line if it has no code, with its level and fields."""
     write = {"warning": log.warning, "error": log.error}.get(said.get("level", ""), log.info)
     facts = dict(said.get("fields") or {})
     facts |= {key: said[key] for key in ("code", "time_s") if said.get(key)}
@@ -94,7 +95,7 @@ def log_event(log: structlog.stdlib.BoundLogger, said: dict[str, Any]) -> None:
 
 
 class RepeatLimit:
-    """Decides whether a message that may come a thousand times a second is written now."""
+    """A per-key rate limit for log messages that may repeat a thousand times a second."""
 
     def __init__(
         self,
@@ -105,11 +106,11 @@ class RepeatLimit:
         self._interval_s = interval_s
         self._keys_max = keys_max
         self._clock = clock
-        #: key -> (time of the last line, how many were held back since); oldest line first.
+        #: key -> (time of its last line, messages suppressed since), ordered oldest line first.
         self._seen: dict[str, tuple[float, int]] = {}
 
     def admit(self, key: str) -> int | None:
-        """Return how many messages of `key` were held back before this one; None holds it back."""
+        """Return None to suppress this message, else the number suppressed since the last one."""
         now = self._clock()
         last = self._seen.get(key)
         if last is not None and now - last[0] < self._interval_s:
@@ -122,7 +123,7 @@ class RepeatLimit:
         return last[1] if last is not None else 0
 
     def write(self, log: Callable[..., Any], key: str, text: str, **fields: Any) -> None:
-        """Write `text` through `log` (a bound method such as `logger.warning`) if it is time."""
+        """Write `text` with `log` (such as `logger.warning`), unless `key` is rate limited."""
         held_back = self.admit(key)
         if held_back is None:
             return
@@ -132,7 +133,11 @@ class RepeatLimit:
 
 
 class _RepeatFilter(logging.Filter):
-    """Limits repeated lines of a library, whose first argument is by custom who is concerned."""
+    """A rate limit for a library's repeated log records.
+
+    By convention a record's first argument names the client. It is left out of the key, so the same
+    message about different clients counts as a repeat.
+    """
 
     def __init__(self) -> None:
         super().__init__()

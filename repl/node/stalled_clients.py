@@ -1,4 +1,4 @@
-"""Finds connected NBD clients whose requests have stopped completing, as under a hung disk.
+"""Detection of connected NBD clients whose requests have stopped completing, as on a hung disk.
 
 It compares counters whenever the status is built, and so costs nothing per request.
 """
@@ -16,11 +16,11 @@ STALLED_S: Final = 5.0
 
 
 class StalledClients:
-    """Watches the connections of one volume."""
+    """The stall detector for one volume's connections."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        #: For each busy connection: its completed requests, and since when that number stands.
+        #: For each busy connection: its count of completed requests, and when that last changed.
         self._progress: dict[Connection, tuple[int, float]] = {}
 
     def count(self, connections: Iterable[Connection]) -> int:

@@ -1,7 +1,7 @@
-"""What is shown of a volume whose worker cannot be asked: the last it said, with the reason why.
+"""The status of a volume whose worker is not responding: its last status, plus the reason.
 
-Owns the shape of a `volume` object (design §11) as far as the supervisor must make one up. It
-never claims that a volume is served: without a worker that answers, nothing is.
+The supervisor builds these `volume` objects in the format that workers report. They never show the
+volume as served, because that needs a responding worker.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ VolumeObject = dict[str, Any]
 
 
 def unknown_volume(name: str, size_bytes: int, peer_names: tuple[str, ...]) -> VolumeObject:
-    """Return the object of a volume whose worker has not spoken yet: nothing is known of it."""
+    """Return a placeholder status for a volume whose worker has not reported yet."""
     return {
         "name": name,
         "size_bytes": size_bytes,
@@ -46,12 +46,12 @@ def unknown_volume(name: str, size_bytes: int, peer_names: tuple[str, ...]) -> V
 
 
 def unanswered_volume(last: VolumeObject, problem: ReplError) -> VolumeObject:
-    """Return `last` as it looks while its worker does not answer.
+    """Return the status `last`, adjusted for a worker that is not responding.
 
-    What this node's copy is stays, since a worker that is restarted resumes it. What needs a living
-    worker does not: nothing is served, connected or promotable, so that nobody who waits for one
-    of these is told that it has come. A client that asks for the export is held (`pending`), since
-    the restart is about to decide.
+    The state of the local replica is kept, since a restarted worker resumes from it. Everything
+    that needs a running worker is cleared: the volume is not served, connected or promotable. A
+    caller that waits for one of these states therefore keeps waiting. The export is `pending`, so
+    NBD clients are held until the restarted worker has decided.
     """
     gone = {
         "connection_state": "disconnected",

@@ -1,7 +1,7 @@
-"""Which clients wait for a volume on this node, and what the operator can do about it.
+"""The status of clients that wait for a volume on this node, with advice for the operator.
 
-The worker knows only its connected clients. The supervisor also sees those that it holds in
-negotiation, those that it refuses again and again, and the volume's local block device.
+The worker knows only its connected clients. The supervisor also sees clients that it holds in
+negotiation, clients that it refuses repeatedly, and the volume's local block device.
 """
 
 from __future__ import annotations
@@ -17,17 +17,18 @@ from repl.attach.processes import boot_id
 from repl.attach.record import Folder, Phase, Record
 from repl.node.volume_status import VolumeObject
 
-#: A client counts as retrying after so many refusals, spread over so many seconds at least.
+#: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
 RETRIES_MIN: Final = 3
 RETRIES_SPAN_S: Final = 1.0
 #: The longest pause between two retries. QEMU doubles its pause up to 16 s.
 RETRY_PAUSE_MAX_S: Final = 20.0
-#: A retrying client has given up once it is silent for 2.5 of its last pauses, and this long.
+#: A retrying client has given up once it is silent for 2.5 times its last pause, and for at least
+#: this long.
 SILENCE_MIN_S: Final = 3.0
 
 
 class Refusals:
-    """Tells a client that keeps asking for one volume from one that asked once and left."""
+    """One volume's recent refusals, to distinguish a retrying client from one that left."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -61,7 +62,8 @@ def with_waiting_clients(
 ) -> VolumeObject:
     """Return `volume` with `waiting_clients`, and with `why` and `next` extended if any wait.
 
-    `run` is the folder of the control socket. `held` and `is_retrying` come from the NBD listener.
+    `run` is the directory of the control socket. `held` and `is_retrying` come from the NBD
+    listener.
     """
     name, serving = volume["name"], volume["serving"]
     primary = volume["export"]["primary"]
@@ -69,8 +71,9 @@ def with_waiting_clients(
     record = Folder(run, name).load()
     device = record.device if record is not None and _device_waits(record, volume) else ""
     held = 0 if serving else held
-    # The monitor of a waiting device retries too. And where the peer is primary, a client that
-    # knows both nodes is refused here on its way there.
+    # Ignore two kinds of retries. The attachment monitor of a waiting device retries, but the
+    # device is already reported. And if the peer is primary, a client that knows both nodes may be
+    # refused here before it connects there.
     is_retrying = is_retrying and (no_primary or serving) and not device
     stalled = volume.get("nbd", {}).get("stalled_clients", 0) if serving else 0
 
@@ -125,7 +128,7 @@ def _not_served(volume: VolumeObject, primary: str | None) -> tuple[str, str]:
 
 
 def _device_waits(record: Record, volume: VolumeObject) -> bool:
-    """Whether the attachment's device exists and gets no replies."""
+    """Return whether the attachment's device exists and gets no replies."""
     if record.phase is Phase.ATTACHING or record.guardian.boot_id != boot_id():
         return False
     if record.guardian.alive:
@@ -136,7 +139,10 @@ def _device_waits(record: Record, volume: VolumeObject) -> bool:
 
 
 def _device_exists(record: Record) -> bool:
-    """Whether the kernel still has the device; a killed monitor leaves its record either way."""
+    """Return whether the kernel still has the device.
+
+    A killed attachment monitor leaves its record behind whether or not the device remains.
+    """
     if record.way == KernelWay.name:
         return KernelWay(record.mark).owns(Path(record.device))
     return bool(record.mark) and binding_of(record.device) == record.mark
