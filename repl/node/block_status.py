@@ -1,12 +1,13 @@
-"""What BLOCK_STATUS says of a replicated volume: the contexts, and where their answers come from.
+"""NBD_CMD_BLOCK_STATUS for a replicated volume. Nothing here modifies the volume.
 
-| context | bits of a range's status | source |
+| context | status bits of a range | source |
 |---|---|---|
-| `base:allocation` | the protocol's: hole, zero | the backing's holes |
-| `x-repl:out-of-sync:PEER` | 1: PEER may lack it | the core's dirty map for PEER |
+| `base:allocation` | hole and zero, as NBD defines them | the holes in the backing |
+| `x-repl:out-of-sync:PEER` | 1: PEER may lack this range | the core's dirty bitmap for PEER |
 
-A write that is in flight, or that a peer in sync was sent and has not confirmed, is in no dirty
-map: it is not acknowledged yet, or will be marked when the peer is lost. Read-only throughout.
+The dirty bitmap does not include writes in flight, or writes that an in-sync peer has been sent but
+has not confirmed. Such a write is either not acknowledged yet, or will be marked dirty if the peer
+is lost.
 """
 
 from __future__ import annotations
@@ -26,24 +27,25 @@ from repl.store.iothreads import IoThreads
 
 OUT_OF_SYNC_PREFIX = "x-repl:out-of-sync:"
 STATE_OUT_OF_SYNC = 1
-#: Extents of a dirty map in one answer. They are found inside the turn, in which a client may ask
-#: as often as it may have requests in flight.
+#: The most dirty bitmap extents in one reply. The bitmap is scanned on the event loop, and in one
+#: turn a client can send as many status requests as it may have in flight.
 OUT_OF_SYNC_EXTENTS_MAX = 256
 
 
 def contexts_of(peers: Iterable[str]) -> tuple[str, ...]:
-    """The contexts of a volume with these peers."""
+    """Return the metadata contexts that a volume with these peers offers."""
     return (BASE_ALLOCATION, *(OUT_OF_SYNC_PREFIX + peer for peer in peers))
 
 
 def allocation_of(backing: Backing, next_data: NextData) -> Allocation:
-    """The holes of a backing, as clients are told of them."""
-    # Where space is kept, a hole is only a way to say "zeroes": writing there cannot fail.
+    """Return the `Allocation` that reports the backing's holes to clients."""
+    # In a preallocated backing, a write to a hole cannot run out of space. Report such a range only
+    # as zeroes, without the hole flag.
     return Allocation(next_data, 1, NBD_STATE_ZERO if backing.keeps_space else HOLE)
 
 
 class BlockStatus:
-    """Answers `StatusRequest`s; looking for holes happens in a thread."""
+    """The handler for `StatusRequest`s. It searches for holes in an I/O thread."""
 
     def __init__(self, volume: Volume, allocation: Allocation, threads: IoThreads) -> None:
         self._volume = volume
@@ -53,7 +55,11 @@ class BlockStatus:
     def answer(
         self, request: StatusRequest, done: Callable[[StatusRequest, dict[int, Extents]], None]
     ) -> dict[int, Extents] | None:
-        """Return the extents by context id; or None, and call `done` when a thread has looked."""
+        """Return the extents by context id.
+
+        If the request includes `base:allocation`, return None instead. `done` then gets the extents
+        when the I/O thread has finished.
+        """
         count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
         statuses: dict[int, Extents] = {}
         holes_asked = []
@@ -67,7 +73,8 @@ class BlockStatus:
             return statuses
 
         def looked(extents: Extents | None, error: Exception | None) -> None:
-            # "Data" is always a safe answer; the disk's error belongs to whoever reads there.
+            # "Data" is always a safe reply. A disk error is left for a read of that range to
+            # report.
             found = extents if error is None and extents else [(request.length, 0)]
             done(request, statuses | dict.fromkeys(holes_asked, found))
 
@@ -80,7 +87,8 @@ class BlockStatus:
         self, peer: str, request: StatusRequest, count_max: int
     ) -> Sequence[tuple[int, int]]:
         if peer not in self._volume.sessions:
-            # Negotiated before the peer was taken out of the configuration: nothing is known.
+            # The client negotiated this context before the peer was removed from the configuration.
+            # The peer's state is unknown, so report everything as out of sync.
             return [(request.length, STATE_OUT_OF_SYNC)]
         extents = out_of_sync(self._volume, peer).extents(request.offset, request.length)
         return [

@@ -1,7 +1,7 @@
-"""Whoever gave an order, as the worker sees them: whether they still wait for it.
+"""The worker's check that the caller of a command is still waiting for the result.
 
-A node can stand still with an order in its sockets or half carried out. Its giver hears that nobody
-answers, and may turn to the other node; the order must not be carried out when this one runs on.
+A node can be paused while a command is queued in a socket or partly done. The caller then gets no
+result and may turn to the other node. The command must not run when this node resumes.
 """
 
 from __future__ import annotations
@@ -13,21 +13,20 @@ from repl.node.clock import volume_now_s
 
 
 class Caller:
-    """The giver of one order. Owns the descriptor until `close`."""
+    """The caller of one command. Owns the descriptor of its connection until `close`."""
 
     def __init__(self, fd: int, until_s: float) -> None:
-        """fd: the connection to them; until_s: when they are told that it took too long, in
-        seconds of the volume's clock."""
+        """`fd` is the caller's connection. `until_s` is its deadline on the volume's clock."""
         self._fd = fd
         self._until_s = until_s
 
     def waits(self) -> bool:
-        """Whether their time is not over, and they have not hung up."""
+        """Return whether the caller is still connected and its deadline has not passed."""
         poll = select.poll()
         poll.register(self._fd, 0)
         hung_up = any(happened & select.POLLHUP for _, happened in poll.poll(0))
         return volume_now_s() <= self._until_s and not hung_up
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the descriptor."""
         os.close(self._fd)

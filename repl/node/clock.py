@@ -1,8 +1,10 @@
-"""The clock that a volume goes by, and the boot that its machine is in.
+"""The clock that volumes use, and the machine's boot id.
 
-The clock also runs while the machine is suspended: one that was asleep has been absent, and its
-peers have not waited. `time.monotonic` would hide that on Linux. What no clock here tells is that a
-virtual machine was paused whose hypervisor stopped its clocks, too (kvm-clock under QEMU).
+The clock is CLOCK_BOOTTIME, which keeps running during a suspend. A suspend must count as a process
+pause, because the peers carry on meanwhile. On Linux, `time.monotonic` would hide it.
+
+No clock here detects the pause of a virtual machine whose hypervisor also stops the guest's clocks
+(kvm-clock under QEMU).
 """
 
 from __future__ import annotations
@@ -14,12 +16,12 @@ BOOT_ID_PATH = "/proc/sys/kernel/random/boot_id"
 
 
 def volume_now_s() -> float:
-    """Return seconds since the boot; never goes back."""
+    """Return the seconds since boot. The value never decreases."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def boot_id() -> str:
-    """Return the kernel's id of this boot; empty when it cannot be told."""
+    """Return the kernel's boot id, or "" if it cannot be read."""
     try:
         return Path(BOOT_ID_PATH).read_text(encoding="ascii").strip()
     except OSError:

@@ -1,7 +1,7 @@
-"""What operators order of a volume's copies: hold them back, let them go, compare everything.
+"""Operator commands for resyncs: pause, resume, rate limit and full comparison.
 
-Owns the way from an order to the core's verdict, like `orders.py`; what is held back, and whether a
-comparison is safe, the core decides.
+These functions pass a command to the core and return its verdict. The core decides what is
+throttled and whether a comparison is safe.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from repl.node.orders import Answer, Args, ask, giver, here, insist, settled
 
 
 def wish_of(volume: Mapping[str, Any]) -> Wish:
-    """How copies are held back: what an operator ordered, else what the configuration says."""
+    """Return the resync throttle settings: an operator's if any, otherwise the configured ones."""
     ordered = volume.get("resync_order")
     if ordered is None:
         return Wish(rate_bytes_per_s=volume.get("resync_rate_bytes_max", 0))
@@ -30,7 +30,7 @@ def wish_of(volume: Mapping[str, Any]) -> Wish:
 
 
 async def pause(engine: Engine, args: Args) -> Verdict:
-    """Hold the copies of this volume back; who paused first, and when, stays."""
+    """Pause the volume's resyncs. If they are already paused, keep the recorded caller and time."""
     volume = engine.volume
     wish = volume.pacing.own
     if not wish.paused:
@@ -39,13 +39,13 @@ async def pause(engine: Engine, args: Args) -> Verdict:
 
 
 async def resume(engine: Engine, args: Args) -> Verdict:
-    """Let them go on."""
+    """Resume the volume's resyncs."""
     wish = engine.volume.pacing.own
     return await _order(engine, replace(wish, paused=False, by=giver(args), since_s=0))
 
 
 async def limit(engine: Engine, args: Args) -> Verdict:
-    """Limit their rate to `rate_bytes_per_s`, 0 for no limit."""
+    """Limit the resync rate to the argument `rate_bytes_per_s`; 0 means no limit."""
     volume, rate = engine.volume, int(args.get("rate_bytes_per_s") or 0)
     if not 0 <= rate <= RATE_BYTES_PER_S_MAX:
         raise UsageError(
@@ -59,9 +59,9 @@ async def limit(engine: Engine, args: Args) -> Verdict:
 
 
 async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
-    """Compare this whole copy with that of the node `source`.
+    """Start a full comparison of the local replica with the one on the node `source`.
 
-    Returns `Ordered.BECOME_NEW` where the caller has to reopen the copy as a new one.
+    Returns `Ordered.BECOME_NEW` if the caller must first reopen the replica as a new one.
     """
     volume, source = engine.volume, str(args.get("source") or "")
     what = f"Cannot compare the whole copy of {here(engine)}"
@@ -82,7 +82,7 @@ async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
         return Ordered.BECOME_NEW
 
     def order(number: int) -> None:
-        # Else what the disk has lost would not be seen as long as it is cached.
+        # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
         engine.forget_cached()
         full_compare.order(volume, number, source, giver(args))
 
@@ -90,11 +90,12 @@ async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
 
 
 async def leave_to_peer(engine: Engine, by: str) -> None:
-    """Before this copy is discarded: let the peer that is in sync with it do without it.
+    """Make sure that an in-sync peer no longer needs the local replica, before discarding it.
 
-    A connection's phase is about the past. What the peer acknowledged may be in its cache only, or
-    gone already with its power, and then this copy is the one that has it. So the claim is given up
-    as for a comparison, when the peer has everything on stable storage. Raises `Refused`.
+    The session's phase does not prove that. Writes that the peer acknowledged may be only in its
+    cache, or already lost in a power failure. The local replica would then be the only one that has
+    them. So use the procedure of a full comparison: it marks the local replica inconsistent only
+    after the peer has everything on stable storage. Raises `Refused`.
     """
     volume = engine.volume
     if volume.failed or volume.facts.fresh or volume.facts.inconsistent:

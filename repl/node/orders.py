@@ -1,7 +1,8 @@
-"""What operators ask of a volume's core: asked again while a refusal passes by itself, and worded.
+"""Operator commands for a volume: promote, demote, continue, adopt and split-brain resolution.
 
-Owns the way from an order to the core's verdict; what is decided, and its reason, are the core's.
-Each order returns a granted verdict or raises `Refused`.
+These functions pass a command to the core, retry it while the refusal is transient, and turn a
+final refusal into an error. The decision and its reason come from the core. Each command returns a
+granted verdict or raises `Refused`.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ from repl.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
 from repl.node.engine import Engine
 
-#: Refusals that pass by themselves are asked again for this long before they are given out.
+#: A command is retried for this long before a transient refusal is returned to the caller.
 TRANSIENT_WAIT_S: Final = 5.0
 TRANSIENT_STEP_S: Final = 0.1
-#: For the end of a handshake that nobody answered to be noticed.
+#: Extra time for the core to notice that an unanswered handshake has timed out.
 HANDSHAKE_MARGIN_S: Final = 1.5
-#: An order that waits for longer than its client would be carried out for nobody.
+#: The cap on a promotion's wait for peers to connect. With a longer wait, the command could run
+#: after its caller has timed out.
 HEARING_S_MAX: Final = 20.0
 TRANSIENT_CODES: Final = frozenset({"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "VOLUME_BUSY"})
 
@@ -35,21 +37,22 @@ Args = Mapping[str, Any]
 
 
 async def promote(engine: Engine, args: Args) -> Verdict:
-    """Make this node primary: `peer_dead`, `lose_data`, `accept_half_copied`."""
+    """Make this node primary. Arguments: `peer_dead`, `lose_data`, `accept_half_copied`."""
     request = PromoteRequest(
         peer_dead=args.get("peer_dead") or "",
         lose_data=bool(args.get("lose_data")),
         accept_half_copied=bool(args.get("accept_half_copied")),
         by=giver(args),
     )
-    # A node that hangs accepts connections: only the end of its time tells that nobody answers.
+    # A hung node still accepts TCP connections. Only the handshake's timeout shows that it does not
+    # respond, so wait at least that long.
     timeouts = engine.volume.timeouts
     patience_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, HEARING_S_MAX))
     patience_s += HANDSHAKE_MARGIN_S
     before = engine.demotions_ordered, engine.volume.hearing.meetings
 
     def stands() -> bool:
-        # A peer that was met again is not dead, whatever becomes of the connection.
+        # A new handshake disproves `peer_dead`, even if that connection is lost again.
         demotions, meetings = before
         if engine.demotions_ordered != demotions or not wanted(args)():
             return False
@@ -72,7 +75,7 @@ async def promote(engine: Engine, args: Args) -> Verdict:
 
 
 async def _probe_peers(engine: Engine, stands: Callable[[], bool]) -> None:
-    """Ping each connected peer, and wait until it answers or its connection times out.
+    """Ping each connected peer, and wait until it replies or its connection times out.
 
     A peer that lost power still counts as connected for up to `peer_timeout_s`.
     """
@@ -81,13 +84,13 @@ async def _probe_peers(engine: Engine, stands: Callable[[], bool]) -> None:
             continue  # the promotion itself waits for a handshake
         live, ping = session.live, session.ping()
         engine.run()
-        # Each connection has its own `live`.
+        # Each connection has its own `live` object, so a different one means that it has ended.
         while session.live is live and not live.has_answered(ping) and stands():
             await asyncio.sleep(TRANSIENT_STEP_S)
 
 
 def _overtaken(engine: Engine) -> Refused:
-    """Return the refusal of a promotion whose premise ended while the peer was probed."""
+    """Return the error for a promotion that became obsolete while the peer was being probed."""
     return Refused(
         f"Cannot promote {here(engine)}.",
         "the peer was being probed when it connected again, or when a demotion was requested",
@@ -97,10 +100,10 @@ def _overtaken(engine: Engine) -> Refused:
 
 
 def _refuse_beside_a_primary(engine: Engine) -> None:
-    """Raise Refused if a whole copy is served, within reach: giving up its writes loses them for
-    nothing, and makes a split-brain at once.
+    """Raise Refused if a connected peer is primary and up-to-date.
 
-    Whoever wants just that can disconnect the volume first.
+    Promoting this node would needlessly give up that peer's writes and cause an immediate
+    split-brain. An operator who wants exactly that can disconnect the volume first.
     """
     volume = engine.volume
     for session in volume.sessions.values():
@@ -118,7 +121,7 @@ def _refuse_beside_a_primary(engine: Engine) -> None:
 
 
 async def demote(engine: Engine, args: Args) -> Verdict:
-    """Make this node secondary; `drop_clients`, or nobody may hold the export."""
+    """Make this node secondary. Refused while clients are connected, unless `drop_clients`."""
     engine.demotions_ordered += 1
     drop_clients = bool(args.get("drop_clients"))
     names = engine.client_names
@@ -129,7 +132,8 @@ async def demote(engine: Engine, args: Args) -> Verdict:
             f"detach them, or: replctl demote {engine.volume.name} --drop-clients",
             code="DEMOTE_CLIENTS",
         )
-    # Requests of clients that are gone are answered to nobody: no permit is needed for them.
+    # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from
+    # clients that have disconnected. They are never acknowledged, so they need no permit.
     verdict = await ask(lambda answer: engine.demote(True, answer))
     return settled(f"Cannot demote {here(engine)}", verdict)
 
@@ -139,14 +143,14 @@ def _holders(count: int) -> str:
 
 
 async def go_on(engine: Engine, args: Args) -> Verdict:
-    """Let a frozen primary go on without its peer."""
+    """Permit a frozen primary to continue degraded, without its peer."""
     alone, by = engine.volume.alone, giver(args)
     verdict = await ask(lambda answer: engine.ask(lambda n: alone.give(n, by), answer))
     return settled(f"Cannot continue {here(engine)}", verdict)
 
 
 async def resolve(engine: Engine, args: Args) -> Verdict:
-    """End a split-brain: the copy on the node `keep` is kept."""
+    """Resolve a split-brain in favour of the replica on the node `keep`."""
     keep = str(args.get("keep"))
     verdict = await insist(
         lambda answer: engine.ask(lambda number: engine.volume.resolve(number, keep), answer),
@@ -154,13 +158,13 @@ async def resolve(engine: Engine, args: Args) -> Verdict:
     )
     cut_by = str(args.get("cut_by") or "")
     if verdict.code == "NOT_SPLIT" and cut_by:
-        # The core does not know why the peer is away.
+        # The core does not know that an operator disconnected the peer. Add that to the reason.
         verdict = not_split(engine.volume, list(engine.volume.sessions.values()), cut_by)
     return settled(f"Cannot resolve the split-brain of {engine.volume.name}", verdict)
 
 
 def split_brain(volume: Volume, cut_by: str) -> dict[str, Any]:
-    """Return the object of `splitbrain show`; `cut_by` as for `not_split`."""
+    """Return the result of `splitbrain show`. `cut_by` names who disconnected the peer, if any."""
     shown = split_brain_snapshot(volume)
     if cut_by and not shown["split_brain"]:
         bar = not_split(volume, list(volume.sessions.values()), cut_by)
@@ -169,7 +173,7 @@ def split_brain(volume: Volume, cut_by: str) -> dict[str, Any]:
 
 
 async def adopt(engine: Engine) -> Verdict:
-    """Declare this copy the volume's data."""
+    """Declare the local replica to be the volume's data."""
     return settled(f"Cannot adopt {here(engine)}", await ask(engine.adopt))
 
 
@@ -182,15 +186,16 @@ ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
 
 
 def may_be_last_copy(volume: Volume) -> bool:
-    """Whether discarding this copy could discard the only one that has everything.
+    """Return whether the local replica may be the only one that has every write.
 
-    An outdated copy may be that one, too: it agreed to be left behind, and then the peer that it
-    left the volume to lost what it had not on stable storage.
+    That can be true of an outdated replica too. It may have agreed to be left behind, after which
+    the peer that took over lost its unsynced writes.
     """
     facts = volume.facts
     if facts.fresh or facts.inconsistent or volume.failed:
         return False
-    # A copy that was chosen to be kept stays: the other one may be giving itself up.
+    # Never discard the replica chosen to survive a split-brain: the peer may already be rolling
+    # back its own.
     splits = [session.split for session in volume.sessions.values() if session.split is not None]
     if any(split.kept for split in splits):
         return True
@@ -198,27 +203,35 @@ def may_be_last_copy(volume: Volume) -> bool:
 
 
 def _may_stand_in(session: Session) -> bool:
-    """Whether the peer shows a complete copy, or (split-brain, refused) one that a person chose."""
+    """Return whether the peer's replica can replace the local one.
+
+    It can if it is complete. After a split-brain or a refused handshake it may differ from the
+    local one, and discarding the local replica is then the operator's choice between the two.
+    """
     if session.phase is Phase.REFUSED:
-        # Some refusals are about just that: the other copy is half copied, or its disk failed.
+        # The handshake may have been refused precisely because the peer's replica is inconsistent
+        # or its disk failed.
         theirs = session.their_hello
         return theirs is not None and not (theirs.fresh or theirs.inconsistent)
     return session.phase in (Phase.ESTABLISHED, Phase.TARGET, Phase.SPLIT_BRAIN)
 
 
 def wanted(args: Args) -> Callable[[], bool]:
-    """Return what tells whether the order's giver still waits for it; some need none."""
+    """Return a function that checks whether the caller still waits for the command.
+
+    For a command without `Verb.needs_caller`, the function always returns True.
+    """
     found: Callable[[], bool] = args.get("wanted", lambda: True)
     return found
 
 
 def giver(args: Args) -> str:
-    """Return who gave the order, as the control API knows it: "uid 0", or nothing."""
+    """Return the caller as the control API identified it, such as "uid 0", or "" if unknown."""
     return str(args.get("by") or "")
 
 
 def here(engine: Engine) -> str:
-    """Return the volume and the node, for a sentence."""
+    """Return "VOLUME on NODE", for use in messages."""
     return f"{engine.volume.name} on {engine.volume.node}"
 
 
@@ -240,10 +253,12 @@ async def insist(
     stands: Callable[[], bool] = lambda: True,
     passes: Callable[[str], bool] = TRANSIENT_CODES.__contains__,
 ) -> Verdict:
-    """Ask again as long as the refusal is one that passes by itself, for `patience_s` at least.
+    """Ask the core repeatedly while its refusal is transient, and return the last verdict.
 
-    stands: whether the order still does; whoever gave it may have undone it, or gone.
-    passes: whether a refusal with this code passes by itself.
+    Gives up after `patience_s` or `TRANSIENT_WAIT_S`, whichever is longer.
+
+    stands: returns False once the command is obsolete, because it was undone or its caller left.
+    passes: returns whether a refusal with the given code is transient.
     """
     deadline_s = volume_now_s() + max(TRANSIENT_WAIT_S, patience_s)
     while True:
@@ -251,16 +266,16 @@ async def insist(
         if verdict.ok or not passes(verdict.code):
             return verdict
         await asyncio.sleep(TRANSIENT_STEP_S)
-        # Looked at after the pause: this node may have stood still in it, for any time.
+        # Check after the sleep, because a process pause of any length may have happened in it.
         if volume_now_s() > deadline_s or not stands():
             return verdict
 
 
 def settled(what: str, verdict: Verdict) -> Verdict:
-    """Return a verdict that says yes; raise one that says no."""
+    """Return the verdict if it is granted. Otherwise raise Refused, or NoSuchThing for a peer."""
     if not verdict.ok:
         family = NoSuchThing if verdict.code == "NO_SUCH_PEER" else Refused
-        # The reason is said once, as the Why: where it is long, twice is hard to read.
+        # The reason goes only in the "Why" line. It can be long, and is hard to read if repeated.
         next_step = verdict.next_step or "replctl status"
         raise family(f"{what}.", verdict.reason, next_step, code=verdict.code)
     return verdict

@@ -1,6 +1,7 @@
-"""A turn's frames for one peer: headers and payloads, handed to its connection in one call.
+"""Encoding of a turn's frames for one peer, which are passed to its connection in one call.
 
-Never copies a payload: it is sent from where it was received or read. Decides nothing.
+Payloads are never copied: each is sent from the buffer into which it was received or read. The core
+decides what is sent.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _WRITE: Final = Type.WRITE
 
 
 def send_frames(peer: PeerConnection, jobs: list[SendJob], copier: Copier) -> None:
-    """Send `jobs` in their order; `copier` has the bytes of those that belong to a resync."""
+    """Send `jobs` in order. `copier` supplies the payloads of resync writes."""
     pieces: list[Piece] = []
     owners: list[Owner] = []
     for kind, seq, offset, length, generation, flags, source in jobs:

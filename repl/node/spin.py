@@ -1,12 +1,14 @@
-"""Staying awake between small requests that follow each other closely (design §10).
+"""Busy polling between small requests that arrive in quick succession.
 
-To wake a sleeping processor costs more than a small write does, and a client that waits for each
-answer pays for it four times a write. So after such a turn the loop goes on looking at its sockets
-for a moment, and between two looks offers the processor to others. The kernel may decline that for
-those of another scheduling group (sched(7)): they share the processor as with any busy process.
+Waking an idle CPU costs more than a small write, and a client at queue depth 1 pays for four
+wake-ups per write. After a series of small turns, the event loop therefore keeps polling its
+sockets for `WINDOW_S` instead of sleeping.
 
-Must never keep the loop from a socket or a timer, and never run for a volume that is idle or waits
-for a thread, nor after a turn with large or many requests.
+Between two polls it calls sched_yield. The kernel may not yield to processes of another scheduling
+group (sched(7)). Those share the CPU with the worker as with any busy process.
+
+Spinning must never delay a socket or a timer. It must not happen while the volume is idle or waits
+for an I/O thread, or after a turn with large or many requests.
 """
 
 from __future__ import annotations
@@ -19,25 +21,30 @@ from typing import Final
 from repl.node.clock import volume_now_s
 from repl.store.iothreads import IoThreads
 
-#: For how long after a turn the next one is waited for awake.
+#: How long the loop keeps polling after a turn.
 WINDOW_S: Final = 300e-6
-#: Turns with more than this pay for their wake-up many times over.
+#: Do not spin after a turn with more requests or bytes: its wake-up cost is negligible.
 REQUESTS_MAX: Final = 4
 BYTES_MAX: Final = 32 << 10
-#: So many small turns in a row, each within the window of the one before, and the next is expected.
+#: Spinning starts after this many consecutive small turns, each within `WINDOW_S` of the last.
 STREAK_TURNS: Final = 8
-#: Whoever keeps the processor for so long is no part of our request. A sleeper would have
-#: interrupted it when its bytes came; one who gave way has to wait.
+#: If a yield takes longer than this, unrelated work is competing for the CPU. Spinning then adds
+#: latency: a sleeping worker would preempt that work when data arrives, but one that yielded has to
+#: wait for its next time slice.
 CROWDED_S: Final = 1e-3
-#: Then the loop sleeps as usual for so many times as long, which bounds what is lost that way;
-#: four times as long as the last time if the processor is still crowded.
+#: After such a yield, spinning is suspended for this multiple of the time lost, which bounds the
+#: loss. If the CPU is still contended afterwards, each suspension is four times as long as the
+#: last, up to `REST_S_MAX`.
 REST_FACTOR: Final = 32
 REST_S_MAX: Final = 2.0
 
 
 class Spin:
-    """Keeps `loop` from sleeping. `threads` are those that need the interpreter's lock when their
-    calls end: a loop that never sleeps would hardly let them have it."""
+    """The busy polling of one event loop.
+
+    It does not spin while any of `threads` has a call pending. Such a thread needs the GIL when its
+    call returns, and a loop that never sleeps would starve it.
+    """
 
     def __init__(
         self,
@@ -57,12 +64,15 @@ class Spin:
         self._until_s = 0.0
         self._rest_s = self._rest_until_s = 0.0
         self._looking = False
-        #: Time between turns in which the loop was kept awake, whoever had the processor.
+        #: The total time spent spinning between turns, including time yielded to other processes.
         self.spun_s = 0.0
         self._counted_s = 0.0
 
     def after_turn(self, begun_s: float, requests: int, size_bytes: int) -> None:
-        """A turn has ended that began at `begun_s` with so many requests or frames."""
+        """Record a finished turn, and start spinning if it extends a series of small ones.
+
+        `begun_s` is when the turn began. `requests` counts its client requests or peer frames.
+        """
         if not self._enabled or requests > REQUESTS_MAX or size_bytes > BYTES_MAX:
             self.stop()
             return
@@ -74,7 +84,7 @@ class Spin:
             self._loop.call_soon(self._look)
 
     def stop(self) -> None:
-        """There is other work than small requests: sleep as usual until the next streak."""
+        """Stop spinning until the next series of small turns. Call it when there is other work."""
         self._streak = 0
 
     def _wanted(self, now_s: float) -> bool:
@@ -86,7 +96,7 @@ class Spin:
         return True
 
     def _look(self) -> None:
-        """A loop with a callback to run polls its sockets and does not sleep."""
+        """Yield the CPU and reschedule: with a callback ready, the loop polls without sleeping."""
         before_s = self._now_s()
         if not self._wanted(before_s):
             self._looking = False

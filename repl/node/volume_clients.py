@@ -1,7 +1,7 @@
-"""What the NBD clients of one volume share: limits, a budget of bytes, and what was counted.
+"""The state shared by one volume's NBD clients: limits, a memory budget and counters.
 
-Makes the connection of a client that the supervisor negotiated with. Whether and when it is served
-is the engine's to say.
+It also creates the `Connection` for a client that the supervisor has negotiated with. `Engine`
+decides whether and when that client is served.
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(Transmission
 
 
 class Arrived(NamedTuple):
-    """A client as the supervisor hands it over. `leftover` was received beyond the handshake;
-    `wire` is its own connection if `sock` is the plaintext of that."""
+    """A negotiated client, as the supervisor passes it to the worker.
+
+    `leftover` holds the bytes received after the handshake. For a TLS client, `sock` is the
+    plaintext socket from the TLS proxy and `wire` is the client's own connection.
+    """
 
     sock: socket.socket
     wire: socket.socket | None
@@ -34,15 +37,18 @@ class Arrived(NamedTuple):
     peer_name: str
 
     def close(self) -> None:
-        """It cannot be served."""
+        """Close the sockets of a client that cannot be served."""
         self.sock.close()
         if self.wire is not None:
             self.wire.close()
 
 
 class VolumeClients:
-    """`limits` are values by their names (`nbdserver.limits`), defaults for those not given.
-    `writers` is the volume's key of that name."""
+    """The shared state of one volume's clients.
+
+    `limits` maps names from `nbdserver.limits` to values; missing ones get their defaults.
+    `writers` is the volume's `writers` setting.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, limits: dict[str, float], writers: Writers = "many"
@@ -53,19 +59,19 @@ class VolumeClients:
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
         self._stalled = StalledClients()
-        #: Turned away because as many as may be (`clients`) are attached.
+        #: The number of clients refused because the `clients` limit was reached.
         self._over_limit = 0
 
     @property
     def can_multi_conn(self) -> bool:
         """Whether a client may spread its requests over several connections."""
-        # All connections of a volume meet in one process and one backing.
+        # This is safe because one process and one backing serve all of a volume's connections.
         return self.writers == "many"
 
     def connection(
         self, client: Arrived, backend: Backend, others: Collection[Connection]
     ) -> Connection | None:
-        """The client's connection, not begun; None, and the client closed, at the limit."""
+        """Return an unstarted `Connection`. At the client limit, close `client` and return None."""
         if len(others) >= self.limits.clients:
             self._over_limit += 1
             client.close()
@@ -86,9 +92,10 @@ class VolumeClients:
         )
 
     def totals(self, living: Collection[Connection]) -> dict[str, Any]:
-        """The counters with those of living connections, and what is held now."""
+        """Return the counters, including those of open connections, and the bytes held now."""
         totals = self._counters.with_living(living)
-        # Asked for many times a second, and `dataclasses.asdict` took a third of the whole status.
+        # Avoid `dataclasses.asdict`: this runs many times a second, and `asdict` took a third of
+        # the time to build the whole status.
         return {name: getattr(totals, name) for name in _COUNTERS} | {
             "limits": dict(totals.limits),
             "over_limit": self._over_limit,

@@ -1,8 +1,12 @@
-"""`python -m repl.node.worker`: the process that owns one volume (design §3).
+"""`python -m repl.node.worker`: the process that owns one volume.
 
-Started by the supervisor with one end of a channel and nothing else; dies with it. Turns channel
-messages into calls of `ServedVolume` and pushes status, which is also the heartbeat. An exception
-that nothing foresaw ends the process loudly: it is restarted and recovers as from any crash.
+With one process per volume, the load, bugs and crashes of one volume do not affect the others. The
+supervisor starts the worker with only one end of a channel, and the worker dies with the
+supervisor.
+
+The worker turns channel messages into calls of `ServedVolume`. It pushes its status regularly,
+which also serves as its heartbeat. An unexpected exception ends the process with a traceback. The
+supervisor then restarts it, and it recovers as from any crash.
 """
 
 from __future__ import annotations
@@ -35,8 +39,8 @@ from repl.node.volume_clients import Arrived
 from repl.plain_text import escaped, printable
 
 HEARTBEAT_S = 0.5
-#: So many young objects make the garbage collector look for cycles. Requests make none, and their
-#: objects are many.
+#: The garbage collector's threshold for generation 0. It is high because requests allocate many
+#: objects but create no reference cycles.
 YOUNG_OBJECTS_MAX = 20_000
 #: Longer log lines are cut, to fit into one message of the channel.
 LINE_CHARACTERS_MAX = 16_000
@@ -45,7 +49,7 @@ EXIT_METADATA = 71
 
 
 class Worker:
-    """The channel's end in the worker."""
+    """The worker's end of the channel, which dispatches the supervisor's messages."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         self._loop = loop
@@ -56,7 +60,7 @@ class Worker:
         self.finished: asyncio.Future[int] = loop.create_future()
 
     def _on_close(self, _reason: str) -> None:
-        # The supervisor is gone: workers die with it, as in a crash of the node.
+        # The supervisor has died. Exit at once, as if the node had crashed.
         os._exit(0)
 
     def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
@@ -69,11 +73,11 @@ class Worker:
         if kind == "request":
             self._spawn(self._answer(volume, message, fds.pop() if fds else None))
         elif not fds and kind in ("client", "peer"):
-            # This process is out of descriptors: the kernel delivered the message without.
+            # This process is out of descriptors, so the message arrived without its socket.
             self._event(Note(ERROR, f"a {kind} connection was lost: out of file descriptors"))
         elif kind == "client":
             sock = socket.socket(fileno=fds.pop(0))
-            # Of a client that speaks TLS: its own connection, beside the plaintext of it.
+            # For a TLS client, `sock` carries the plaintext and `wire` is its own connection.
             wire = socket.socket(fileno=fds.pop(0)) if fds else None
             agreed = terms.from_json(message["agreed"])
             leftover = base64.b64decode(message["leftover"])
@@ -126,7 +130,11 @@ class Worker:
     async def _carry_out(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
     ) -> dict[str, Any]:
-        """`caller_fd`: the connection to whoever gave an order that is void without them."""
+        """Run a command and return its result. Raises ReplError.
+
+        `caller_fd` is the caller's connection, for a command that must not run once the caller has
+        disconnected or timed out.
+        """
         verb, args = message["verb"], message["args"]
         if caller_fd is None:
             if not message.get("needs_caller"):
@@ -186,7 +194,7 @@ class Worker:
 
 
 class _SupervisorLog(logging.Handler):
-    """Passes the records of libraries to the supervisor, which formats and escapes all lines."""
+    """A handler that forwards library log records to the supervisor for formatting and escaping."""
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(logging.WARNING)
@@ -197,7 +205,7 @@ class _SupervisorLog(logging.Handler):
 
 
 def die_of(error: BaseException) -> NoReturn:
-    """Our bug: end the process at once, loudly, before it can acknowledge anything."""
+    """Print the traceback of a bug and exit at once, before another write can be acknowledged."""
     # Indented parts are stack frames. The others hold messages, which may quote a peer.
     parts = (
         printable(part.rstrip()) if part.startswith("  ") else escaped(part.strip())
@@ -207,7 +215,7 @@ def die_of(error: BaseException) -> NoReturn:
 
 
 def _exit(status: int, message: str) -> NoReturn:
-    """Write `message` to stderr and end the process, also if stderr is a closed terminal."""
+    """Write `message` to stderr and end the process, even if stderr is a closed terminal."""
     try:
         print(message, file=sys.stderr, flush=True)
     finally:
@@ -220,15 +228,15 @@ def _loop_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run until the supervisor says stop or is gone; return the exit status."""
+    """Run until the supervisor sends `stop` or dies. Return the exit status."""
     parser = argparse.ArgumentParser(prog="repl.node.worker")
     parser.add_argument("--channel-fd", type=int, required=True)
     arguments = parser.parse_args(argv)
     die_with_parent()
-    # What the modules hold stays for ever, and is looked at no more.
+    # Objects created at import live forever, so exclude them from garbage collection.
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)
-    # The supervisor decides when to stop; a signal to the whole process group is its alone.
+    # Only the supervisor acts on a signal to the process group. It then stops the worker itself.
     ignored = signals.IGNORED | signals.STOP
     signals.block(ignored)
     loop = new_event_loop()
