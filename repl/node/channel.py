@@ -1,15 +1,16 @@
-"""The message channel between the supervisor and one volume's worker; both ends use this class.
+"""The message channel between the supervisor and one volume's worker. Both ends use `Channel`.
 
-Owns one non-blocking `AF_UNIX`/`SOCK_SEQPACKET` socket, its outgoing queue and the framing: one
-datagram is one UTF-8 JSON object of at most `MESSAGE_BYTES_MAX`, with a few file descriptors
-beside it at most (SCM_RIGHTS). What the messages mean is not known here.
+A channel is a non-blocking `AF_UNIX`/`SOCK_SEQPACKET` socket with an outgoing queue. Each datagram
+is one UTF-8 JSON object of at most `MESSAGE_BYTES_MAX`, with up to four file descriptors
+(SCM_RIGHTS). This module does not interpret messages.
 
-It must never block: a worker that was stopped (SIGSTOP) stops reading, and its channel then fills
-up without delaying anybody. It must never leak a descriptor: one that no handler takes is closed
-as soon as the handler returns, and one that waits in the outgoing queue is a duplicate of ours.
+- It must never block. If a worker stops reading (SIGSTOP), its channel fills up without delaying
+  the supervisor.
+- It must never leak a descriptor. A received descriptor that the handler does not take is closed
+  when the handler returns. The outgoing queue holds duplicates, which the channel closes.
 
-Both ends are ours, so a datagram that cannot be understood is a bug: the channel closes, with the
-reason given to `on_close`, and the supervisor then replaces the worker.
+Both ends are our own code, so a malformed datagram is a bug. The channel then closes and passes the
+reason to `on_close`, and the supervisor replaces the worker.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-#: One datagram. The kernel's default send buffer (208 KiB) holds one of these with its overhead.
+#: The largest datagram. It fits, with overhead, in the kernel's default send buffer (208 KiB).
 MESSAGE_BYTES_MAX: Final = 120 * 1024
-#: Messages that wait for an end that does not read; beyond this `send` refuses.
+#: The most messages queued while the other end is not reading. Beyond this, `send` drops them.
 OUTGOING_MESSAGES_MAX: Final = 4096
-#: Fairness: messages handled in one wake-up of the loop.
+#: The most messages handled per wake-up, so that one channel cannot starve the event loop.
 MESSAGES_PER_WAKEUP_MAX: Final = 64
 SEND_BUFFER_BYTES: Final = 1 << 20
 
 _FDS_PER_MESSAGE_MAX: Final = 4
 _FD_BYTES: Final = array.array("i").itemsize
 _PR_SET_PDEATHSIG: Final = 1
-#: The kernel holds too many descriptors in flight for us, or has no memory for one more.
+#: Errors which mean that too many descriptors are in flight, or that the kernel is out of memory.
 _NO_ROOM_FOR_FD: Final = frozenset({errno.ETOOMANYREFS, errno.ENOBUFS, errno.ENOMEM})
 
 Message = dict[str, Any]
@@ -63,7 +64,7 @@ def channel_pair() -> tuple[socket.socket, socket.socket]:
 def die_with_parent() -> None:
     """Ask the kernel to SIGKILL this process when the thread that started it ends (prctl(2)).
 
-    A parent that died before the call is not seen here; the end of file on the channel is.
+    This does not cover a parent that died before the call. EOF on the channel reveals that case.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
@@ -83,7 +84,7 @@ def encode(message: Message) -> bytes:
 
 
 class _Sending(enum.Enum):
-    """What became of one attempt to send a message."""
+    """The outcome of one attempt to send a message."""
 
     SENT = enum.auto()
     WOULD_BLOCK = enum.auto()
@@ -91,12 +92,15 @@ class _Sending(enum.Enum):
 
 
 class Channel:
-    """One end of the channel. Reading starts with the loop's next turn after construction.
+    """One end of the channel. Reading starts in the first loop iteration after construction.
 
-    `on_message(message, fds)` gets each message; it takes descriptors by popping them from the
-    list, and those it leaves are closed. `on_close(reason)` comes once, when the other end is gone
-    or broke the framing, and never because of our own `close`. Both may be set after construction,
-    in the same turn of the loop.
+    `on_message(message, fds)` is called for each message. It takes ownership of a descriptor by
+    popping it from the list; the remaining ones are closed.
+
+    `on_close(reason)` is called once, when the other end has gone or has sent a malformed datagram.
+    Calling `close` does not trigger it.
+
+    Both callbacks may be set after construction, within the same loop iteration.
     """
 
     def __init__(
@@ -129,10 +133,11 @@ class Channel:
         return len(self._outgoing)
 
     def send(self, message: Message, *fds: int) -> bool:
-        """Send or queue one message; return false when it was dropped.
+        """Send or queue one message. Return False if it was dropped.
 
-        Dropped means that the channel is closed or that `OUTGOING_MESSAGES_MAX` wait already. The
-        caller keeps `fds` and may close them at once. Raises `MessageTooBig`.
+        A message is dropped if the channel is closed, if `OUTGOING_MESSAGES_MAX` are already
+        queued, or if the kernel cannot accept its descriptors. The caller still owns `fds` and may
+        close them at once. Raises `MessageTooBig`.
         """
         assert len(fds) <= _FDS_PER_MESSAGE_MAX, "descriptors that the other end would not take"
         data = encode(message)
@@ -168,7 +173,7 @@ class Channel:
         self._sock.close()
 
     def _send_now(self, data: bytes, fds: Sequence[int]) -> _Sending:
-        """Try once. DROPPED: the channel broke, or there is no room for one more descriptor."""
+        """Try once to send. Return DROPPED if the channel broke or the kernel refused `fds`."""
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, _packed(fds))] if fds else []
         try:
             self._sock.sendmsg([data], rights)
@@ -176,10 +181,11 @@ class Channel:
             return _Sending.WOULD_BLOCK
         except OSError as error:
             if error.errno == errno.EBADF:
-                raise  # a descriptor that is not open: a bug of our caller, not of the channel
+                raise  # the caller passed a closed descriptor; the channel itself is fine
             if not fds or error.errno not in _NO_ROOM_FOR_FD:
                 self._break(f"sending failed: {error.strerror}")
-            # Otherwise only this connection is lost: whoever sits behind it connects again.
+            # If only the descriptors were refused, just the connection being passed is lost. Its
+            # client or peer will reconnect.
             return _Sending.DROPPED
         return _Sending.SENT
 
@@ -200,7 +206,7 @@ class Channel:
                 return
 
     def _receive_one(self) -> bool:
-        """Receive and deliver one message; false when there is none, or no channel any more."""
+        """Receive and deliver one message. Return False if there is none or the channel closed."""
         try:
             data, ancillary, flags, _ = self._sock.recvmsg(
                 MESSAGE_BYTES_MAX + 1,
@@ -214,7 +220,8 @@ class Channel:
             return False
         fds = _unpacked(ancillary)
         if flags & socket.MSG_CTRUNC:
-            # This process is out of descriptors. One socket without its other means another thing.
+            # This process is out of descriptors, so some were not delivered. Drop the rest too: one
+            # socket of a pair would be misread, for example a TLS client as a plaintext one.
             _close_all(fds)
             fds = []
         try:

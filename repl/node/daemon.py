@@ -1,7 +1,7 @@
-"""The supervisor's process: arguments, environment, signals and exit status.
+"""The process around the supervisor: arguments, environment, signals and exit status.
 
-Owns what surrounds the supervisor in its process. Errors that a person can act on are three lines
-on stderr; anything else is a bug and ends with its trace and status 1.
+An error that an operator can act on is printed to stderr as three lines. Any other exception is a
+bug, and ends the process with a traceback and exit status 1.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from repl.own_program import open_closed_streams
 
 
 class _Arguments(argparse.ArgumentParser):
-    """argparse with our own form of error."""
+    """An argument parser that raises UsageError instead of exiting."""
 
     def error(self, message: str) -> NoReturn:
         raise UsageError("the arguments cannot be used", message, f"{self.prog} --help")
@@ -51,7 +51,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def refuse_without_assertions() -> None:
-    """Raise UsageError under `python -O`: the assertions are part of what keeps data safe."""
+    """Raise UsageError under `python -O`, because data safety relies on the assertions."""
     if sys.flags.optimize:
         raise UsageError(
             "repld does not run with assertions switched off",
@@ -63,7 +63,7 @@ def refuse_without_assertions() -> None:
 def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files to the hard one; the workers inherit it."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # A container may forbid even this; the limit that is then left applies.
+    # A container may forbid even this. The existing limit then applies.
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
@@ -93,7 +93,7 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
 
 
 async def _wait_for(stop_asked: asyncio.Event) -> None:
-    """Wait for the event, and tell systemd's watchdog meanwhile that the loop turns."""
+    """Wait for `stop_asked`. Meanwhile, ping systemd's watchdog to show that the loop runs."""
     interval_s = systemd.watchdog_interval_s()
     while not stop_asked.is_set():
         with contextlib.suppress(TimeoutError):
@@ -125,7 +125,10 @@ def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> in
 
 
 def _flush_log() -> None:
-    """Drop log lines that a closed terminal did not take; Python would exit with 120 for them."""
+    """Flush stderr, and discard the log lines if that fails, as it does on a closed terminal.
+
+    Otherwise Python's own flush at exit would fail and change the exit status to 120.
+    """
     try:
         sys.stderr.flush()
     except OSError:

@@ -1,7 +1,7 @@
-"""Which event loop a process of ours runs: uvloop, or the standard library's on request.
+"""The choice of event loop: uvloop by default, or the standard library's.
 
-uvloop is a declared dependency; everything must work on stock asyncio too, which is what
-`REPL_EVENT_LOOP=asyncio` selects and what a system without uvloop gets.
+uvloop is a declared dependency, but everything must also work on stock asyncio. That is used if
+`REPL_EVENT_LOOP=asyncio` is set or uvloop is not installed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ VARIABLE = "REPL_EVENT_LOOP"
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a fresh loop. Raises UsageError for a value of the variable that means nothing."""
+    """Return a new event loop. Raises UsageError if `REPL_EVENT_LOOP` has an unknown value."""
     choice = os.environ.get(VARIABLE, "uvloop") or "uvloop"
     if choice not in ("uvloop", "asyncio"):
         raise UsageError(

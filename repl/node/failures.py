@@ -1,8 +1,8 @@
-"""What the supervisor does when a task, a callback or a thread raises an exception: a bug.
+"""The supervisor's handling of uncaught exceptions in tasks, callbacks and threads.
 
-Each failure is logged at once. A failed callback or connection task costs that one call or
-connection, and the daemon goes on. After a failed thread or essential task it would look healthy
-without working, so it stops its volumes cleanly and exits with status 1.
+Each one is a bug and is logged at once. If a callback or a connection's task fails, only that call
+or connection is lost, and the daemon continues. If a thread or an essential task fails, the daemon
+would look healthy without working. It therefore stops its volumes cleanly and exits with status 1.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from repl.node.logs import RepeatLimit, logger
 
 
 class FailureWatch:
-    """Installs itself as the exception handler of the loop and of all threads."""
+    """The exception handler of the event loop and of all threads. Creating it installs it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:
         """`stop` is called on the loop when the daemon must stop."""
-        #: The first failure that the daemon cannot run with.
+        #: The first failure that forces the daemon to stop.
         self.fatal: ReplError | None = None
         self._loop = loop
         self._stop = stop

@@ -1,7 +1,7 @@
-"""The entry point of `repld`. It blocks harmless signals first, then loads the daemon.
+"""The entry point of `repld`. It blocks the signals to be ignored, then imports the daemon.
 
-Loading takes up to several seconds on a slow machine, and SIGHUP must not end the process
-meanwhile. Keep the imports of this module light.
+The import takes several seconds on a slow machine, and SIGHUP must not end the process meanwhile.
+Keep the imports of this module light.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def block(numbers: frozenset[signal.Signals]) -> None:
 
 @contextlib.contextmanager
 def blocked(numbers: frozenset[signal.Signals]) -> Iterator[None]:
-    """Block the signals for a moment, so that a process started meanwhile inherits that."""
+    """Block the signals temporarily, so that a process started meanwhile inherits the mask."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     try:
         yield

@@ -1,12 +1,14 @@
-"""The daemon as a whole: what it owns, the order in which it starts, and the reverse on stop.
+"""The supervisor: starts and stops the parts of the daemon, and is the control API's backend.
 
-Owns the state directory's lock, the listeners, the workers, the fronts and the control server,
-and is the control API's backend. It must never wait for one volume on behalf of another, and it
-holds no state of a volume: whatever a worker knows is asked of the worker.
+It owns the state directory's lock, the listening sockets, the workers, the NBD and peer listeners
+and the control server. It must never make one volume wait for another. Volume state belongs to the
+workers, and the supervisor queries them for it.
 
-Start: lock, listeners (so that a busy address stops the daemon before anything runs), workers,
-control, fronts. A TCP address that the machine lacks is waited for in the background.
-Stop: fronts, all workers in parallel, control, listeners, lock.
+Start order: lock, listening sockets, control server, workers, peer and NBD listeners. The sockets
+come first so that an address in use stops the daemon before anything runs. A TCP address that the
+machine lacks is waited for in the background.
+
+Stop order: NBD and peer listeners, all workers in parallel, control server, sockets, lock.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ from repl.node.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 CONTROL_MODE: Final = 0o600
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
-#: Orders that outlive the worker they were given to, though not this daemon.
+#: Commands whose effect survives a restart of the worker, but not of the daemon.
 PACE_VERBS: Final = frozenset({"resync-pause", "resync-resume", "resync-limit"})
 
 
@@ -101,7 +103,7 @@ class Supervisor:
         )
 
     async def stop(self) -> None:
-        """Stop all volumes cleanly, in parallel, then everything else. Bounded. Idempotent."""
+        """Stop all volumes cleanly in parallel, then the rest, in bounded time. Idempotent."""
         await self._stack.aclose()
 
     async def _start(self) -> None:
@@ -126,7 +128,8 @@ class Supervisor:
         if metrics is not None:
             await self._serve_metrics(metrics)
         self._nbd_front = self._make_nbd_front()
-        # After the workers: until then its clients' last answers pass through the TLS proxies.
+        # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
+        # replies to TLS clients still pass through them.
         self._stack.push_async_callback(self._nbd_front.end_tls)
         self._stack.push_async_callback(self._stop_workers)
         for worker in self.workers.values():
@@ -175,7 +178,7 @@ class Supervisor:
         return listener
 
     def _serve_tcp(self, listener: TcpListener, serve: Serve) -> None:
-        # Closed here too, so that it stops accepting before its server is closed.
+        # Register `close` a second time, so that accepting stops before the server is closed.
         self._stack.push_async_callback(listener.close)
         listener.start(serve)
 
@@ -191,7 +194,7 @@ class Supervisor:
         self._serve_tcp(listener, front.serve)
 
     async def _serve_metrics(self, listener: TcpListener) -> None:
-        # Loaded only where it is used: it costs a tenth of a second.
+        # Import it only if metrics are configured: the import takes 0.1 s.
         from repl.control.metrics import MetricsServer
 
         server = MetricsServer(self)
@@ -205,7 +208,7 @@ class Supervisor:
     # Events.
 
     def _tell_end(self) -> None:
-        """The last event of this daemon: whoever reads the file knows that no later one is lost."""
+        """Emit the final event. In the event file it shows that no later event was lost."""
         if self._up:
             self._up = False
             self._tell("DAEMON_STOPPED", "The node has stopped.")
@@ -214,8 +217,11 @@ class Supervisor:
         self._said("", event(code, text, fields)._asdict())
 
     def _said(self, volume: str, said: dict[str, Any]) -> None:
-        """Take up what a worker, or this process, says: into the ring if it has a code, and into
-        the log unless it is one of too many."""
+        """Record an event or log line from a worker, or from the supervisor if `volume` is "".
+
+        An entry with a code goes into the event ring. Every entry is logged, unless the ring's rate
+        limit suppressed it.
+        """
         code = said.get("code", "")
         taken = not code or self.events.add(
             code,
@@ -251,8 +257,9 @@ class Supervisor:
         caller_fd: int | None = None,
     ) -> Message:
         worker = self._worker(name)
-        # Of the nodes whose copy can be kept, this one needs no looking up; one that is no peer any
-        # more, and may be primary, can be vouched for.
+        # A node name in the arguments must be a configured peer, with two exceptions. `keep` and
+        # `source` may name this node. `peer_dead` may name a member that was removed from the
+        # configuration, because that node may still be primary.
         own = [self._config.node.name]
         removed = [member["name"] for member in worker.last_volume().get("removed_members", ())]
         for key, known in (("peer", []), ("peer_dead", removed), ("keep", own), ("source", own)):
@@ -260,12 +267,12 @@ class Supervisor:
                 self._check_peer(self._config.volumes[name], args.get(key))
         result = await worker.request(verb, args, timeout_s, caller_fd)
         if verb in PACE_VERBS:
-            # A worker that is started again holds its copies back as this one does.
+            # A restarted worker must get the same resync pause and rate limit.
             worker.remember("resync_order", result["volume"]["resync_order"])
         if verb in ("connect", "disconnect"):
             worker.remember("cut_by", result["volume"]["cut_by"])
-        # Who was told "promoted" may send an NBD client at once; it must not be judged by a status
-        # from before.
+        # Refresh the cached status. A caller may connect an NBD client as soon as `promote`
+        # returns, and the NBD listener must not refuse it based on the earlier status.
         await worker.ask_volume()
         return result
 
@@ -287,7 +294,7 @@ class Supervisor:
         }
 
     def _shown(self, volume: Message) -> Message:
-        """Add to a worker's status what only the supervisor knows."""
+        """Add refused peer connections and waiting clients, which the worker does not see."""
         if self._peer_front is not None:
             volume = self._peer_front.with_misfit(volume)
         if (front := self._nbd_front) is None:
@@ -333,7 +340,7 @@ class Supervisor:
 
 
 def worker_settings(config: Config, volume: VolumeSettings) -> dict[str, Any]:
-    """Return the first message to a volume's worker."""
+    """Return the `settings` message, the first that a volume's worker receives."""
     peer = config.peers[volume.peers[0]] if volume.peers else None
     return {
         "kind": "settings",

@@ -1,7 +1,7 @@
-"""Readiness and watchdog messages for systemd: one datagram to the socket that it names.
+"""Readiness and watchdog notifications for systemd, as specified in sd_notify(3).
 
-Owns the protocol of sd_notify(3), which is a few lines of text. It must never fail the daemon:
-without `NOTIFY_SOCKET`, or when nobody listens there, nothing happens.
+Each is one text datagram to `NOTIFY_SOCKET`. A notification must never fail the daemon: if the
+variable is unset or no process listens there, nothing happens.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def notify(text: str) -> bool:
 
 
 def watchdog_interval_s() -> float | None:
-    """Return how often "WATCHDOG=1" is due (half of what systemd allows); None: not asked for."""
+    """Return the interval for "WATCHDOG=1", half of systemd's timeout, or None if disabled."""
     if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return None
     allowed_us = os.environ.get("WATCHDOG_USEC", "")

@@ -1,13 +1,15 @@
-"""One volume's worker process, as its supervisor sees it: started, watched, asked, replaced.
+"""The supervisor's handle on one volume's worker process: starts, watches and restarts it.
 
-Owns the process, its channel, the requests in flight and the last status it pushed. A worker that
-exits is started again with a growing delay; one that sends nothing for `silent_s` is killed first.
-The supervisor's own thread must never wait for a worker: requests have deadlines, messages are
-queued without blocking, the end of the process is awaited in a thread, and SIGKILL works on a
-stopped process too. What the volume's state means is for the worker to decide.
+`WorkerProcess` owns the process, its channel, the requests in flight and the last status that the
+worker pushed. A worker that exits is restarted with exponential backoff. One that sends nothing for
+`silent_s` is killed and then restarted. Decisions about the volume are left to the worker.
 
-Status, results and errors may quote a peer or a client, so their text is escaped here.
-The messages are listed in `repl/node/README.md`.
+The supervisor's thread must never block on a worker. Requests have deadlines, messages are queued
+without blocking, and a separate thread waits for the process to exit. SIGKILL also ends a stopped
+process.
+
+Status, results and errors may quote a peer or a client, so their text is escaped here. The messages
+are listed in `repl/node/README.md`.
 """
 
 from __future__ import annotations
@@ -38,37 +40,39 @@ from repl.node.volume_status import VolumeObject, unanswered_volume
 from repl.own_program import own_environment, own_program
 from repl.plain_text import escaped_strings
 
-#: A silent worker is looked at this often within its limit. Each look counts once, however late it
-#: came, so that a supervisor that was itself stopped for an hour does not kill healthy workers.
+#: The number of liveness checks per `silent_s`. Silence is measured in checks rather than elapsed
+#: time, so that a supervisor that was itself paused for an hour does not kill healthy workers.
 WATCH_STEPS: Final = 5
-#: After this many looks in vain the worker is shown as silent; after WATCH_STEPS it is killed.
+#: After this many checks without a message, status shows the worker as silent. After `WATCH_STEPS`
+#: it is killed.
 SHOWN_SILENT_STEPS: Final = 1
 STATUS_TIMEOUT_S: Final = 1.0
 #: How long a request waits for a worker that is being started, within its own deadline.
 READY_WAIT_S: Final = 10.0
-#: A worker that closed its channel is about to end; it may still print why.
+#: How long a worker that closed its channel gets to print the reason and exit.
 CHANNEL_GRACE_S: Final = 2.0
 WORKER_COMMAND: Final = own_program("repl.node.worker")
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerTimes:
-    """How long what may take, in seconds."""
+    """The timeouts and restart delays for a worker, in seconds."""
 
     silent_s: float = 10.0
-    #: Until the first message; starting Python and reading large maps on a busy machine is slow.
+    #: The time until the first message. Starting Python and reading large bitmaps is slow on a busy
+    #: machine.
     start_s: float = 30.0
     stop_s: float = 15.0
-    #: For the kernel to end a process after SIGKILL; longer means that it is stuck in I/O.
+    #: The time for a process to end after SIGKILL. If it takes longer, it is stuck in I/O.
     kill_s: float = 5.0
     backoff_first_s: float = 0.1
     backoff_max_s: float = 5.0
-    #: A worker that ran this long gets the first delay again.
+    #: If a worker ran this long, the restart delay is reset to `backoff_first_s`.
     backoff_reset_s: float = 10.0
 
 
 class WorkerState(enum.Enum):
-    """The life of a worker; the value is what status shows."""
+    """The lifecycle state of a worker. Status shows the value."""
 
     STOPPED = "stopped"
     STARTING = "starting"
@@ -102,16 +106,16 @@ class _Run:
     channel: Channel
     started_s: float
     exited: asyncio.Event = field(default_factory=asyncio.Event)
-    #: The watcher is to look now: the process ended, its channel broke, or it is to stop.
+    #: Wakes `_watch` when the process has exited, its channel has broken, or a stop is requested.
     attention: asyncio.Event = field(default_factory=asyncio.Event)
     heard: bool = False
-    #: It has pushed a status, so that what it says of the volume counts.
+    #: True once the worker has pushed a status. Only then is it sent requests.
     up: bool = False
     heard_since_look: bool = False
 
 
 class WorkerProcess:
-    """Keeps one volume's worker alive and talks to it. Used on the loop's thread only."""
+    """The supervision of one volume's worker. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -122,7 +126,7 @@ class WorkerProcess:
         times: WorkerTimes | None = None,
         on_event: Callable[[Message], None] | None = None,
     ) -> None:
-        """`settings` is the first message to the worker, `unknown` its status until it speaks."""
+        """`settings` is the first message to the worker. `unknown` is shown until it reports."""
         self.name: str = settings["volume"]["name"]
         self.state = WorkerState.STOPPED
         self.starts = 0
@@ -137,21 +141,22 @@ class WorkerProcess:
         self._stop_asked = asyncio.Event()
         self._numbers = count(1)
         self._pending: dict[int, asyncio.Future[Message]] = {}
-        #: In their order: what a demotion undoes is not to come after it.
+        #: An ordered set, so that waiting commands reach the worker in their order of arrival. A
+        #: promotion must not run after the demotion that was meant to undo it.
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._witness = DiskWitness()
         self._log = logger("worker").bind(volume=self.name)
 
     def remember(self, key: str, value: Any) -> None:
-        """Give a later worker this with the volume's settings."""
+        """Add `key` to the volume settings that a restarted worker receives."""
         self._settings["volume"][key] = value
 
     @property
     def cut_by(self) -> str:
-        """Who forbade the volume to connect to its peer, in words; empty if nobody did."""
+        """The operator who disconnected the volume from its peer, or "" if it may connect."""
         return str(self._settings["volume"].get("cut_by", ""))
 
-    # Life.
+    # Starting and stopping.
 
     def start(self) -> None:
         """Start the worker and keep one running until `stop`."""
@@ -175,7 +180,7 @@ class WorkerProcess:
 
     @property
     def answers(self) -> bool:
-        """Whether the worker runs and was heard lately."""
+        """Whether the worker is running and has sent a message recently."""
         return self.state is WorkerState.RUNNING
 
     # Status.
@@ -192,10 +197,10 @@ class WorkerProcess:
         }
 
     async def ask_volume(self) -> VolumeObject:
-        """Return the status as the worker gives it now, or `last_volume` when it does not answer.
+        """Query the worker's current status. Fall back to `last_volume` if it does not respond.
 
-        Only the first request to a worker that hangs waits `STATUS_TIMEOUT_S`; from then on it is
-        known to be silent until it says something.
+        Only the first query to a hung worker waits for `STATUS_TIMEOUT_S`. The worker is then
+        marked as silent, and is not queried again until it sends a message.
         """
         if self.answers:
             try:
@@ -208,9 +213,9 @@ class WorkerProcess:
         return self.last_volume()
 
     async def changed(self, timeout_s: float) -> float:
-        """Wait until the worker's status or state was heard of again, or for `timeout_s`.
+        """Wait until the worker pushes a status or changes state, for at most `timeout_s`.
 
-        Returns how long that took, in seconds.
+        Returns the time waited, in seconds.
         """
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
@@ -227,9 +232,10 @@ class WorkerProcess:
     async def request(
         self, verb: str, args: Message, timeout_s: float, caller_fd: int | None = None
     ) -> Message:
-        """Return the worker's result. Raises the error it answered, or WORKER_SILENT, TIMED_OUT.
+        """Send a request to the worker and return its result.
 
-        caller_fd: as in `repl.control.schema.Backend`.
+        Raises the worker's error, WORKER_SILENT, TIMED_OUT or SHUTTING_DOWN. For `caller_fd`, see
+        `repl.control.schema.Backend.request`.
         """
         until_s = volume_now_s() + timeout_s
         loop = asyncio.get_running_loop()
@@ -240,14 +246,15 @@ class WorkerProcess:
         self._pending[number] = reply
         try:
             message = {"kind": "request", "id": number, "verb": verb, "args": args}
-            # Both processes may stand still now, and go on when the caller has turned elsewhere.
+            # Either process may be paused from here on, and resume after the caller has turned to
+            # the other node. Send the caller's socket and deadline, so that the worker can check.
             caller_fds = () if caller_fd is None else (caller_fd,)
             message |= {"until_s": until_s, "needs_caller": bool(caller_fds)}
             if not run.channel.send(message, *caller_fds):
                 raise self._silence("its worker process takes no more messages")
             async with asyncio.timeout_at(deadline_s):
                 result = await reply
-            # The dump has lines of its own, and escapes each.
+            # The metadata dump has several lines and escapes each one itself.
             return result if verb == "metadata-dump" else dict(escaped_strings(result))
         except TimeoutError:
             if self.state is WorkerState.RUNNING:
@@ -261,7 +268,7 @@ class WorkerProcess:
             self._pending.pop(number, None)
 
     def pass_socket(self, message: Message, *sockets: socket.socket) -> bool:
-        """Give the worker copies of `sockets` with `message`; false when it cannot be given any."""
+        """Send `message` with duplicates of `sockets` to the worker. Return False on failure."""
         run = self._run
         fds = [sock.fileno() for sock in sockets]
         return self.answers and run is not None and run.channel.send(message, *fds)
@@ -358,7 +365,7 @@ class WorkerProcess:
         self._enter(WorkerState.STOPPED)
 
     async def _run_once(self) -> str:
-        """Start a process, watch it to its end and return how it ended, as a verb phrase."""
+        """Run one worker process until it ends. Return how it ended, as a verb phrase."""
         loop = asyncio.get_running_loop()
         try:
             process, ours, exit_seen = self._start_process()
@@ -402,7 +409,7 @@ class WorkerProcess:
         return process, ours, exit_seen
 
     def _spawn(self, channel_fd: int) -> subprocess.Popen[bytes]:
-        """Start the worker. It shares our process group, so that killing that ends it too."""
+        """Start the worker in our process group, so that killing the group ends it too."""
         environment = own_environment()
         environment.pop("NOTIFY_SOCKET", None)
         with signals.blocked(signals.IGNORED | signals.STOP):
@@ -414,7 +421,8 @@ class WorkerProcess:
             )
 
     async def _watch(self, run: _Run) -> str:
-        # Always as often as for one that was heard: it may hang just after its first word.
+        # Use the short check interval during startup too: a worker may hang just after its first
+        # message, and `silent_s` applies from then on.
         step_s, silent_steps = self._times.silent_s / WATCH_STEPS, 0
         while not run.exited.is_set():
             if self._stop_asked.is_set():
@@ -465,7 +473,7 @@ class WorkerProcess:
                 )
         self._pending.clear()
 
-    # Small steps.
+    # Helpers.
 
     def _enter(self, state: WorkerState) -> None:
         assert state in TRANSITIONS[self.state], f"{self.state} -> {state}"
