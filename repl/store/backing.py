@@ -1,10 +1,14 @@
-"""The backing of one volume: a regular file or a block device, byte for byte what clients see.
+"""The backing of one volume: a regular file or block device that holds its raw image.
 
-Owns the one descriptor through which the volume's data is read and written, and the lock on it. It
-never retries a failed sync, because the kernel may have dropped the pages that the first one could
-not write, and a second success would mean nothing. Nor does it show what the disk had before such a
-write: before and after anything is read from there it is asked whether there was one. All calls
-block and may run in any thread.
+`Backing` owns the only descriptor used for the volume's data, and the lock on it. All calls block
+and may run in any thread.
+
+Two rules guard against writeback errors:
+
+- A failed sync is never retried. The kernel may have dropped the pages that it could not write, so
+  a later success would prove nothing.
+- After a writeback error the disk may hold stale data, which must not be returned. Every read from
+  the disk therefore checks for such an error, both before and after.
 """
 
 from __future__ import annotations
@@ -32,13 +36,13 @@ from repl.store.refusals import in_use, not_a_backing, open_failure
 from repl.store.stamp import BackingKind, Stamp
 from repl.store.truncation import TruncationMarker
 
-#: The extended attribute with the random id by which a backing file is recognised.
+#: The extended attribute that holds the random id of a backing file.
 TAG_ATTRIBUTE = "user.repl.id"
-#: What the system says when there is no room (or no quota) for new blocks. Nothing is lost by it.
+#: Errors for a full filesystem or an exhausted quota. They do not mean that data was lost.
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
-#: Zeroes are written in pieces of this size where the system cannot make them.
+#: If fallocate(2) cannot zero a range, zeroes are written in chunks of this size.
 ZERO_BYTES = 1 << 20
-#: Buffers that one system call takes (IOV_MAX of Linux).
+#: The most buffers that one system call accepts (IOV_MAX on Linux).
 BUFFERS_MAX = 1024
 #: How long `open` waits for flock(2). udev holds it while it probes a disk, which it does each
 #: time a writer closes that disk. With USER_WAIT_S this stays below the default worker timeout.
@@ -46,7 +50,7 @@ LOCK_WAIT_S = 5.0
 #: How long `open` waits for any other user, such as a program that udev runs on the device.
 USER_WAIT_S = 0.5
 RETRY_PAUSE_S = 0.02
-#: The offsets of so many of the last writes are remembered, for sampling.
+#: How many recent write offsets are kept for `Sampler`.
 WRITTEN_OFFSETS_MAX = 32
 
 _BLKSSZGET = 0x1268
@@ -56,36 +60,38 @@ Buffer = bytes | bytearray | memoryview
 
 
 class DataGone(OSError):
-    """What was written is not in the backing any more, and nobody knows where else: other than a
-    sector that cannot be read, writing this place again does not mend it."""
+    """Data that was written to the backing is lost, and the extent of the loss is unknown.
+
+    Unlike an unreadable sector, this cannot be repaired by rewriting the affected range.
+    """
 
 
 class Backing:
-    """An open and locked backing. Made by `open` or `create`."""
+    """An open and locked backing. Use `open` or `create` to get one."""
 
     def __init__(self, path: str, fd: int) -> None:
         status = os.fstat(fd)
         self.path = path
         self.kind = BackingKind.BLOCK if stat.S_ISBLK(status.st_mode) else BackingKind.FILE
-        #: The bytes that belong to the volume: all of them until `limit_to`.
+        #: The number of bytes that belong to the volume: the whole backing until `limit_to`.
         self.size_bytes = (
             os.lseek(fd, 0, os.SEEK_END) if self.kind is BackingKind.BLOCK else status.st_size
         )
-        #: Ranges given to the device must be multiples of its sectors; a file takes any. They are
-        #: whole pages: older kernels lock nothing against a write beside them in a page,
-        #: which would bring back what was there before the range was zeroed.
+        #: The alignment of ranges passed to fallocate(2). A file needs none. A device needs whole
+        #: sectors, and we round up to whole pages: older kernels do not lock out a concurrent write
+        #: to the rest of a page, and that write would restore the data that was just zeroed.
         self.alignment_bytes = 1
         self._device_takes_space = False
         if self.kind is BackingKind.BLOCK:
             self.alignment_bytes = max(_sector_bytes(fd), mmap.PAGESIZE)
             self._device_takes_space = takes_space_back(status.st_rdev)
         self._fd = fd
-        #: To be asked before others read the descriptor.
+        #: Detects writeback errors. Check it before reading through `fileno` directly.
         self.lost = LostWrites.of(path)
-        #: Trimmed ranges keep their space (a backing whose space was reserved).
+        #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
         self.keeps_space = False
-        #: Not tried on a device that cannot: before Linux finds that out, it drops what was written
-        #: there and is not on the disk yet.
+        #: Never try to punch a device that does not support it. Linux drops the range's dirty pages
+        #: before it finds out that the call is unsupported.
         self._can_punch = self.kind is BackingKind.FILE or self._device_takes_space
         # A hole must read as zeroes on both replicas; FUSE may turn it into a TRIM that is ignored.
         self._can_punch = self._can_punch and punching_zeroes(fd)
@@ -93,11 +99,11 @@ class Backing:
         self._can_zero = True
         self._sync_failed = False
         self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)
-        #: Where the last writes began, oldest first. The sampler takes them out.
+        #: The start offsets of recent writes, oldest first. `Sampler` consumes them.
         self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
         self._layers = layers_of(path)
         self._marker: TruncationMarker | None = None
-        #: (offset, length) of what the next sync reads back from the disk.
+        #: The ranges, as (offset, length), that the next sync reads back from the disk.
         self._to_read_back: deque[tuple[int, int]] = deque()
 
     @classmethod
@@ -122,7 +128,7 @@ class Backing:
 
     @classmethod
     def create(cls, path: str, name: str) -> Backing:
-        """Create an empty, locked file; raises FileExistsError, else as `open`."""
+        """Create and lock an empty file. Raises FileExistsError, and otherwise like `open`."""
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError:
@@ -138,7 +144,8 @@ class Backing:
             undo.callback(os.close, fd)
             if user := other_users.lock_against_vms(fd):
                 raise in_use(path, name, user)
-            # The descriptor stays open meanwhile: closing it would make udev probe the disk again.
+            # Keep the descriptor open while waiting: closing it would make udev probe the disk
+            # again.
             while not other_users.try_flock(fd, fcntl.LOCK_EX):
                 if time.monotonic() >= deadline_s:
                     raise in_use(path, name, "another process has locked it")
@@ -148,28 +155,29 @@ class Backing:
             return backing
 
     def limit_to(self, size_bytes: int) -> None:
-        """Use only the first `size_bytes`, and notice from now on if they are ever cut short."""
+        """Use only the first `size_bytes`, and start to watch for truncation below that size."""
         assert 0 < size_bytes <= self.size_bytes and self._marker is None
         self.size_bytes = size_bytes
         if self.kind is BackingKind.FILE:
             self._marker = TruncationMarker.place(self._fd, size_bytes)
 
     def fileno(self) -> int:
-        """The descriptor, for asking the system about the file."""
+        """Return the descriptor, for system calls that query the file."""
         return self._fd
 
     def close(self) -> None:
-        """Close the descriptor, and with it the lock. No thread may be inside another method."""
+        """Close the descriptor and release the lock. No thread may be inside another method."""
         if self._marker is not None:
             self._marker.close()
         self.lost.close()
         os.close(self._fd)
 
     def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
-        """Fill all buffers from `offset` on; raise OSError, also for a backing cut short."""
+        """Fill all buffers, starting at `offset`. Raises OSError, also after a truncation."""
         length = sum(map(len, buffers))
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
-        # Others may find in the cache what this reads, and reads ahead, before it returns.
+        # Check before reading too: other threads can see the pages that this read and its
+        # read-ahead bring into the cache before the call returns.
         self._refuse_old_data()
         if len(buffers) > BUFFERS_MAX or os.preadv(self._fd, buffers, offset) != length:
             self._read_in_pieces(buffers, offset)
@@ -186,14 +194,20 @@ class Backing:
                 offset += got
 
     def _refuse_old_data(self) -> None:
-        """To be called before the disk may be read, and after something was found that need not be
-        in the page cache."""
+        """Raise DataGone if a writeback error has occurred.
+
+        Call it before anything that may read the disk, and after any result that may have come from
+        the disk rather than from the page cache.
+        """
         if self.lost.look():
             self._refuse()
 
     def _refuse_to_fill_up(self, offset: int, length: int) -> None:
-        """To be called before this range is changed: the rest of its blocks may come from the disk,
-        and counts as cached from then on."""
+        """Raise DataGone if the range covers part of a block and a writeback error has occurred.
+
+        Call it before changing the range. The kernel may read the rest of a partial block from the
+        disk, and that stale data would then be served from the page cache.
+        """
         if self.lost.look_before_write(offset, length):
             self._refuse()
 
@@ -211,11 +225,11 @@ class Backing:
             raise DataGone(errno.EIO, f"{self.path} was cut short by another program")
 
     def was_truncated(self) -> bool:
-        """Whether a truncation has removed the marker; cheap enough for each batch of reads."""
+        """Return whether a truncation has removed the marker. Cheap enough for each read batch."""
         return self._marker is not None and not self._marker.is_intact()
 
     def refuse_if_disturbed(self) -> None:
-        """Raise DataGone if the backing was cut short, or the kernel lets another user write it."""
+        """Raise DataGone if the backing was truncated, or a loop device or swap can write to it."""
         self.refuse_if_cut_short()
         if user := other_users.kernel_user(self._layers, writers_only=True):
             raise DataGone(errno.EBUSY, f"{self.path} can be written past the replication: {user}")
@@ -224,9 +238,10 @@ class Backing:
         raise DataGone(errno.EIO, f"something could not be written to {self.path}")
 
     def preadv_cached(self, buffer: bytearray | memoryview, offset: int) -> bool:
-        """Fill the buffer if the page cache holds all of it; False, at once, if it does not.
+        """Fill the buffer from the page cache without blocking; return whether that succeeded.
 
-        Where this Python or this file has no RWF_NOWAIT, the answer is False.
+        Returns False if part of the range is not cached, or if this Python or this file does not
+        support RWF_NOWAIT.
         """
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
@@ -238,7 +253,8 @@ class Backing:
                 raise
             cached = False
         if not cached or self.lost.found:
-            # The system reads ahead from now on: before anybody finds that in the cache.
+            # A cache miss starts read-ahead. Check now, before another read finds those possibly
+            # stale pages in the cache.
             self._refuse_old_data()
         return cached
 
@@ -247,7 +263,7 @@ class Backing:
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         if offset % self.lost.block_bytes or length % self.lost.block_bytes:
-            self._refuse_old_data()  # as `_refuse_to_fill_up`, without two calls for every write
+            self._refuse_old_data()  # `_refuse_to_fill_up`, inlined to save two calls per write
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
         self.written_offsets.append(offset)
@@ -255,7 +271,7 @@ class Backing:
             self.pwritev([buffer], offset)
 
     def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
-        """Write all buffers one after the other from `offset` on; raise OSError."""
+        """Write the buffers consecutively, starting at `offset`. Raises OSError."""
         length = sum(map(len, buffers))
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         self._refuse_to_fill_up(offset, length)
@@ -264,8 +280,8 @@ class Backing:
         self.written_offsets.append(offset)
         if len(buffers) <= BUFFERS_MAX and os.pwritev(self._fd, buffers, offset) == length:
             return
-        # A short write: all of it again, piece by piece. The same bytes at the same place do no
-        # harm, and the pieces' own return values say how far each one came.
+        # After a short write, or with too many buffers, write everything buffer by buffer.
+        # Rewriting the same bytes is harmless, and each call's result shows how far it got.
         for buffer in buffers:
             rest = memoryview(buffer)
             while rest:
@@ -276,7 +292,7 @@ class Backing:
                 offset += done
 
     def sync(self) -> None:
-        """Return when every completed write is durable; after one failure it always fails."""
+        """Make all completed writes durable. After one failure, every later call fails too."""
         if self._sync_failed:
             raise OSError(errno.EIO, f"an earlier sync of {self.path} failed")
         ranges = []
@@ -285,7 +301,8 @@ class Backing:
                 ranges.append(self._to_read_back.popleft())
         try:
             os.fdatasync(self._fd)
-            # Another call on this descriptor may have been told of the failure in its place.
+            # The kernel reports a writeback error once per open file, and another call on this
+            # descriptor may have consumed it.
             self._refuse_old_data()
             self.refuse_if_cut_short()
             for offset, length in ranges:
@@ -299,7 +316,7 @@ class Backing:
         self._to_read_back.append((offset, length))
 
     def _read_from_disk(self, offset: int, length: int) -> None:
-        """Read a synced range past the page cache, which would hide a bad sector."""
+        """Read a synced range directly from the disk. The page cache would hide a bad sector."""
         start, end = offset - offset % mmap.PAGESIZE, offset + length
         try:
             fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
@@ -319,17 +336,18 @@ class Backing:
             os.close(fd)
 
     def forget_cached(self) -> None:
-        """Read from the disk, from now on, what an earlier process may have failed to write.
+        """Drop the backing's clean pages from the cache, so that later reads go to the disk.
 
-        The kernel counts such pages as clean: it shows them as if they were on the disk, and lets
-        every sync of a new descriptor succeed. What is still to be written stays in the cache.
+        If writeback failed under an earlier process, the kernel has marked the affected pages
+        clean. It serves them as if they were on the disk, and syncs on a new descriptor succeed.
+        Dirty pages stay in the cache.
         """
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def punch(self, offset: int, length: int) -> None:
-        """Make exactly this range read as zeroes and give back what space it can.
+        """Zero exactly this range, and deallocate as much of it as possible.
 
-        A backing that keeps its space gives nothing back: the next write there needs none.
+        If `keeps_space` is set, nothing is deallocated, so a later write there needs no free space.
         """
         assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
         start, end = self._aligned(offset, length)
@@ -344,7 +362,7 @@ class Backing:
         self.zero(offset, length)
 
     def zero(self, offset: int, length: int) -> None:
-        """Make exactly this range read as zeroes and keep its space reserved."""
+        """Zero exactly this range, and keep it allocated."""
         assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
         self._refuse_to_fill_up(offset, length)
         start, end = self._aligned(offset, length)
@@ -357,46 +375,56 @@ class Backing:
         self._write_zeroes(offset, offset + length)
 
     def _zero_range(self, start: int, end: int) -> bool:
-        """False if it has to be written. Raises OSError, for want of room before any change."""
+        """Zero a range with fallocate(2); return False if the caller must write the zeroes.
+
+        Raises OSError. A lack of free space is raised before any data has changed.
+        """
         reserved = self.kind is BackingKind.FILE and fallocate.reserve(self._fd, start, end - start)
         try:
             self._can_zero = fallocate.zero_range(self._fd, start, end - start)
         except OSError as error:
             if reserved and error.errno in NO_ROOM:
-                return False  # for its records only: the blocks are there
+                return False  # the blocks are allocated; only filesystem metadata lacked space
             raise
         return self._can_zero
 
     def _keep_what_is_there(self, start: int, end: int) -> None:
-        """To be called before the system zeroes a range: it drops what is cached of it first. An
-        error would leave what the disk had before the last writes, and so would a power loss,
-        although a sync that runs meanwhile has found nothing left to write."""
+        """Write out the range's dirty pages. Call it before fallocate(2) zeroes the range.
+
+        The kernel first drops the range from the page cache. An error or a power loss after that
+        would expose the data from before the latest writes, even though a concurrent sync found
+        nothing to write and succeeded.
+        """
         self.written_offsets.append(start)
         write_range_out(self._fd, start, end - start)
 
     def zeroes_fast(self) -> bool:
-        """Whether `punch` is known to be quicker than writing zeroes, without trying it on data."""
+        """Return whether `punch` is known to be faster than writing zeroes. Changes no data."""
         if self.kind is BackingKind.BLOCK or self.keeps_space or not self._can_punch:
             return False
         if not self._has_punched:
-            # Beyond the end there is nothing to lose; where holes cannot be made it says so.
+            # Probe past the end of the file, where no data can be lost. A filesystem without holes
+            # rejects the call there too.
             end = max(self.size_bytes, os.fstat(self._fd).st_size)
             self._can_punch = fallocate.punch_hole(self._fd, end, ZERO_BYTES)
             self._has_punched = True
         return self._can_punch
 
     def takes_space_back(self) -> bool:
-        """Whether `punch` frees anything. Elsewhere it may write zeroes for as long as that takes,
-        and fill up what is thinly provisioned."""
+        """Return whether `punch` frees space.
+
+        If it does not, `punch` may fall back to writing zeroes. That can take a long time and can
+        fill up thinly provisioned storage.
+        """
         if self.kind is BackingKind.BLOCK:
             return self._device_takes_space and self._can_punch
         try:
             return self.zeroes_fast()
         except OSError:
-            return True  # `punch` meets it again
+            return True  # `punch` will hit the same error and report it
 
     def prefetch(self, offset: int, length: int) -> None:
-        """Ask the system to read ahead, which it may refuse. Raises OSError as `preadv` does."""
+        """Ask the kernel to read ahead, which it may decline. Raises OSError like `preadv`."""
         self._refuse_old_data()
         with contextlib.suppress(OSError):
             os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_WILLNEED)
@@ -413,9 +441,9 @@ class Backing:
             start += count
 
     def reserve(self, offset: int, length: int) -> bool:
-        """Make sure that the range can be written without new blocks; what it reads stays.
+        """Allocate the range's blocks without changing its content.
 
-        False where the system cannot do that; raises OSError (`NO_ROOM`).
+        Returns False if the backing does not support that. Raises OSError (see `NO_ROOM`).
         """
         assert offset >= 0 and length > 0 and offset + length <= self.size_bytes
         return self.kind is BackingKind.FILE and fallocate.reserve(self._fd, offset, length)
@@ -423,13 +451,13 @@ class Backing:
     def next_data(self, offset: int) -> tuple[int, int] | None:
         """Return the first range (start, end) at or after `offset` that may hold data, or None.
 
-        Everything between `offset` and `start` is a hole and reads as zeroes. Where holes cannot
-        be told, all is data. Raises OSError.
+        Everything between `offset` and `start` is a hole and reads as zeroes. If holes cannot be
+        detected, everything counts as data. Raises OSError.
         """
         return self._look_for_data(next_data, offset)
 
     def next_data_now(self, offset: int) -> tuple[int, int] | None:
-        """As `next_data`, without waiting: what is in the page cache may pass for a hole."""
+        """Like `next_data`, but do not block. Data in the page cache may be reported as a hole."""
         return self._look_for_data(next_data_now, offset)
 
     def _look_for_data(self, look: LookForData, offset: int) -> tuple[int, int] | None:
@@ -439,17 +467,17 @@ class Backing:
         if found is None or found[0] > offset:
             self._refuse_old_data()
         if found is None or found[0] >= self.size_bytes:
-            return None  # a larger backing may hold data behind the volume
+            return None  # a larger backing may hold data past the end of the volume
         return found[0], min(found[1], self.size_bytes)
 
     def set_size(self, size_bytes: int) -> None:
-        """Give a file that is being created its size, all of it a hole, durably."""
+        """Set the size of a newly created file and sync it. The whole file is a hole."""
         os.ftruncate(self._fd, size_bytes)
         os.fsync(self._fd)
         self.size_bytes = size_bytes
 
     def write_tag(self, tag: str) -> None:
-        """Put the id into the file's extended attribute, durably, where there is such a thing."""
+        """Store the id durably in the file's extended attribute, if the backing supports one."""
         if self.kind is BackingKind.BLOCK:
             return
         try:
@@ -461,7 +489,7 @@ class Backing:
         os.fsync(self._fd)
 
     def stamp(self) -> Stamp:
-        """Return what this backing is recognised by."""
+        """Return the stamp that identifies this backing."""
         status = os.fstat(self._fd)
         if self.kind is BackingKind.BLOCK:
             serial = block_identity(status.st_rdev)
@@ -498,23 +526,23 @@ def _open_unused(path: str, name: str) -> int | str:
 
 
 def is_in_use(path: str, name: str) -> bool:
-    """Whether another process holds the backing: a look that reads nothing."""
+    """Return whether another process holds the backing, without reading any data."""
     try:
         Backing.open(path, name, wait=False).close()
     except OSError:
-        return False  # opening the volume says what is wrong with it
+        return False  # `open_store` will report the error
     except ReplError as error:
         return error.code == "BACKING_IN_USE"
     return False
 
 
 def write_out(path: str) -> None:
-    """Have the system write what it holds of a file or device that is about to be adopted.
+    """Start writeback of the dirty pages of a file or device that is about to be adopted.
 
-    That may take minutes, and adopting it has little left to wait for then. It reports no error:
-    asking for one here would take it from the sync that has to meet it.
+    This can take minutes. Doing it first leaves the adoption little to wait for. It does not check
+    for writeback errors, because that would consume an error that the later sync must see.
     """
-    with contextlib.suppress(OSError):  # adopting it says what is wrong with it
+    with contextlib.suppress(OSError):  # the adoption will report the error
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)

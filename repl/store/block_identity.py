@@ -1,7 +1,7 @@
-"""A block device's own identity, and whether it takes space back, as the kernel shows it in sysfs.
+"""A block device's persistent identity and discard support, read from sysfs.
 
-A device number names a place in this boot's list, not a disk; what survives a reboot and a change
-of order is the disk's serial or world-wide number, with the partition's number behind it.
+A device number depends on the probing order of this boot, so it does not identify a disk. The
+disk's serial number or WWN, followed by the partition number, survives reboots and reordering.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import re
 
 from repl.backing_layers import layers_of
 
-#: Files below a disk's sysfs folder that hold its identity, the best first.
+#: The files in a disk's sysfs directory that hold its identity, in order of preference.
 _IDENTITY_FILES = ("dm/uuid", "wwid", "device/wwid", "serial", "device/serial", "md/uuid")
 
 
 def block_identity(device: int, sysfs: str = "/sys/dev/block") -> str:
-    """Return the identity of the block device with this st_rdev; empty if it shows none."""
+    """Return the identity of the block device with this st_rdev, or "" if it has none."""
     disk, partition = _disk_of(device, sysfs)
     for file in _IDENTITY_FILES:
         text = _read(f"{disk}/{file}")
@@ -46,14 +46,14 @@ def attachment_of(path: str, sysfs: str = "/sys/dev/block") -> str:
 
 
 def takes_space_back(device: int, sysfs: str = "/sys/dev/block") -> bool:
-    """Whether zeroing a range can be a way to free it there; true if the kernel does not tell."""
+    """Return whether zeroing a range can free it on this device. True if sysfs does not say."""
     disk, _ = _disk_of(device, sysfs)
     limits = ("discard_max_bytes", "write_zeroes_max_bytes")
     return all(_read(f"{disk}/queue/{limit}") != "0" for limit in limits)
 
 
 def _disk_of(device: int, sysfs: str) -> tuple[str, str]:
-    """The folder of the whole disk, and the partition's number if the device is one."""
+    """Return the whole disk's sysfs directory, and the partition number or ""."""
     folder = os.path.realpath(f"{sysfs}/{os.major(device)}:{os.minor(device)}")
     partition = _read(f"{folder}/partition")
     return (os.path.dirname(folder) if partition else folder), partition

@@ -1,7 +1,7 @@
-"""What `replctl metadata dump` prints: a volume's metadata in words and in JSON.
+"""The output of `replctl metadata dump`: a volume's metadata as text and as JSON.
 
-It only reads, and takes no lock, so it works beside a running worker and on a volume that cannot be
-opened. A commit under way while it reads can look like damage; then it reads again.
+The dump only reads and takes no lock, so it works while a worker runs and on a volume that cannot
+be opened. A concurrent commit can look like damage, so the read is retried if damage is found.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from repl.store import metafile, refusals
 from repl.store.metadata import Loaded, Metadata
 from repl.store.record_json import to_json
 
-#: Runs of set blocks that are shown of each map.
+#: How many runs of set blocks are shown for each bitmap.
 RUNS_SHOWN = 8
-#: Times that the file is read again while it looks damaged.
+#: How many times the file is read at most while it looks damaged.
 READ_ATTEMPTS = 5
-#: The last second that four digits of a year can show.
+#: The last Unix time with a four-digit year.
 YEAR_9999_S = 253402300799
 
 
@@ -44,7 +44,7 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
 
 
 def dump_text(state_dir: str, name: str) -> str:
-    """Return the same for people, newest generation first; raises as `dump_json`."""
+    """Return the metadata as text, newest generation first. Raises like `dump_json`."""
     found = dump_json(state_dir, name)
     facts = found["facts"]
     lines = [f"volume {name}", f"file {found['path']}, serial {found['serial']}", ""]

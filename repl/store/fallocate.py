@@ -1,6 +1,6 @@
-"""The system call fallocate(2), which Python's os module reaches only in part.
+"""Wrappers for fallocate(2), whose modes Python's os module does not expose.
 
-Each function returns whether the filesystem or device could do it; False changed nothing.
+Each function returns False, with nothing changed, if the filesystem or device lacks support.
 """
 
 from __future__ import annotations
@@ -12,18 +12,19 @@ import os
 _KEEP_SIZE = 0x01
 _PUNCH_HOLE = 0x02
 _ZERO_RANGE = 0x10
-#: Errors that say "not here", as opposed to "it failed".
+#: Errors that mean "unsupported" rather than "failed".
 _NOT_HERE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.ENODEV})
 
 _libc = ctypes.CDLL(None, use_errno=True)
-#: Glibc on 32-bit machines has a 64-bit twin; elsewhere the plain name takes 64-bit offsets.
+#: On 32-bit machines, glibc needs `fallocate64` for 64-bit offsets. Elsewhere `fallocate` takes
+#: them.
 _fallocate = _libc.fallocate64 if hasattr(_libc, "fallocate64") else _libc.fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 _fallocate.restype = ctypes.c_int
 
 
 def punch_hole(fd: int, offset: int, length: int) -> bool:
-    """Give the range's space back; it reads as zeroes. Raises OSError."""
+    """Deallocate the range, so that it reads as zeroes. Raises OSError."""
     return _call(fd, _PUNCH_HOLE | _KEEP_SIZE, offset, length)
 
 
@@ -33,7 +34,7 @@ def zero_range(fd: int, offset: int, length: int) -> bool:
 
 
 def reserve(fd: int, offset: int, length: int) -> bool:
-    """Reserve space for the range without changing what it reads as. Raises OSError (ENOSPC)."""
+    """Allocate the range without changing its content. Raises OSError (ENOSPC)."""
     return _call(fd, _KEEP_SIZE, offset, length)
 
 

@@ -1,8 +1,10 @@
-"""The metadata file's layout and encodings, byte by byte (FORMAT.md says the same in prose).
+"""The layout and byte encodings of the metadata file. FORMAT.md describes them in prose.
 
-Pure: bytes in, records out and back. It knows where a thing lies and whether its bytes are whole;
-when a thing may be written, and what a damaged one means, is `metadata.py`. Every integer is
-little-endian, every checksum is CRC-32C over all bytes of the unit that follow the checksum field.
+This module does no I/O. It computes offsets, encodes and decodes records, and verifies checksums.
+`Metadata` decides the order of writes and how to handle damage.
+
+All integers are little-endian. Each checksum is the CRC-32C of all bytes of its unit that follow
+the checksum field.
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ from repl.store.stamp import Stamp
 FORMAT_VERSION = 2
 #: Version 1 is read too. Its records have no `samples`.
 FORMAT_VERSION_MIN = 1
-#: What one sample covers. It divides every extent size, so a piece lies under a single intent.
+#: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10
-#: What a disk writes as a whole or not at all; single-sector units rely on it.
+#: The unit that a disk writes atomically. The marker and the intent pages rely on that.
 SECTOR_BYTES = 512
-#: Dirty maps that the file has room for. The first release uses one.
+#: The number of dirty bitmaps that the file can hold. The first release uses one.
 PEER_SLOTS = 4
 
 MARKER_OFFSET = 0
@@ -35,7 +37,7 @@ SUPERBLOCKS_OFFSET = 64 << 10
 MAPS_OFFSET = SUPERBLOCKS_OFFSET + SUPERBLOCK_SLOTS * SUPERBLOCK_SLOT_BYTES
 REGION_ALIGNMENT_BYTES = 4096
 
-#: Map ids, as they stand in page headers and index `Body.epochs`.
+#: Bitmap ids, as stored in page headers and used to index `Body.epochs`.
 INTENTS_ID = 0
 REMAINING_ID = 1
 DIRTY_ID = 2
@@ -60,7 +62,7 @@ assert DIRTY_PAGE_BYTES + 64 == 4096 and INTENT_PAGE_BYTES + 64 == SECTOR_BYTES
 
 
 class OtherVersion(FormatError):
-    """A whole record of another format version; `version` is its number."""
+    """An intact record of an unsupported format version, given in `version`."""
 
     def __init__(self, version: int) -> None:
         super().__init__(f"format version {version}")
@@ -68,12 +70,12 @@ class OtherVersion(FormatError):
 
 
 class NotUnderstood(FormatError):
-    """A record that was written whole and that this program cannot take for a superblock."""
+    """A record with a valid checksum whose body is not a valid superblock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """The place of one map's pages."""
+    """The location of one bitmap's pages in the file."""
 
     offset: int
     page_count: int
@@ -82,13 +84,13 @@ class Region:
 
     @property
     def end(self) -> int:
-        """First byte after the region."""
+        """The offset of the first byte after the region."""
         return self.offset + self.page_count * self.page_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The numbers from which every offset follows; stored, and checked on load."""
+    """The parameters that determine every offset. They are stored, and checked on load."""
 
     size_bytes: int
     block_shift: int
@@ -102,7 +104,7 @@ class Layout:
         return cls(size_bytes, block_shift, extent_shift, PEER_SLOTS)
 
     def region(self, map_id: int) -> Region:
-        """Return where the pages of a map lie: intents, remaining, then one map per peer slot."""
+        """Return a bitmap's region. The order is intents, resync bitmap, then the peer slots."""
         assert 0 <= map_id < DIRTY_ID + self.peer_slots
         intents = Region(
             MAPS_OFFSET,
@@ -137,11 +139,12 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """What the backing's content is recognised by (`samples.py`)."""
+    """The checksums that identify the backing's content. `Sampler` maintains them."""
 
     #: Oldest first.
     pieces: tuple[Sample, ...] = ()
-    #: Taken at a clean close after the last write: the samples under intents are current too.
+    #: Whether the samples were taken at a clean close, after the last write. If so, those under
+    #: write intents are current too.
     sealed: bool = False
     #: Where a device without a serial number was attached (`block_identity.attachment_of`).
     attachment: str = ""
@@ -152,12 +155,12 @@ NO_SAMPLES = Samples()
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """What a superblock record says."""
+    """The content of a superblock record."""
 
     volume: str
     layout: Layout
     stamp: Stamp
-    #: By map id: pages of an older epoch read as zero.
+    #: The epoch of each bitmap, by bitmap id. Pages of an older epoch read as zero.
     epochs: tuple[int, ...]
     #: By peer slot: the peer's name, empty for a slot that was never used.
     slot_names: tuple[str, ...]
@@ -167,7 +170,7 @@ class Body:
 
 @dataclass(frozen=True, slots=True)
 class Superblock:
-    """One whole record out of a superblock slot."""
+    """One intact record from a superblock slot."""
 
     serial: int
     body: Body
@@ -180,10 +183,9 @@ def superblock_offset(slot: int) -> int:
 
 
 def encode_superblock(superblock: Superblock) -> bytes:
-    """Return the record in whole sectors; raise FormatError if it does not fit its slot.
+    """Encode the record, padded to whole sectors. Raises FormatError if it exceeds its slot.
 
-    The bytes are decoded again before they are given out: what could not be read back must not
-    replace a record that can.
+    The result is decoded again as a check: an unreadable record must never replace a readable one.
     """
     text = json.dumps(to_json(superblock.body), separators=(",", ":"))
     body = text.encode("ascii")
@@ -196,10 +198,10 @@ def encode_superblock(superblock: Superblock) -> bytes:
 
 
 def decode_superblock(raw: bytes) -> Superblock:
-    """Decode what a slot holds.
+    """Decode the content of a superblock slot.
 
-    Raises FormatError for a torn or damaged record, OtherVersion for a whole one of another format
-    version, NotUnderstood for a whole one with an impossible body.
+    Raises FormatError if the record is torn or damaged. If it is intact, raises OtherVersion for an
+    unsupported format version and NotUnderstood for an invalid body.
     """
     magic, crc, version, serial, length = _SUPERBLOCK.unpack_from(raw)
     if magic != _SUPERBLOCK_MAGIC:
@@ -239,7 +241,7 @@ def _check_body(body: Body) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """Whether the last close was complete, and at which serial the file was opened or closed."""
+    """The open/closed marker: whether the last close completed, and the serial at open or close."""
 
     closed: bool
     serial: int
@@ -260,33 +262,33 @@ def decode_marker(raw: bytes) -> Marker:
 
 @dataclass(frozen=True, slots=True)
 class PageKey:
-    """Which page: a map, and a page's number in it."""
+    """The address of a page: a bitmap id and the page number within that bitmap."""
 
     map_id: int
     page_no: int
 
 
 def encode_page(key: PageKey, epoch: int, node_id: int, bits: bytes) -> bytes:
-    """Return a page as it lies on disk."""
+    """Encode a page in its on-disk form."""
     assert len(bits) == (INTENT_PAGE_BYTES if key.map_id == INTENTS_ID else DIRTY_PAGE_BYTES)
     header = _PAGE.pack(_PAGE_MAGIC, 0, key.map_id, key.page_no, epoch, node_id)
     return _with_crc(header + bits)
 
 
 def encode_all_set(key: PageKey, epoch: int, node_id: int) -> bytes:
-    """Return the one sector that, as a page's first, makes every bit of the page read as set.
+    """Encode a sector that, written as a page's first, makes all bits of the page read as set.
 
-    Whatever the page's other sectors hold does not count, so the sector can be put over a damaged
-    page without a moment at which the page reads as anything else.
+    The page's other sectors are then ignored. Writing this sector over a damaged page is therefore
+    atomic: the page never reads as anything but all set.
     """
     header = _PAGE.pack(_ALL_SET_MAGIC, 0, key.map_id, key.page_no, epoch, node_id)
     return _with_crc(header + bytes(SECTOR_BYTES - PAGE_HEADER_BYTES))
 
 
 def decode_page(raw: bytes, key: PageKey, node_id: int) -> tuple[int, bytes]:
-    """Return (epoch, bits) of a page that was written; raise FormatError for a damaged one.
+    """Return (epoch, bits) of a written page. Raises FormatError if the page is damaged.
 
-    A page that was never written is all zero bytes and is the caller's to recognise.
+    A page that was never written is all zero bytes. The caller must check for that first.
     """
     magic, crc, map_id, page_no, epoch, owner = _PAGE.unpack_from(raw)
     all_set = magic == _ALL_SET_MAGIC

@@ -1,8 +1,8 @@
-"""A bounded pool of threads for the blocking calls of one worker's event loop.
+"""A fixed-size thread pool for the blocking calls of a worker's event loop.
 
-It costs one queue entry per call and one wake-up of the loop per batch of completions: no future,
-no task. It never runs a callback outside the loop's thread, and it forgets no call: `close` waits
-for all of them and hands over what is left.
+It creates no futures or tasks. Each call costs one queue entry, and each batch of completions one
+wake-up of the loop. Callbacks run only on the loop's thread. No call is lost: `close` waits for all
+of them and runs the outstanding callbacks.
 """
 
 from __future__ import annotations
@@ -15,19 +15,20 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
-#: `done(result, None)` after a success, `done(None, error)` else. The None is part of the type: a
-#: compiled callback checks its arguments, and one that declares no None would end the worker.
+#: A completion callback: `done(result, None)` on success, `done(None, error)` on failure. A
+#: callback must declare that the result may be None. Code compiled by mypyc checks argument types,
+#: and a mismatch would crash the worker.
 Done = Callable[[Result | None, Exception | None], None]
 
 _Call = tuple[Callable[..., Any], tuple[Any, ...], Done[Any]]
 
 
 class IoThreads:
-    """`threads` threads named `use`-0, `use`-1 ..., started at once."""
+    """A pool of `threads` threads, started immediately and named `use`-0, `use`-1 and so on."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, use: str, threads: int) -> None:
         assert threads > 0
-        #: Calls that were given and whose `done` was not called yet.
+        #: The number of submitted calls whose `done` has not been called yet.
         self.pending = 0
         self._loop = loop
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
@@ -53,9 +54,9 @@ class IoThreads:
         self._calls.put((call, args, done))
 
     def close(self) -> None:
-        """Wait until every call has ended, and deliver what was not delivered yet. Blocks.
+        """Block until every call has ended, then run the outstanding callbacks.
 
-        A `done` that runs in here cannot start another call.
+        A callback that runs from here must not submit another call.
         """
         if self._closed:
             return
@@ -75,8 +76,8 @@ class IoThreads:
             try:
                 result = call(*args)
             except Exception as failure:
-                # A barrier between threads, not an end: whatever it was goes to `done`, which
-                # runs where the program can act on it. Swallowed here, the call would never end.
+                # Pass every exception to `done`, which can act on it on the loop's thread. If it
+                # ended this thread instead, the call would never complete.
                 error = failure
             self._finished.append((done, result, error))
             with self._wake_lock:
@@ -89,13 +90,13 @@ class IoThreads:
         try:
             self._loop.call_soon_threadsafe(self._deliver)
         except RuntimeError:
-            # The loop was closed under us; `close` still delivers.
+            # If the loop is already closed, `close` runs the callbacks.
             if not self._loop.is_closed():
                 raise
 
     def _deliver(self) -> None:
         with self._wake_lock:
-            # Cleared before the queue is emptied: what ends later sends a wake-up of its own.
+            # Clear the flag before draining, so that a later completion sends its own wake-up.
             self._wake_sent = False
         finished = self._finished
         while finished:
@@ -104,7 +105,7 @@ class IoThreads:
             try:
                 done(result, error)
             except BaseException:
-                # `done` broke: that is loud, but the others must still hear of their calls.
+                # Propagate the callback's exception, but still deliver the other completions.
                 if finished and not self._closed:
                     self._loop.call_soon(self._deliver)
                 raise

@@ -1,9 +1,11 @@
-"""The metadata file of one volume: loading it after any crash, and commits that no crash can split.
+"""A volume's metadata file: loading after any crash, and crash-safe commits.
 
-Owns the order of writes and syncs (FORMAT.md says why each is safe), epochs, serials and peer
-slots. It never decides what a commit holds: the core does. `prepare` only computes, `carry_out`
-blocks; one commit at a time is on its way. After a failed write or sync nothing is ever written
-again: what the disk holds is unknown until the next load.
+This module owns the order of writes and syncs, the epochs, the serials and the peer slots.
+FORMAT.md explains why each step is safe. The core decides what a commit contains.
+
+`Metadata.prepare` only computes, and `Metadata.carry_out` blocks. At most one commit is in
+progress. After a failed write or sync nothing more is written, because the state of the disk is
+unknown until the next load.
 """
 
 from __future__ import annotations
@@ -47,21 +49,21 @@ from repl.store.superblock_choice import Choice, choose_superblock
 
 #: Adjacent pages are written together up to this many bytes.
 WRITE_BYTES_MAX = 1 << 20
-#: The number of the one commit that opening a store may make; the core's begin at 0 or above.
+#: The number of the one commit that opening a store may make. The core's numbers are 0 or above.
 OPENING_COMMIT = -1
 
 
 class MetadataFile(Protocol):
-    """What the metadata needs of its file; a simulator gives its own disk."""
+    """The file operations that `Metadata` needs. The simulator supplies its own implementation."""
 
     def pread(self, offset: int, length: int) -> bytes:
-        """Return exactly `length` bytes; what was never written is zeroes."""
+        """Return exactly `length` bytes. Ranges that were never written read as zeroes."""
 
     def pwrite(self, offset: int, data: bytes) -> None:
         """Write all of `data`; durable only after the next `sync`."""
 
     def sync(self) -> None:
-        """Return when everything written is durable; raise OSError if that is not certain."""
+        """Make all writes durable. Raises OSError if that cannot be guaranteed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,24 +77,25 @@ class PageWrite:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A commit as it will be written: everything that `carry_out` needs, and nothing shared."""
+    """A commit ready to be written. It has all that `carry_out` needs and no shared state."""
 
     number: int
     #: Serial and bytes of the superblock record, if the commit has one.
     serial: int
     record: bytes
-    #: Whether the record is the last of a clean close.
+    #: Whether this is the final record of a clean close.
     clean: bool
-    #: Damaged pages to be marked as all set before anything else, with their maps' old epochs.
+    #: Damaged pages to mark as all set first, each with its bitmap's epoch before this commit.
     repairs: tuple[tuple[PageKey, int], ...]
-    #: Pages to be durable before the record, and after it.
+    #: `early` pages must be durable before the record is written. `late` pages are written after
+    #: it.
     early: tuple[PageWrite, ...]
     late: tuple[PageWrite, ...]
 
 
 @dataclass(slots=True)
 class _State:
-    """What is known about the file, as of the last `prepare`."""
+    """The in-memory view of the file, as of the last `prepare`."""
 
     body: Body
     serial: int
@@ -102,7 +105,7 @@ class _State:
 
 
 class Metadata:
-    """An open metadata file. Made by `create` or `load`."""
+    """An open metadata file. Use `create` or `load` to get one."""
 
     def __init__(
         self,
@@ -124,10 +127,10 @@ class Metadata:
 
     @classmethod
     def create(cls, file: MetadataFile, name: str, facts: Facts, stamp: Stamp) -> Metadata:
-        """Write the first record for a volume into an empty file, and return when it is durable.
+        """Write a volume's first record into an empty file, and make it durable.
 
-        Every byte of the file must read as zero. A crash before the return may leave a file that
-        does not load; whoever creates one gives it its name only afterwards.
+        The whole file must read as zeroes. A crash during the call may leave a file that does not
+        load, so the caller must give the file its final name only afterwards.
         """
         slot_names = _with_slots(("",) * PEER_SLOTS, (peer.name for peer in facts.peers))
         epochs = (1,) * MAP_COUNT
@@ -144,11 +147,11 @@ class Metadata:
 
     @classmethod
     def load(cls, file: MetadataFile, name: str, path: str = "") -> Loaded:
-        """Read the file back after a close or a crash; writes nothing.
+        """Load the file after a close or a crash, without writing to it.
 
-        It syncs first: what a crashed process left in the cache would otherwise be read, believed,
-        and lost in a later loss of power. Raises Refused (METADATA_CORRUPT, METADATA_FORMAT,
-        METADATA_MISMATCH), whose advice names `path`, and OSError.
+        It syncs first. Otherwise it could trust unsynced writes of a crashed process, which a later
+        power loss would undo. Raises OSError, or Refused (METADATA_CORRUPT, METADATA_FORMAT,
+        METADATA_MISMATCH). `path` is used in the error's advice.
         """
         file.sync()
         choice = _choose(file, name, path)
@@ -179,12 +182,12 @@ class Metadata:
 
     @property
     def stamp(self) -> Stamp:
-        """What is remembered of the backing."""
+        """The recorded identity of the backing."""
         return self._state.body.stamp
 
     @property
     def facts(self) -> Facts:
-        """The facts of the newest superblock record, as of the last `prepare`."""
+        """The volume record (`Facts`) in the newest superblock, as of the last `prepare`."""
         return self._state.body.facts
 
     @property
@@ -194,7 +197,7 @@ class Metadata:
 
     @property
     def epochs(self) -> tuple[int, ...]:
-        """The epochs by map id, as of the last `prepare`."""
+        """The epochs by bitmap id, as of the last `prepare`."""
         return self._state.body.epochs
 
     @property
@@ -203,16 +206,18 @@ class Metadata:
         return self._state.serial
 
     def set_stamp(self, stamp: Stamp) -> None:
-        """Remember the backing by this stamp from the next superblock record on."""
+        """Set the backing's stamp. It is stored with the next superblock record."""
         self._state.body = replace(self._state.body, stamp=stamp)
 
     def prepare(self, commit: Commit, samples: Samples | None = None) -> Prepared:
-        """Turn a commit into what will be written. Call it in the order of the commits' numbers.
+        """Compute the writes for a commit. Call it in the order of the commit numbers.
 
-        Emptied maps get a new epoch; their pages in this very commit are written under it, before
-        the superblock. A peer without a slot gets one, as an emptied map, and thereby a superblock
-        record even if the commit brings no facts. So do changed `samples`. Raises ReplError, with
-        nothing changed, when the record does not fit.
+        An emptied bitmap gets a new epoch. Its pages in this commit are written with the new epoch,
+        before the superblock. A peer without a slot is given one, which counts as emptying that
+        bitmap.
+
+        A superblock record is written if the commit has a volume record (`facts`), empties a bitmap
+        or changes `samples`. If the record does not fit, raises ReplError and changes nothing.
         """
         state = self._state
         assert commit.number > state.number, (commit.number, state.number)
@@ -258,9 +263,10 @@ class Metadata:
         )
 
     def carry_out(self, prepared: Prepared) -> None:
-        """Make a prepared commit durable; blocks. Raises OSError, after which nothing works.
+        """Write a prepared commit and block until it is durable.
 
-        One at a time and in order. The steps are FORMAT.md's "How a commit is written".
+        Call it for one commit at a time, in order. The steps are in FORMAT.md, "How a commit is
+        written". Raises OSError, after which every later call fails too.
         """
         if not self._usable:
             raise OSError(errno.EIO, "an earlier metadata write failed; no other follows")
@@ -269,7 +275,7 @@ class Metadata:
         self._repair(prepared)
         reopen = bool(prepared.record) and self._marker_closed
         if reopen:
-            # The serial before this record's: both slots still hold it.
+            # Use the previous serial, which both slots still hold.
             marker = encode_marker(Marker(False, prepared.serial - 1))
             self._file.pwrite(MARKER_OFFSET, marker)
             self._marker_closed = False
@@ -290,11 +296,12 @@ class Metadata:
         self._usable = True
 
     def _repair(self, prepared: Prepared) -> None:
-        """Make damage found at the load lasting, so that a torn rewrite cannot undo it.
+        """Invalidate the pages and the slot that `load` found damaged, before they are rewritten.
 
-        Sectors of a torn write and of a later torn write can together be a whole, older unit again.
-        For a page that would be fewer bits than it was read as, for the superblock the record of a
-        commit that a crash undid. Replacing the first sector, alone, rules both out.
+        If the rewrite were torn too, the sectors of both torn writes could combine into an intact
+        older version. A page would then have fewer bits set than it was loaded with. A slot would
+        hold the record of a commit that a crash had undone. Overwriting only the first sector is
+        atomic and prevents both.
         """
         layout, node_id = self._state.body.layout, self._state.body.facts.node_id
         for key, epoch in prepared.repairs:
@@ -333,11 +340,11 @@ class Metadata:
 
 @dataclass(slots=True)
 class Loaded:
-    """What a metadata file held."""
+    """The result of loading a metadata file."""
 
     facts: Facts
     maps: Maps
-    #: Sentences about damage that was found and how it was read; empty when all is whole.
+    #: Messages that describe any damage found and how it was handled. Empty if there was none.
     reports: list[str]
     metadata: Metadata
 
@@ -356,7 +363,10 @@ def _choose(file: MetadataFile, name: str, path: str) -> Choice:
 
 
 def _encode_record(superblock: Superblock) -> bytes:
-    """Encode; a record that is too long loses the permits of older generations (mere words)."""
+    """Encode the record. If it is too long, drop the permit texts of older generations.
+
+    Those texts are only informational. Raises ReplError if the record still does not fit.
+    """
     try:
         return encode_superblock(superblock)
     except FormatError:
@@ -377,7 +387,7 @@ def _peers_of(commit: Commit, facts: Facts) -> list[str]:
 
 
 def _with_slots(slot_names: tuple[str, ...], peers: Iterable[str]) -> tuple[str, ...]:
-    """Return the slot table with a slot for each of the peers; the caller knows that they fit."""
+    """Return the slot table with a slot for each peer. The caller must ensure that they fit."""
     names = list(slot_names)
     for peer in peers:
         assert peer, "a dirty map belongs to a named peer"

@@ -1,8 +1,8 @@
-"""The file STATE_DIR/volumes/NAME.meta on a real filesystem: locked, made atomically, retired.
+"""The file STATE_DIR/volumes/NAME.meta: locking, atomic creation and retirement.
 
-Owns the file's descriptor, its name and the exclusive lock on it; what stands in the file is
-`metadata.py`. A file gets its name only when it is complete and durable, and no file is ever
-deleted or overwritten by another: a discarded one is renamed.
+This module owns the file's descriptor, name and exclusive lock. `Metadata` owns its content. A new
+file gets its final name only when it is complete and durable. This module never deletes or replaces
+a metadata file; it renames a discarded one.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from collections.abc import Callable
 from repl.store import fallocate
 from repl.store.refusals import in_use, open_failure
 
-#: Space is reserved ahead for a metadata file's used part up to this size, so that a full
-#: filesystem is noticed when the volume is made and not when a peer is lost.
+#: The used part of a metadata file is preallocated if it is at most this large. A full filesystem
+#: is then noticed when the volume is created, rather than when a peer is lost.
 RESERVE_BYTES_MAX = 256 << 20
 
 
 def volumes_dir(state_dir: str) -> str:
-    """Return the folder of all metadata files."""
+    """Return the directory that holds all metadata files."""
     return os.path.join(state_dir, "volumes")
 
 
@@ -33,7 +33,7 @@ def metadata_path(state_dir: str, name: str) -> str:
 
 
 class DiskMetadataFile:
-    """A `metadata.MetadataFile` over a descriptor."""
+    """A `MetadataFile` backed by a file descriptor."""
 
     def __init__(self, path: str, fd: int, *, read_only: bool = False) -> None:
         self.path = path
@@ -42,7 +42,7 @@ class DiskMetadataFile:
         self._sync_failed = False
 
     def pread(self, offset: int, length: int) -> bytes:
-        """Return exactly `length` bytes; a file that ends before is an OSError."""
+        """Return exactly `length` bytes. Raises OSError if the file is too short."""
         parts = []
         while length:
             part = os.pread(self._fd, length, offset)
@@ -61,7 +61,7 @@ class DiskMetadataFile:
             done += os.pwrite(self._fd, data[done:], offset + done)
 
     def sync(self) -> None:
-        """Make everything written durable; after one failure it always fails."""
+        """Make all writes durable. After one failure, every later call fails too."""
         if self._read_only:
             return
         if self._sync_failed:
@@ -73,7 +73,7 @@ class DiskMetadataFile:
             raise
 
     def close(self) -> None:
-        """Close the descriptor, and with it the lock."""
+        """Close the descriptor and release the lock."""
         os.close(self._fd)
 
     def retire(self) -> str:
@@ -88,11 +88,11 @@ class DiskMetadataFile:
 
 
 def open_locked(path: str, name: str) -> DiskMetadataFile | None:
-    """Open and lock the metadata file of a volume; None if there is none.
+    """Open and lock a volume's metadata file. Return None if it does not exist.
 
-    What a failed write of an earlier process may have left in the cache, unlike on the disk, is
-    dropped, so that what is read is what a power cut would leave. Raises Refused (BACKING_IN_USE)
-    and what `open_failure` makes of an OSError.
+    The file is synced and dropped from the page cache, where a failed write of an earlier process
+    may have left data that is not on the disk. Reads then return what a power loss would leave.
+    Raises Refused (BACKING_IN_USE), or the error that `open_failure` builds from an OSError.
     """
     while True:
         try:
@@ -105,9 +105,9 @@ def open_locked(path: str, name: str) -> DiskMetadataFile | None:
             undo.callback(os.close, fd)
             _lock(fd, path, name)
             if not _is_named(fd, path):
-                continue  # It was renamed between the opening and the locking.
+                continue  # It was renamed between open and lock.
             os.fdatasync(fd)
-            # Its name as well: whoever gave it may have been killed before that was durable.
+            # Sync the name too: the process that created it may have been killed before doing so.
             sync_dir(os.path.dirname(path))
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
             undo.pop_all()
@@ -115,7 +115,7 @@ def open_locked(path: str, name: str) -> DiskMetadataFile | None:
 
 
 def open_for_reading(path: str) -> DiskMetadataFile:
-    """Open without a lock, to look only; raises OSError."""
+    """Open the file read-only, without a lock. Raises OSError."""
     return DiskMetadataFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC), read_only=True)
 
 
@@ -126,10 +126,11 @@ def create_locked(
     reserved_bytes: int,
     fill: Callable[[DiskMetadataFile], None],
 ) -> DiskMetadataFile:
-    """Make the metadata file, filled and durable before it gets its name, and keep it locked.
+    """Create the metadata file under a temporary name, fill and sync it, then rename it.
 
-    The temporary file is locked before it is touched, and the lock goes along with the rename, so
-    of two processes that start at once one is refused. Raises Refused (BACKING_IN_USE), OSError.
+    The temporary file is locked before it is changed, and stays locked across the rename and the
+    return. If two processes start at once, one is therefore refused. Raises Refused
+    (BACKING_IN_USE) or OSError.
     """
     temporary = f"{path}.new"
     while True:
@@ -161,14 +162,14 @@ def create_locked(
 
 
 def make_volumes_dir(state_dir: str) -> None:
-    """Make the folder of all metadata files, durably, if it is not there; raises OSError."""
+    """Create the directory for metadata files durably, unless it exists. Raises OSError."""
     os.makedirs(volumes_dir(state_dir), mode=0o700, exist_ok=True)
-    # Even if it was there: whoever made it may have been killed before this.
+    # Sync even if it existed: the process that created it may have been killed before its sync.
     sync_dir(state_dir)
 
 
 def sync_dir(folder: str) -> None:
-    """Make the names in a folder durable; raises OSError."""
+    """Make a directory's entries durable. Raises OSError."""
     fd = os.open(folder or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

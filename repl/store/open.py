@@ -1,13 +1,16 @@
-"""Opening a volume's store: which combinations of metadata and backing may be used, made, or not.
+"""Opening, creating and adopting a volume's store: its metadata file and its backing.
 
-Owns the rules (FORMAT.md) about what is there and what is missing. The one that matters most: a
-backing is made only for a volume that has no metadata or whose making was interrupted, because an
-empty file in the place of a filesystem that is not mounted looks like a good copy. Nothing here is
-retried and nothing is overwritten; every refusal says what to run.
+This module decides what happens when either one is missing or the two do not match (see FORMAT.md).
+The main rule: a backing is created only if the volume has no metadata, or if its creation was
+interrupted. Otherwise an empty file on the mount point of an unmounted filesystem would pass for a
+valid replica. Nothing is retried or overwritten, and every refusal names the command to run.
 
-A new volume is made in this order, so that a crash at any point is finished by the next opening
-without a person: metadata that says `creating` and names the tag the file will carry; the file,
-tagged while it is still empty, then given its size; the metadata with the finished stamp.
+A new volume is created in three steps. After a crash at any point, the next open completes them
+without an operator:
+
+1. Write metadata whose stamp has `creating` set and names the tag that the file will carry.
+2. Create the file, tag it while it is empty, then set its size.
+3. Write the metadata with the final stamp.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class Store:
     maps: Maps
     metadata: Metadata
     backing: Backing
-    #: Sentences about damage found in the metadata.
+    #: Messages about damage found in the metadata.
     reports: list[str]
     #: Risks that the operator should know of, as (event code, sentence).
     warnings: list[tuple[str, str]]
@@ -58,14 +61,17 @@ class Store:
         self.metadata.carry_out(self.metadata.prepare(commit, samples))
 
     def close(self) -> None:
-        """Close both files; no thread may be using them. A clean close is a commit before this."""
+        """Close both files. No thread may be using them.
+
+        This writes nothing. For a clean close, the caller must make the final commit first.
+        """
         self.backing.close()
         self._file.close()
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """What an opening was asked for."""
+    """The arguments of `open_store` or `adopt_store`."""
 
     state_dir: str
     name: str
@@ -87,9 +93,9 @@ def open_store(
     peer_names: tuple[str, ...],
     random_id: RandomId,
 ) -> Store:
-    """Open the volume, or make it if neither its metadata nor its backing exists.
+    """Open the volume, or create it if neither its metadata nor its backing exists.
 
-    `random_id` gives random numbers from 1 to 2**63-1. Raises Refused, PermissionRefused and
+    `random_id` must return random numbers from 1 to 2**63-1. Raises Refused, PermissionRefused and
     ReplError with the codes BACKING_*, METADATA_* and PERMISSION.
     """
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
@@ -99,7 +105,8 @@ def open_store(
         file = metafile.open_locked(request.metadata_path, name)
         if file is None:
             if os.path.lexists(backing_path):
-                # What cannot be adopted is not offered for adoption.
+                # Report an unusable path first, so that the error never suggests an adoption that
+                # would fail.
                 _check_path(request)
                 with contextlib.closing(Backing.open(backing_path, name)) as backing:
                     raise _unknown(request, backing)
@@ -120,13 +127,16 @@ def adopt_store(
     *,
     discard: bool,
 ) -> Store:
-    """Carry out `volume adopt`: give an existing backing new metadata, and open it.
+    """Give an existing backing new metadata and open it, for `replctl volume adopt`.
 
-    With `discard` the copy becomes fresh and will be overwritten; metadata that exists is renamed
-    to NAME.meta.retired-<n>, and a backing that is absent (a new filesystem in the old one's place)
-    is made. Without it the volume must have no metadata, or hold no generation yet; the caller
-    makes the first generation. The volume must not be open. Raises as `open_store`, and
-    ADOPT_NOT_NEEDED.
+    With `discard`, the replica becomes fresh (it has no generation) and a resync will overwrite it.
+    Existing metadata is renamed to NAME.meta.retired-<n>. A missing backing is created, as is
+    needed after its filesystem was replaced.
+
+    Without `discard`, the volume must have no metadata or no generation yet. The caller creates the
+    first generation.
+
+    The volume must not be open. Raises like `open_store`, and Refused (ADOPT_NOT_NEEDED).
     """
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
     _check_peer_count(name, request.peer_names)
@@ -148,7 +158,8 @@ def adopt_store(
         else:
             stamp = _adopt_backing(request)
         if file is not None:
-            # Closed only at the end: the old lock keeps others out until the new file is there.
+            # Keep the old file open until the end: its lock keeps other processes out until the new
+            # file exists.
             file.retire()
         file = _create_metadata(request, stamp, known_zeroes=False)
         with contextlib.ExitStack() as undo_new:
@@ -166,7 +177,7 @@ def adopt_store(
 
 
 def _creating_stamp(request: _Request) -> Stamp:
-    """Return the promise of a file that does not exist yet; refuse where it cannot be made."""
+    """Return the stamp for a file that is about to be created. Raises if it cannot be created."""
     _check_path(request)
     folder = os.path.dirname(request.backing_path) or "."
     if not os.access(folder, os.W_OK | os.X_OK):
@@ -193,7 +204,7 @@ def _missing(request: _Request) -> ReplError:
 
 
 def _adopt_backing(request: _Request) -> Stamp:
-    """Check and tag a backing that is there, and return its stamp."""
+    """Check and tag an existing backing, and return its stamp."""
     _check_path(request)
     backing = Backing.open(request.backing_path, request.name)
     try:
@@ -235,7 +246,7 @@ def _fill(file: metafile.DiskMetadataFile, name: str, facts: Facts, stamp: Stamp
 def _open_with(
     request: _Request, file: metafile.DiskMetadataFile, undo: contextlib.ExitStack
 ) -> Store:
-    """Load the metadata and open the backing that belongs to it; `undo` closes what is opened."""
+    """Load the metadata and open the matching backing. Registers its cleanup with `undo`."""
     name, path = request.name, request.backing_path
     try:
         loaded = Metadata.load(file, name, file.path)
@@ -262,7 +273,8 @@ def _open_with(
         reason = difference(recorded, found)
         if reason:
             raise refusals.foreign_backing(name, path, file.path, reason)
-        # A reboot may have renumbered the device, a restore the inode; the tag said it is the one.
+        # The identity matched. Refresh the stamp, because a reboot may have changed the device
+        # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request)
     sampler = _check_content(request, loaded, backing, found, warnings)
@@ -291,7 +303,10 @@ def _check_content(
     found: Stamp,
     warnings: list[tuple[str, str]],
 ) -> Sampler:
-    """Refuse a backing that fails its samples (FORMAT.md, "Samples"); return its sampler."""
+    """Check the backing against its samples and return its sampler. Raises Refused on a mismatch.
+
+    The rules are in FORMAT.md, "Samples".
+    """
     path, facts, stored = request.backing_path, loaded.facts, loaded.metadata.samples
     identified = bool(found.tag or found.serial)
     anonymous_device = found.kind is BackingKind.BLOCK and not identified
@@ -303,7 +318,7 @@ def _check_content(
     if result.changed:
         mostly_equal = result.recognised and result.equal > len(result.changed)
         if facts.everything_suspect and (identified or mostly_equal):
-            # The right disk, with the damage that the pending full comparison repairs.
+            # This is the right disk, and the pending full comparison will repair the differences.
             sampler.forget()
         else:
             reason = (
@@ -331,10 +346,10 @@ def _check_content(
 
 
 def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.ExitStack) -> Backing:
-    """Make the promised file, or go on where a crash interrupted its making.
+    """Create the backing file that the stamp describes, or resume an interrupted creation.
 
-    A file that is there is ours if it carries the promised tag, or if it is still empty: then
-    nothing can be lost with it. Any other one is unknown.
+    An existing file is accepted if it carries the stamp's tag, or if it is empty and so holds
+    nothing to lose. Any other file is refused as unknown.
     """
     name, path = request.name, request.backing_path
     tag = metadata.stamp.tag
@@ -352,7 +367,8 @@ def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.Exi
     try:
         backing.set_size(request.size_bytes)
     except OSError as error:
-        # The file is ours and holds nothing; without it and its metadata the size can be corrected.
+        # The file is ours and holds no data. Remove it and its metadata, so that the operator can
+        # configure another size.
         os.unlink(path)
         os.unlink(request.metadata_path)
         raise refusals.cannot_make(name, path, request.size_bytes, error) from error
@@ -380,7 +396,7 @@ def _check_peer_count(name: str, peer_names: tuple[str, ...]) -> None:
 
 @contextlib.contextmanager
 def _explained(request: _Request) -> Iterator[None]:
-    """Give an OSError that no rule above foresaw its three lines."""
+    """Convert any unhandled OSError into a ReplError with a cause and a next step."""
     try:
         yield
     except OSError as error:

@@ -1,8 +1,9 @@
-"""Who else uses a backing, and the locks that keep others out.
+"""Detection of other users of a backing, and the locks that keep them out.
 
-The kernel protects a block device that is opened with O_EXCL from mounts, swap, LVM and md. It
-does not protect a file, and it lets a loop device or a plain open(2) reach either. Each function
-that looks for a user returns one clause that names it, or an empty string.
+Opening a block device with O_EXCL protects it from mounts, swap, LVM and md. A regular file has no
+such protection, and a loop device or a plain open(2) can reach either kind of backing.
+
+Each function that looks for a user returns a clause for an error message, or "" if it finds none.
 """
 
 from __future__ import annotations
@@ -51,10 +52,13 @@ def kernel_user(layers: list[Layer], *, writers_only: bool = False) -> str:
 
 
 def _may_be_one_of(path: str, own: set[str]) -> bool:
-    """Whether `path` is worth a stat(2), which can hang on an unrelated filesystem."""
+    """Return whether `path` may refer to one of the paths in `own`.
+
+    This filter avoids stat(2) on unrelated paths, where it could hang.
+    """
     if path in own or path.startswith("/dev/"):
         return True
-    # Through a bind mount it has the same name; through a hard link it can have any.
+    # A bind mount keeps the base name. A hard link can have any name.
     alias = os.path.basename(path) in map(os.path.basename, own)
     with contextlib.suppress(OSError):
         alias = alias or any(os.stat(each).st_nlink > 1 for each in own)
@@ -62,7 +66,11 @@ def _may_be_one_of(path: str, own: set[str]) -> bool:
 
 
 def _is_on_fuse(path: str) -> bool:
-    """An attached volume's loop device lies on FUSE, and may be waiting for this very process."""
+    """Return whether `path` is on a FUSE mount.
+
+    An attached volume's loop device is backed by a FUSE file, and a stat(2) on that file may wait
+    for this very process.
+    """
     for line in read_attribute("/proc/self/mountinfo").split("\n"):
         mount, _, filesystem = line.partition(" - ")
         if filesystem.startswith("fuse"):
@@ -73,7 +81,7 @@ def _is_on_fuse(path: str) -> bool:
 
 
 def writing_process(path: str) -> str:
-    """Find a process that has the backing open for writing. Call it before opening it so."""
+    """Find a process that has the backing open for writing. Call it before opening the backing."""
     if stat.S_ISREG(os.stat(path).st_mode):
         if not _has_writer(path):
             return ""
@@ -82,7 +90,10 @@ def writing_process(path: str) -> str:
 
 
 def _has_writer(path: str) -> bool:
-    """The kernel denies a read lease while any process, in any namespace, can write the file."""
+    """Return whether any process, in any namespace, has the file open for writing.
+
+    The kernel denies a read lease in that case. Returns False where leases cannot show it.
+    """
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if file_system_magic(fd) in _EXACT_LEASES:
@@ -100,7 +111,7 @@ def _process_with(path: str) -> str:
     target = os.path.realpath(path)
     for process in glob.glob("/proc/[0-9]*"):
         for link in glob.glob(f"{process}/fd/*"):
-            with contextlib.suppress(OSError):  # closed meanwhile, or another user's
+            with contextlib.suppress(OSError):  # closed meanwhile, or owned by another user
                 # The mode of the link shows how the file was opened.
                 if os.readlink(link) == target and os.lstat(link).st_mode & stat.S_IWUSR:
                     program = read_attribute(f"{process}/comm")
@@ -143,7 +154,7 @@ def _unescape(path: str) -> str:
 
 
 def lock_against_vms(fd: int) -> str:
-    """Keep QEMU from writing to the backing while `fd` is open; find a holder of a record lock."""
+    """Lock QEMU out of the backing while `fd` is open, and report any other record lock on it."""
     try:
         for byte in (_QEMU_NO_WRITE_BYTE, _QEMU_NO_RESIZE_BYTE):
             fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
@@ -155,7 +166,7 @@ def lock_against_vms(fd: int) -> str:
 
 
 def try_flock(fd: int, mode: int) -> bool:
-    """Take flock(2) in this mode if that needs no wait; return whether it was taken."""
+    """Try to take flock(2) in this mode without blocking; return whether that succeeded."""
     try:
         fcntl.flock(fd, mode | fcntl.LOCK_NB)
     except BlockingIOError:

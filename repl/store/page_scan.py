@@ -1,9 +1,10 @@
-"""Reading one map's pages back after a close or a crash: which bits count, which pages are damaged.
+"""Loading one bitmap's pages after a close or a crash, and detecting damaged pages.
 
-A page that was never written reads as zero, so does one of an older epoch than the superblock's. A
-damaged page reads as all ones, and so does one of a newer epoch: its commit began to empty the map
-and did not get as far as the superblock, so what the page said before is lost, and only a superset
-is safe.
+A page reads as zero if it was never written, or if its epoch is older than the superblock's.
+
+A page reads as all ones if it is damaged, or if its epoch is newer. A newer epoch means that a
+commit began to empty the bitmap and was interrupted before it wrote the superblock. The page's
+previous bits are lost, so only a superset of them is safe.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ SCAN_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class PageScan:
-    """What the scan of one map found beside its bits."""
+    """The damage found while scanning one bitmap."""
 
-    #: Pages that read as all ones because of what they hold; to be repaired.
+    #: The numbers of the pages that were read as all ones and need repair.
     damaged: set[int] = field(default_factory=set)
-    #: How many pages were damaged in which way.
+    #: The number of damaged pages for each kind of damage.
     problems: Counter[str] = field(default_factory=Counter)
 
 
@@ -43,7 +44,7 @@ def scan_pages(
     node_id: int,
     bitmap: BlockMap | None,
 ) -> PageScan:
-    """Load the bits of a map's pages into `bitmap`; None for a peer slot that was never used."""
+    """Load a bitmap's pages into `bitmap`, which is None for a peer slot that was never used."""
     scan = PageScan()
     for start in range(region.offset, region.end, SCAN_BYTES):
         chunk = pread(start, min(SCAN_BYTES, region.end - start))

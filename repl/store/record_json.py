@@ -1,8 +1,8 @@
-"""Durable records as JSON objects, driven by the types of their dataclass fields.
+"""Conversion of stored records to and from JSON, driven by their dataclass field types.
 
-A record becomes an object whose keys are the field names, an enum its value, a tuple a list. The
-way back is strict: exactly those keys, exactly those types, so that a record of another shape is
-a `FormatError` with the place in it and never a KeyError or a half-filled record. Pure.
+A record becomes an object keyed by field name, an enum becomes its value, and a tuple a list.
+Decoding requires exactly those keys and types. Any other shape raises a `FormatError` that names
+the field, never a KeyError, and never yields a partly filled record. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Record = TypeVar("Record")
 
 
 class FormatError(ValueError):
-    """Bytes that are not what the format says; the message is one clause for people."""
+    """Data that violates the metadata format. The message is one clause, shown to the operator."""
 
 
 def to_json(value: Any) -> Any:
@@ -40,7 +40,7 @@ def to_json(value: Any) -> Any:
 
 
 def from_json(kind: type[Record], value: Any, where: str) -> Record:
-    """Build the record of this type; raise FormatError that names the place of a wrong part."""
+    """Build a record of type `kind`. Raises FormatError, which names the invalid field."""
     record: Record = _decode(kind, value, where)
     return record
 

@@ -1,7 +1,7 @@
-"""The sentences with which the store refuses: what, why, and the exact next command.
+"""The store's errors: what failed, why, and the exact command to run next.
 
-One function for each reason, so that a reason is worded once. Nothing is decided here.
-A command stands after two spaces, and three spaces separate it from the next alternative.
+Each cause has one function, so that it is worded in one place. The callers decide when to raise. In
+the advice, two spaces precede a command, and three spaces separate it from the next alternative.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from repl.store.stamp import BackingKind
 
 
 def in_use(path: str, name: str, user: str = "") -> Refused:
-    """Something else uses the file or device; `user` is a clause that names it, where known."""
+    """Build the error for a file or device that is in use. `user` names the user, if known."""
     user = user or "another process holds it, perhaps an earlier repld that has not ended yet"
     return Refused(
         f"Volume {name} cannot be opened: {path} is in use.",
@@ -32,7 +32,7 @@ def _sentence(clause: str) -> str:
 
 
 def open_failure(path: str, name: str, error: OSError) -> ReplError:
-    """Return the failure for an OSError of opening or making a file of the volume."""
+    """Build the error for an OSError from opening or creating one of the volume's files."""
     if error.errno == errno.EBUSY:
         return in_use(path, name)
     what = f"Volume {name} cannot be opened: {path}: {error.strerror or error}."
@@ -58,7 +58,7 @@ def _with_folder(path: str) -> str:
 
 
 def not_a_backing(path: str, name: str) -> ReplError:
-    """The path names a folder, a socket or the like."""
+    """Build the error for a path that is neither a regular file nor a block device."""
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         "It is neither a regular file nor a block device.",
@@ -68,7 +68,7 @@ def not_a_backing(path: str, name: str) -> ReplError:
 
 
 def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
-    """No backing can be opened or created at this path."""
+    """Build the error for a path at which no backing can be opened or created."""
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         _sentence(problem.cause),
@@ -87,14 +87,14 @@ def _move_away(path: str) -> str:
 
 
 def _keep_replica(name: str, metadata_path: str) -> str:
-    """The command that keeps a replica whose metadata does not fit it or cannot be read."""
+    """Return the command that keeps a replica whose metadata is mismatched or unreadable."""
     return f"{_move_away(metadata_path)} && replctl volume adopt {name}"
 
 
 def unknown_backing(
     name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
 ) -> Refused:
-    """A backing that was not made here, and no metadata that knows it."""
+    """Build the error for an existing backing that no metadata describes."""
     why = "It exists already, and the volume has no metadata that says what it holds."
     advice = (
         f"If another node has every write, overwrite this backing:  {_discard(name)}   "
@@ -108,7 +108,10 @@ def unknown_backing(
 
 
 def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refused:
-    """Metadata without its backing. `problem` is why no file could be created there either."""
+    """Build the error for metadata whose backing is missing.
+
+    `problem`, if given, is the reason why no file could be created at that path either.
+    """
     cause = _sentence(problem.cause) if problem else "Perhaps a filesystem is not mounted."
     replaced = "put a new one in its place first" if problem else "create a new backing"
     return Refused(
@@ -121,7 +124,7 @@ def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refuse
 
 
 def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Refused:
-    """The backing is another one than the metadata was made for."""
+    """Build the error for a backing that is not the one described by the metadata."""
     return Refused(
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
@@ -143,7 +146,7 @@ def _replace_small(name: str, path: str, kind: BackingKind) -> str:
 def shrunk_backing(
     name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
 ) -> Refused:
-    """The backing held the volume and is too small for it now."""
+    """Build the error for a backing that has become smaller than its volume."""
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "It was cut short or replaced. Making it longer does not bring the data back.",
@@ -156,7 +159,7 @@ def shrunk_backing(
 def small_backing(
     name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
 ) -> Refused:
-    """A backing that is to be adopted is smaller than the volume."""
+    """Build the error for a backing that is too small to be adopted."""
     keep = f"To keep its data, enlarge it, or set volumes.{name}.size to at most {found_bytes}."
     if kind is BackingKind.FILE:
         grow = f"truncate --size={size_bytes} {quote(path)}"
@@ -170,7 +173,7 @@ def small_backing(
 
 
 def size_changed(name: str, recorded_bytes: int, size_bytes: int) -> Refused:
-    """The configuration gives another size than the volume was made with."""
+    """Build the error for a configured size that differs from the recorded size."""
     return Refused(
         f"Volume {name} was made with {recorded_bytes} bytes; the configuration says {size_bytes}.",
         "The size of a volume that exists cannot be changed.",
@@ -180,7 +183,7 @@ def size_changed(name: str, recorded_bytes: int, size_bytes: int) -> Refused:
 
 
 def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refused:
-    """The metadata file has no room for another peer's dirty map."""
+    """Build the error for more peers than the metadata file has dirty bitmaps."""
     return Refused(
         f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
         f"It remembers what each of these lacks: {', '.join(peer_names)}.",
@@ -191,7 +194,7 @@ def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refuse
 
 
 def cannot_make(name: str, path: str, size_bytes: int, error: OSError) -> ReplError:
-    """The filesystem refuses a file of the volume's size."""
+    """Build the error for a filesystem that refuses a file of the volume's size."""
     return ReplError(
         f"The backing {path} of volume {name} cannot be made with {size_bytes} bytes.",
         f"The filesystem refused: {error.strerror or error}. Nothing was left behind.",
@@ -201,7 +204,7 @@ def cannot_make(name: str, path: str, size_bytes: int, error: OSError) -> ReplEr
 
 
 def adopt_not_needed(name: str) -> Refused:
-    """The volume knows its copy already."""
+    """Build the error for adopting a replica that already has a generation."""
     return Refused(
         f"Volume {name} needs no adoption.",
         "Its metadata exists and already says what its copy holds.",
@@ -212,7 +215,7 @@ def adopt_not_needed(name: str) -> Refused:
 
 
 def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
-    """The metadata is damaged beyond what a crash can do."""
+    """Build the error for metadata damage that no crash can explain."""
     return Refused(
         f"The metadata of volume {name} cannot be trusted.",
         _sentence(clause),
@@ -223,7 +226,7 @@ def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
 
 
 def other_format(name: str, found_version: int, version: int) -> Refused:
-    """The metadata was written by a program with another format."""
+    """Build the error for metadata of an unsupported format version."""
     return Refused(
         f"The metadata of volume {name} has format version {found_version}.",
         f"This program reads format versions 1 to {version}.",
@@ -233,7 +236,7 @@ def other_format(name: str, found_version: int, version: int) -> Refused:
 
 
 def other_volume(name: str, recorded_name: str) -> Refused:
-    """The metadata file was made for another volume."""
+    """Build the error for a metadata file that belongs to another volume."""
     return Refused(
         f"The metadata of volume {name} cannot be used.",
         f"It was written for volume {recorded_name}.",
@@ -244,7 +247,7 @@ def other_volume(name: str, recorded_name: str) -> Refused:
 
 
 def no_room(name: str, generations: int, clause: str) -> ReplError:
-    """The superblock record outgrew its slot."""
+    """Build the error for a superblock record that is too large for its slot."""
     return ReplError(
         f"The metadata of volume {name} has no room for its history.",
         f"It would take {clause}. {generations} generations are kept because a peer that is away "

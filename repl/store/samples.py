@@ -1,10 +1,10 @@
-"""Checksums of a few pieces of the backing, by which its content is recognised at the next start.
+"""Checksums of a few pieces of the backing, used to verify its content at the next start.
 
 A tag or a serial number does not show that a backing was restored from an older image, and many
-virtual disks have no serial number. FORMAT.md, "Samples", has the rules and why no crash can make
-the right disk fail them.
+virtual disks have no serial number. FORMAT.md, "Samples", gives the rules and explains why a crash
+cannot make the right disk fail the check.
 
-Invariant: a stored sample outside the stored write intents equals the durable content of its
+Invariant: a stored sample outside the stored write intents matches the durable content of its
 piece. A sample under an intent may be out of date, unless the record is `sealed`.
 """
 
@@ -26,36 +26,37 @@ from repl.store.format import PIECE_BYTES, Sample, Samples
 #: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
 #: volume is sampled too.
 HEADER_OFFSETS = (0, PIECE_BYTES, 1 << 20)
-#: Pieces spread over a backing that has neither a tag nor a serial number.
+#: The number of evenly spaced pieces sampled on a backing without a tag or a serial number.
 SPREAD_PIECES = 64
-#: Recently written pieces that are sampled. As many again are kept because they are not zeroes.
+#: The number of most recently written pieces that are sampled. Up to as many older samples are kept
+#: too, if their pieces are not all zeroes.
 RECENT_PIECES = 8
-#: Written pieces that wait for their intent to be cleared; the oldest are forgotten.
+#: The most written pieces that may wait for their intent to clear. The oldest are dropped first.
 PENDING_PIECES_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """How a backing compares with the stored samples. Unreadable pieces are not counted."""
+    """The result of comparing a backing with its samples. Unreadable pieces are not counted."""
 
     #: Offsets of the pieces that differ although no write can have changed them.
     changed: tuple[int, ...]
     equal: int
-    #: Whether a piece that is not all zeroes is equal: evidence that this is the right disk.
+    #: Whether a piece that is not all zeroes matched, which shows that this is the right disk.
     recognised: bool
 
 
 class Sampler:
-    """Keeps the samples of one backing true across commits. Use it from one thread at a time."""
+    """The samples of one backing, kept valid across commits. Use it from one thread at a time."""
 
     def __init__(
         self, backing: Backing, stored: Samples, facts: Facts, intents: BlockMap, *, spread: bool
     ) -> None:
-        """`facts` and `intents` are as stored; `spread` is for a backing without an identity."""
+        """Start from the stored state. Set `spread` for a backing with no tag or serial number."""
         self._backing = backing
         self._stored = stored
         self._facts = facts
-        #: The intents as they are on disk; the core's own bitmap is ahead of that.
+        #: The write intents as stored on disk. The core's bitmap runs ahead of this copy.
         self._intents = intents.copy()
         self._spread = spread
         self._fixed = _fixed_offsets(backing.size_bytes, spread=spread)
@@ -84,7 +85,7 @@ class Sampler:
     def samples_for(self, commit: Commit, *, idle: bool) -> Samples:
         """Return the samples to store with this commit. May read and sync the backing.
 
-        `idle` promises that no write is in flight or waiting. A clean close is sealed only then.
+        Pass `idle` only if no write is in flight or waiting. A clean close is sealed only then.
         """
         before, self._facts = self._facts, commit.facts or self._facts
         self._note_writes()
@@ -100,12 +101,13 @@ class Sampler:
                 -RECENT_PIECES:
             ]
         if adopted:
-            # The operator has declared the present content to be the data, and it is synced.
+            # The operator has adopted the current content, and it is already synced.
             due += (*self._fixed, *self._checksums)
         if not self._started:
             self._started = True
             missing = [offset for offset in self._fixed if offset not in self._checksums]
-            # No intent covers an image that was copied into place, and it may not be durable yet.
+            # An image that was copied into place has no write intents and may not be durable yet,
+            # so sync it before sampling.
             if missing and (before.known_zeroes or not before.fresh or self._flush()):
                 due += missing
         self._take(offset for offset in due if seal or not self._is_marked(offset))
@@ -126,7 +128,7 @@ class Sampler:
             del self._pending[next(iter(self._pending))]
 
     def _apply_intents(self, commit: Commit) -> BlockMap | None:
-        """Follow the commit's intents. If it clears any, return the bitmap as it was before."""
+        """Apply the commit's write intents. If it clears any, return the previous bitmap."""
         intents = self._intents
         pages = [page for page in commit.pages if page.map is MapName.INTENTS]
         emptied = (MapName.INTENTS, "") in commit.emptied
@@ -146,13 +148,13 @@ class Sampler:
         return previous
 
     def _take(self, offsets: Iterable[int]) -> None:
-        """Sample these pieces anew, and drop the oldest samples beyond the limit."""
+        """Resample these pieces, and drop the oldest samples beyond the limit."""
         taken = dict.fromkeys(offsets)
         if not taken:
             return
         for offset in taken:
             if offset in self._pending:
-                self._checksums.pop(offset, None)  # moves it to the newest place
+                self._checksums.pop(offset, None)  # reinserted below as the newest
             if (checksum := self._read(offset)) is None:
                 self._checksums.pop(offset, None)
             else:
@@ -169,9 +171,10 @@ class Sampler:
             del self._checksums[offset]
 
     def _take_early_evidence(self) -> None:
-        """While all samples are zeroes, sample one piece that is still being written.
+        """If all samples are zeroes, sample one piece that is still being written.
 
-        It lies under an intent, so it can never refuse a disk, but it can recognise one.
+        The piece is under a write intent, so a mismatch never causes a refusal. A match still
+        identifies the disk.
         """
         if all(self._is_blank(*item) for item in self._checksums.items()):
             offset = next(reversed(self._pending))
@@ -182,7 +185,10 @@ class Sampler:
                 self._stored = replace(self._stored, pieces=pieces)
 
     def _flush(self) -> bool:
-        """Sync the backing. After a failure the engine's next sync fails too, and reports it."""
+        """Sync the backing and return whether that succeeded.
+
+        A failure needs no report here: the next sync by `Engine` fails too, and reports it.
+        """
         with contextlib.suppress(OSError):
             self._backing.sync()
             return True

@@ -1,4 +1,4 @@
-"""How much room a sparse backing has left to grow into. Asks the filesystem, changes nothing."""
+"""The free space that a sparse backing file can grow into. This module only queries."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from typing import Any
 from repl.store.backing import Backing
 from repl.store.stamp import BackingKind
 
-#: Less free space than this part of the volume is low, if the backing may still need more.
+#: Space is low if less than this fraction of the volume's size is free, and the backing could need
+#: more than is free.
 LOW_PART = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """All in bytes. `needed_bytes` is what the backing does not occupy yet."""
+    """Space figures in bytes. `needed_bytes` is the part of the backing not yet allocated."""
 
     free_bytes: int
     needed_bytes: int
@@ -23,11 +24,11 @@ class Space:
 
     @property
     def low(self) -> bool:
-        """Whether the backing may soon find no room."""
+        """Whether the backing may soon run out of space."""
         return self.free_bytes < min(self.needed_bytes, int(self.size_bytes * LOW_PART))
 
     def to_json(self) -> dict[str, Any]:
-        """Return what status shows."""
+        """Return the `space` object of the volume's status."""
         return {
             "free_bytes": self.free_bytes,
             "needed_bytes": self.needed_bytes,
@@ -36,9 +37,9 @@ class Space:
 
 
 def space_of(backing: Backing) -> Space | None:
-    """Return the room under a backing file; None for a device, which has all it will ever need.
+    """Return the space figures for a backing file.
 
-    Where the system does not say, None too.
+    Returns None for a block device, which does not grow, and if the filesystem cannot be queried.
     """
     if backing.kind is not BackingKind.FILE:
         return None

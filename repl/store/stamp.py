@@ -1,8 +1,8 @@
-"""How a backing is recognised again: what is remembered of it, and when two sightings are one.
+"""The stamp, which records a backing's identity, and the comparison of two stamps.
 
-Owns the record and the comparison, both pure. Reading a stamp off a real backing is `backing.py`.
-The comparison has to survive a reboot, which may renumber devices, and has to notice a file that
-was deleted and made anew, which may get the same inode number.
+This module does no I/O; `Backing.stamp` reads the stamp of a real backing. The comparison must
+tolerate a reboot, which may renumber devices. It must also detect a file that was deleted and
+recreated, which may get the same inode number.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 
 class BackingKind(enum.Enum):
-    """What a backing is."""
+    """The type of a backing: regular file or block device."""
 
     FILE = "file"
     BLOCK = "block"
@@ -20,27 +20,27 @@ class BackingKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """What is remembered of a backing. An unknown field is 0 or empty."""
+    """The identity of a backing. An unknown field is 0 or empty."""
 
     kind: BackingKind
     size_bytes: int
-    #: st_dev of a file, st_rdev of a block device; for people only, since a reboot changes it.
+    #: st_dev of a file, st_rdev of a block device. Never compared, since a reboot may change it.
     device: int = 0
     inode: int = 0
     #: Whether the backing could carry an extended attribute when the stamp was taken.
     taggable: bool = False
     #: Random id in an extended attribute of the file, hexadecimal.
     tag: str = ""
-    #: A block device's own identity (a serial or world-wide number with the partition).
+    #: A block device's persistent identity: its serial number or WWN, and the partition number.
     serial: str = ""
-    #: The file is being created under this tag and holds no data yet; see `open.py`.
+    #: Whether the file is still being created with this tag and holds no data. See `open_store`.
     creating: bool = False
 
 
 def difference(recorded: Stamp, found: Stamp) -> str:
-    """Say in one clause why `found` is not the backing that was recorded; empty if it is.
+    """Return a clause that says why `found` is not the recorded backing, or "" if it is.
 
-    Sizes are the caller's to compare, because another size is another error.
+    The caller must compare the sizes, because a size mismatch has its own error code.
     """
     if recorded.kind is not found.kind:
         return f"the metadata was made for a {_noun(recorded)}, this is a {_noun(found)}"

@@ -1,9 +1,9 @@
-"""Which superblock slot is the truth, or why none can be trusted. Pure.
+"""The choice between the two superblock slots when the metadata is loaded. No I/O.
 
-The marker (one sector, written whole or not at all) says whether the last close was complete. After
-a complete close both slots hold the same record, so anything else is damage. Otherwise a crash may
-have torn the slot that was being written, and the other one, which no write touched meanwhile,
-holds the last state that anybody was told of.
+The marker, one sector that is written atomically, says whether the last close completed. If it did,
+both slots must hold the same record, and anything else is damage. If it did not, a crash may have
+torn the slot that was being written. The other slot was not touched, and holds the last state that
+was reported as durable.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from repl.store.record_json import FormatError
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The slot to trust, its record, what the marker says, and what people should hear of."""
+    """The chosen slot and its record, the marker's state, and messages about any damage."""
 
     slot: int
     superblock: Superblock
-    #: Whether the other slot holds no whole record.
+    #: Whether the other slot holds no intact record.
     other_torn: bool
     #: Whether the marker must be written as open before the next slot is overwritten.
     marker_closed: bool
@@ -35,11 +35,11 @@ class Choice:
 
 
 def choose_superblock(marker_raw: bytes, slots_raw: tuple[bytes, bytes]) -> Choice:
-    """Choose between the two slots' raw bytes.
+    """Choose the slot to load, given the raw bytes of the marker and of both slots.
 
-    Raises FormatError when no record can be trusted. A whole record of another format version, or
-    one that is not understood, was not torn by a crash: an older record beside it must not win, so
-    it raises too (OtherVersion, NotUnderstood).
+    Raises FormatError if no record can be trusted. Raises OtherVersion or NotUnderstood if either
+    slot holds an intact record that this program cannot read. No crash tore such a record, so
+    falling back to an older one in the other slot would be wrong.
     """
     slots, problems = _decode_slots(slots_raw)
     try:

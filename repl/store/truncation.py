@@ -1,8 +1,8 @@
-"""Notice that another program truncated a file, even if the file has its size again.
+"""Detection of a file's truncation by another program, even if its size was restored since.
 
-A truncation unmaps the pages behind the new end from every process, private copies included.
-Writes and punched holes leave private copies alone. So a marker in a private copy of the file's
-last page survives everything except a truncation, such as that of `cp other.img backing.img`.
+A truncation unmaps the pages past the new end from every process, private copies included. Writes
+and punched holes leave private copies alone. So a marker in a private copy of the file's last page
+survives everything except a truncation, such as that of `cp other.img backing.img`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ import secrets
 
 
 class TruncationMarker:
-    """The marker for one open file. Made by `place`."""
+    """The marker for one open file. Use `place` to get one."""
 
     def __init__(self, page: mmap.mmap, memory_fd: int) -> None:
         self._page = page
-        # Through /proc/self/mem a missing page is an error; a direct access would be a SIGBUS.
+        # Access the page through /proc/self/mem, where a missing page gives an error. A direct
+        # access would raise SIGBUS.
         self._memory_fd = memory_fd
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(page))
         self._marker = secrets.token_bytes(16)
@@ -42,13 +43,13 @@ class TruncationMarker:
         return None
 
     def is_intact(self) -> bool:
-        """Whether the file was never truncated below the marked page. For any thread."""
+        """Return whether the file was never truncated below the marked page. Thread-safe."""
         try:
             return os.pread(self._memory_fd, len(self._marker), self._address) == self._marker
         except OSError:
             return False
 
     def close(self) -> None:
-        """Remove the marker. The mapping keeps the file's locks until then."""
+        """Remove the marker. Until then, the mapping keeps the file's locks held."""
         os.close(self._memory_fd)
         self._page.close()
