@@ -1,8 +1,8 @@
-"""Carrying out a peer's frames on the backing, in their order: writes, zeroes, digest comparisons.
+"""Applying a peer's frames to the backing, in order: writes, zeroing and digest comparisons.
 
-All of it happens inside turns, straight into the page cache, so that one cumulative acknowledgement
-at a turn's end covers it. Nothing behind a frame that failed or found no room is applied. Decides
-nothing.
+All of it runs inside turns and writes straight to the page cache, so one cumulative acknowledgement
+at the end of a turn covers it. If a frame fails or finds no free space, no later frame is applied.
+The core makes all replication decisions.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _WRITES: Final = (Type.WRITE, Type.RESYNC_WRITE)
 
 
 class Core(Protocol):
-    """What the applier asks and tells the volume."""
+    """The part of `Volume` that `Applier` uses."""
 
     @property
     def maps(self) -> Maps: ...
@@ -39,10 +39,11 @@ class Core(Protocol):
 
 
 class Applier:
-    """Applies `ApplyJob`s strictly in their order; a disk error goes to `failed` and ends all.
+    """An executor of `ApplyJob`s, in strict order.
 
-    What does not fit into `slice_s` of a turn is gone on with in the next ones, `in_next_turn`;
-    without a slice everything is applied at once.
+    A disk error is passed to `failed` and discards all queued jobs. After `slice_s` seconds in one
+    turn, the remaining jobs are deferred through `in_next_turn`. If `slice_s` is 0, all jobs are
+    applied at once.
     """
 
     def __init__(
@@ -61,48 +62,51 @@ class Applier:
         self._scheduled = False
         self._block_bytes = 1 << volume.maps.remaining.block_shift
         self._jobs: list[ApplyJob] = []
-        #: How many of them, the first ones, the sync that was asked for has to cover.
+        #: How many jobs at the front of `_jobs` the requested sync must cover.
         self._before_sync = 0
-        #: The range for which there was no room; probed until there is.
+        #: The (offset, length) of the frame that found no free space. `probe` retries it.
         self._wanted: tuple[int, int] | None = None
         self._told_unreadable = False
-        #: What a comparison could not read. Writes to it are read back; None while there is none.
+        #: The blocks that a comparison could not read, or None if there were none. Writes to them
+        #: are read back at the next sync.
         self._unreadable: BlockMap | None = None
 
     @property
     def busy(self) -> bool:
-        """Whether frames wait for a next turn; their payloads are still needed."""
+        """Whether frames are waiting for a later turn. If so, their payloads are still needed."""
         return bool(self._jobs)
 
     @property
     def sync_waits(self) -> bool:
-        """Whether frames that the sync has to cover are not applied yet."""
+        """Whether the requested sync is still waiting for frames to be applied."""
         return self._before_sync > 0
 
     @property
     def starved(self) -> bool:
-        """Whether the last frame found no room."""
+        """Whether the last frame found no free space."""
         return self._wanted is not None
 
     def apply(self, jobs: list[ApplyJob]) -> None:
-        """Carry out a turn's jobs in order, behind those that wait already."""
+        """Apply a turn's jobs in order, after those that are already queued."""
         self._jobs += jobs
         if not self._scheduled:
             self._work()
 
     def sync_asked(self) -> None:
-        """The core asks for a sync: it covers all that was given until now. It does not wait for
-        what comes later, as under load there always is something."""
+        """Record that the core has requested a sync, which must cover all jobs queued so far.
+
+        The sync does not wait for later jobs, because under load the queue is never empty.
+        """
         self._before_sync = len(self._jobs)
 
     def discard(self, peer: str) -> None:
-        """The connection ended: what was not applied of it never will be."""
+        """Drop the unapplied jobs of a peer whose connection has ended."""
         self._before_sync = sum(job[0] != peer for job in self._jobs[: self._before_sync])
         self._jobs = [job for job in self._jobs if job[0] != peer]
         self._told_unreadable = False
 
     def probe(self) -> None:
-        """Look whether there is room for what found none; tell the core if so."""
+        """Try to allocate the range that found no free space, and notify the core on success."""
         assert self._wanted is not None
         try:
             self._backing.reserve(*self._wanted)
@@ -145,14 +149,14 @@ class Applier:
             self._in_next_turn(self._continue)
 
     def _apply_run(self, jobs: list[ApplyJob], index: int) -> int:
-        """Apply one job, or several adjacent writes at once; return the index behind them."""
+        """Apply one job, or several adjacent writes at once. Return the index of the next job."""
         peer, kind, seq, offset, length, flags, payload = jobs[index]
         volume = self._volume
         if kind in _WRITES:
             end = offset + length
             last = index + 1
             if last == len(jobs) or jobs[last][3] != end:
-                # Nothing is adjacent, as in nearly every random load.
+                # Fast path: no adjacent write follows, as is usual under random I/O.
                 self._backing.pwrite(payload, offset)  # type: ignore[arg-type]
                 volume.applied(peer, seq)
                 return last
@@ -180,14 +184,14 @@ class Applier:
         return index + 1
 
     def _read_back(self, applied: list[ApplyJob], unreadable: BlockMap) -> None:
-        """Let the next sync prove that the disk can read what these jobs have repaired."""
+        """Make the next sync verify that the blocks repaired by these jobs are readable."""
         for _peer, kind, _seq, offset, length, _flags, _payload in applied:
             if kind != Type.DIGEST and unreadable.any_in(offset, length):
                 self._backing.read_back_at_sync(offset, length)
                 unreadable.clear(offset, length)
 
     def _compare(self, offset: int, length: int, digests: object) -> bytes:
-        """Return one bit per block: set where this copy's digest is not the source's."""
+        """Return one bit per block, set where the local digest differs from the source's."""
         buffer = bytearray(length)
         mine = digests_of(buffer, self._block_bytes) if self._read(buffer, offset) else b""
         theirs = bytes(digests)  # type: ignore[call-overload]
@@ -201,11 +205,14 @@ class Applier:
         return number.to_bytes((blocks + 7) >> 3, "little")
 
     def _read(self, buffer: bytearray, offset: int) -> bool:
-        """Fill the buffer; False where an inconsistent copy cannot be read. Raises OSError.
+        """Fill the buffer. Return False for a read error (EIO) on an inconsistent replica.
 
-        Writing is what mends a bad sector, or a page whose writing failed: a copy that failed at
-        it again would never come back. A disk that loses the new write, or cannot read it back,
-        fails the sync before the join.
+        The caller then reports the range as different, so the resync rewrites it. Only a write
+        repairs a bad sector or a page whose writeback failed. If the read error failed the replica
+        again, it could never rejoin. If the disk loses the new write or cannot read it back, the
+        sync before the join fails.
+
+        Raises OSError for all other errors, including `DataGone`.
         """
         try:
             self._backing.preadv([buffer], offset)

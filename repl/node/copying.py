@@ -1,7 +1,7 @@
-"""Reading chunks for a resync: from the page cache inside the turn, else in a thread.
+"""Reading resync chunks on the source: within the turn if cached, otherwise in a thread.
 
-A cold disk never delays a turn. Owns the bytes of a chunk from its reading to its sending. Whether
-a chunk is still to be sent when it was read is the core's decision.
+A turn never waits for the disk. `Copier` owns a chunk's buffer from the read until the send. After
+the read, the core decides whether the chunk should still be sent.
 """
 
 from __future__ import annotations
@@ -18,24 +18,29 @@ from repl.node.applying import digests_of
 from repl.store.backing import Backing
 from repl.store.iothreads import IoThreads
 
-#: What the buffers of chunks that are not sent yet take at most; beyond that, threads read.
+#: The total size of the pooled buffers for unsent chunks. When they are all in use, chunks are read
+#: in threads.
 POOL_BYTES_MAX: Final = 256 << 20
 SPARE_BYTES_MAX: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """What a thread found: a hole up to `hole_end`, or (0) bytes or their digests."""
+    """The result of reading a chunk in a thread.
+
+    If `hole_end` is not 0, the chunk is in a hole that ends there. Otherwise either `buffer` or
+    `digests` is set.
+    """
 
     hole_end: int
     buffer: bytearray | None = None
     digests: bytes | None = None
-    #: The range of the file, as (start, end), that has data here.
+    #: The file's data range (start, end) that was found at this chunk.
     data: tuple[int, int] = (0, 0)
 
 
 class Core(Protocol):
-    """What the copier asks and tells the volume."""
+    """The part of `Volume` that `Copier` uses."""
 
     @property
     def maps(self) -> Maps: ...
@@ -43,7 +48,7 @@ class Core(Protocol):
 
 
 class Copier:
-    """Reads `CopyJob`s and reports them to the core."""
+    """An executor of `CopyJob`s, which reads chunks and reports them to the core."""
 
     def __init__(
         self,
@@ -59,21 +64,24 @@ class Copier:
         self._failed = failed
         self._in_turn = in_turn
         self._block_bytes = 1 << volume.maps.remaining.block_shift
-        #: What was read in this turn, and who owns it if that is not its reader.
+        #: The chunks read in this turn, by number: (data, its pool buffer or None if not pooled).
         self._ready: dict[object, tuple[bytearray | memoryview, Chunk | None]] = {}
         self._pool = ChunkPool(ByteBudget(POOL_BYTES_MAX), POOL_BYTES_MAX, SPARE_BYTES_MAX)
-        #: Where a thread found data last, as (start, end).
+        #: The last data range (start, end) that a thread found.
         self._data = (0, 0)
 
     def read(self, jobs: list[CopyJob]) -> None:
-        """Read what is cached and start to read the rest, which comes back in later turns."""
+        """Read cached chunks now, and the others in threads that report in later turns."""
         for job in jobs:
             if not self._read_now(*job):
                 self._start(*job)
 
     def turn_ended(self) -> None:
-        """Let go of what was read: it is sent, or never will be (a write made it stale, or the
-        connection ended)."""
+        """Release the chunks read in this turn.
+
+        Each has either been sent or never will be, because a write made it stale or the connection
+        ended.
+        """
         if self._ready:
             for _data, owner in self._ready.values():
                 if owner is not None:
@@ -81,11 +89,14 @@ class Copier:
             self._ready.clear()
 
     def forget_holes(self) -> None:
-        """Where there was data there may be holes by now."""
+        """Forget the cached data range, because it may contain holes by now."""
         self._data = (0, 0)
 
     def _read_now(self, number: int, offset: int, length: int, digest: bool, peer: str) -> bool:
-        """Whether the chunk could be read without waiting for anything, or failed at once."""
+        """Try to read the chunk without blocking. Return False if a thread must read it.
+
+        A read error is passed to `failed`, and the result is then True.
+        """
         start, end = self._data
         if digest or not start <= offset < end or (owner := self._pool.take(length)) is None:
             return False
@@ -99,7 +110,8 @@ class Copier:
             self._failed(f"read for a resync: {error}")
             return True
         if self._backing.lost.look():
-            # What was cached may have been read ahead from the disk, which never got the write.
+            # The cached pages may have been read ahead from the disk, which is stale after a
+            # writeback error.
             self._failed("read for a resync: something could not be written before")
             return True
         self._volume.chunk_read(peer, number, 0, None)
@@ -115,9 +127,10 @@ class Copier:
         )
 
     def take(self, number: object, owners: list[Owner]) -> bytearray | memoryview:
-        """Return the bytes of a chunk that is being sent in this turn.
+        """Return the data of a chunk that is being sent in this turn.
 
-        Who must be retained for them to stay as they are after it is added to `owners`.
+        If the buffer is pooled, its owner is appended to `owners`. The caller must retain that
+        owner to keep the data valid after the turn.
         """
         data, owner = self._ready[number]
         if owner is not None:
@@ -125,7 +138,7 @@ class Copier:
         return data
 
     def _read_chunk(self, offset: int, length: int, digest: bool) -> _Found:
-        """In a thread."""
+        """Read a chunk, compute its digests, or find that it is a hole. Runs in a thread."""
         data = self._backing.next_data(offset)
         hole_end = self._backing.size_bytes if data is None else data[0]
         if data is None or hole_end >= offset + length:

@@ -1,11 +1,12 @@
-"""What the system failed to write, and told only a worker that died before it could store that.
+"""The writeback error watch, which keeps an error from being lost when a worker dies.
 
-Each open file of a backing is told of such a failure once, and one that is opened later is not told
-what somebody has heard already. The next worker would see a healthy disk, and serve what that had
-before. So the supervisor holds an open file of its own, which it asks when a worker has ended.
+The kernel reports a writeback error once to each open file. A file that is opened after the error
+was reported does not see it. So if a worker dies before it records the error, the next worker would
+see a healthy disk and serve stale data. To prevent that, the supervisor holds its own open file of
+the backing, and checks it when a worker has exited.
 
-Nothing here waits for the disk. A failure that nobody outlives, because all of `repld` ends with
-it, stays unknown.
+Nothing here waits for the disk. If all of `repld` dies before the error is recorded, the error goes
+undetected.
 """
 
 from __future__ import annotations
@@ -22,39 +23,50 @@ if TYPE_CHECKING:
 
 
 class DiskWitness:
-    """The supervisor's side: one open file for one volume."""
+    """The supervisor's side of the watch: one open file of one volume's backing."""
 
     def __init__(self) -> None:
         self._lost: LostWrites | None = None
 
     def take(self, fd: int) -> None:
-        """Watch this open file from now on, and no other one."""
+        """Take ownership of `fd` and watch it, in place of any earlier file."""
         self.close()
         self._lost = LostWrites(fd)
 
     def saw_loss(self) -> bool:
-        """Whether something was not written since the file was opened; it stays so."""
+        """Return whether a writeback error has occurred since the file was opened. Stays true."""
         return self._lost is not None and self._lost.look()
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the watched file."""
         if self._lost is not None:
             self._lost.close()
             self._lost = None
 
 
 class Testament:
-    """The worker's side: it hears what its predecessor could not say, and leaves a witness."""
+    """The worker's side of the watch.
+
+    It applies an error that the previous worker could not record, and gives the supervisor a file
+    to watch.
+    """
 
     def __init__(self, lost_writes: bool, give: Callable[[int], None]) -> None:
-        """`give` passes an open file to the supervisor, and does not keep it."""
+        """Set up the watch. `lost_writes` says whether the supervisor saw a writeback error.
+
+        `give` must pass a descriptor to the supervisor, and must not keep it.
+        """
         self._lost_writes = lost_writes
         self._give = give
         self._path = ""
         self._failure_told = False
 
     def open(self, volume: Volume, path: str) -> None:
-        """To be called when the volume is open, before it does anything."""
+        """Fail the replica if an error was inherited; otherwise give the supervisor a new file.
+
+        A fresh replica has no data to lose and is not failed. Call it after the volume is opened
+        and before it does any I/O.
+        """
         inherited, self._lost_writes = self._lost_writes, False
         self._path, self._failure_told = path, False
         if inherited and not volume.facts.fresh:
@@ -63,13 +75,14 @@ class Testament:
             self._renew()
 
     def look(self, volume: Volume) -> None:
-        """Called now and then: what the metadata says by now needs no witness any more."""
+        """Reset the watch once the metadata has recorded the disk failure. Call it periodically."""
         if volume.failed and not self._failure_told and volume.commits.stored.everything_suspect:
             self._failure_told = True
             self._renew()
 
     def _renew(self) -> None:
-        # A disk that cannot even be opened is failed already, or is so at the first request.
+        # If the backing cannot be opened, the replica has already failed or will at the first
+        # request.
         with contextlib.suppress(OSError):
             fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             try:

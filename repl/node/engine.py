@@ -1,11 +1,13 @@
-"""One volume's turn: inputs → core → carry out the outbox. The hot path of the whole product.
+"""The data path of one volume: feed inputs to the core, then carry out its outbox.
 
-One turn per wake-up: whatever a socket held is parsed, fed to the core, and its one outbox is
-carried out: one sendmsg per peer, coalesced pwritev, one batch of replies per client. No task, no
-future, no log line and no copy per request. Threads do what blocks: syncs, commits, cold reads.
+This is the hot path. Each wake-up is one turn: everything that a socket held is parsed and fed to
+the core, and the resulting outbox is carried out. That takes one sendmsg per peer, coalesced
+pwritev calls, and one batch of replies per client. A request costs no task, future, log line or
+data copy. Blocking work runs in threads: syncs, metadata commits and uncached reads.
 
-Owns where the bytes are: payloads stay in their client's (or peer's) buffer until the local write
-is done and the kernel has taken them for every peer. Decides nothing: the core does.
+`Engine` manages the lifetime of payloads. A payload stays in the client's or peer's receive buffer
+until the local write is done and the kernel has accepted it for every peer. The core makes all
+replication decisions.
 """
 
 from __future__ import annotations
@@ -51,16 +53,19 @@ from repl.store.open import Store
 TICK_S = 0.2
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
-#: How long a turn may apply a peer's frames before the rest waits for the next one.
+#: How long one turn may spend applying a peer's frames. The rest waits for the next turn.
 APPLY_SLICE_S = 0.05
-#: How often a disk without room is tried again.
+#: How often to retry after the disk has run out of space.
 ROOM_INTERVAL_S = 1.0
 #: How often the backing is checked for a truncation, and for a loop device or swap on it.
 WATCH_INTERVAL_S = 0.5
 
 
 class Engine:
-    """Drives one `Volume` with real sockets, files and clocks. Implements nbdserver's `Backend`."""
+    """The data path that connects a `Volume` to real sockets, files and clocks.
+
+    It implements nbdserver's `Backend`.
+    """
 
     def __init__(
         self,
@@ -85,14 +90,15 @@ class Engine:
         self._on_fatal = on_fatal
         self._commit_threads = IoThreads(loop, "commit", 1)
         self._disk_threads = IoThreads(loop, "disk", 4)
-        #: Of their own: each may take minutes, and a sync or a read is not to wait behind them.
+        #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
         self._zero_threads = IoThreads(loop, "zero", 4)
         threads = (self._commit_threads, self._disk_threads, self._zero_threads)
         self.spin = Spin(loop, threads, enabled=spin)
         self._peers: dict[str, PeerConnection] = {}
-        #: Who holds the export.
+        #: The connected NBD clients.
         self.clients: set[Connection] = set()
-        #: New clients wait until nobody who left can act any more.
+        #: The reconnect barrier: a new client waits until no request of a departed client can still
+        #: take effect.
         self._succession = Succession(loop, (limits or Limits()).leave_s, lambda _gone: None)
         self._stalled: list[tuple[Connection, Sequence[Request]]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
@@ -106,7 +112,7 @@ class Engine:
         self._reader = Reader(
             volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
         )
-        #: Number of a sync that waits until the frames before it are applied, or 0.
+        #: The number of the sync that is waiting for earlier frames to be applied, or 0.
         self._sync_waiting = 0
         self._copier = Copier(
             volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
@@ -116,22 +122,25 @@ class Engine:
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
         self._shown: tuple[object, ...] = ()
-        #: A promotion that waits is given up when one more was ordered.
+        #: Counts demote commands. A waiting promotion is abandoned when this changes.
         self.demotions_ordered = 0
         self.turns = self.slow_turns = 0
         self.closed = False
 
-    # Life.
+    # Lifecycle.
 
     def start(self) -> None:
-        """Begin: the core's first commit, and the clock."""
+        """Carry out the core's first commit and start the periodic tick."""
         if not self._store.facts.clean:
-            self.forget_cached()  # the volume does nothing before its first commit
+            self.forget_cached()  # the volume does no I/O until its first commit, which follows
         self.run()
         self._tick()
 
     def forget_cached(self) -> None:
-        """Read the backing from its disk from the next commit on: in the commits' only thread."""
+        """Drop the backing's clean pages from the page cache before the next commit.
+
+        This runs in the single commit thread, which guarantees that order.
+        """
         self._commit_threads.run(self._backing.forget_cached, done=_succeeded)
 
     def _tick(self) -> None:
@@ -148,7 +157,8 @@ class Engine:
 
     def _watch_backing(self) -> None:
         if self.volume.now >= self._watch_at_s and not self.volume.failed:
-            self._watch_at_s = math.inf  # one at a time: a disk that hangs must not fill the pool
+            # Run one check at a time, so that a hung disk cannot fill the thread pool.
+            self._watch_at_s = math.inf
             self._disk_threads.run(self._backing.refuse_if_disturbed, done=self._on_watched)
 
     def _on_watched(self, _result: object, error: Exception | None) -> None:
@@ -167,7 +177,7 @@ class Engine:
             self._applier.probe()
 
     def close(self) -> None:
-        """Carry out the last commit and let go of everything. Blocks for what is under way."""
+        """Close all connections and thread pools. Blocks until pending commits and I/O end."""
         self.closed = True
         self.spin.stop()
         if self._timer is not None:
@@ -187,7 +197,7 @@ class Engine:
     # Clients (nbdserver's Backend).
 
     def add_client(self, connection: Connection) -> None:
-        """Serve a negotiated client, once no request of a closed one can take effect any more."""
+        """Serve a negotiated client, once no request of a closed connection can take effect."""
         if not self.volume.serving:
             connection.abandon("this node is not primary any more")
             return
@@ -196,7 +206,7 @@ class Engine:
         self._on_change()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
-        """A turn that begins with client requests."""
+        """Run a turn for a client's requests, or queue them while a peer is congested."""
         if self._stalled or self._congested():
             self._stalled.append((connection, requests))
             return
@@ -239,23 +249,23 @@ class Engine:
         self.volume.client_write(request, kind, request.offset, request.length, fua)
 
     def disconnected(self, connection: Connection) -> None:
-        """A client is gone; its requests in flight are finished, unanswered."""
+        """Remove a disconnected client. Its requests in flight complete without a reply."""
         self.clients.discard(connection)
         if not self.closed:
             self._loop.call_soon(self._on_change)
 
     def abandon_clients(self) -> None:
-        """Close all client connections without an answer."""
+        """Close all client connections without replying to their pending requests."""
         for connection in list(self.clients):
             connection.abandon("the volume is not served here any more")
 
     @property
     def client_names(self) -> list[str]:
-        """Who holds the export, for people."""
+        """The names of the connected NBD clients, for display."""
         return sorted(connection.peer_name for connection in self.clients)
 
     def _congested(self) -> bool:
-        """Whether requests have to wait until a peer's socket has taken more."""
+        """Return whether requests must wait for a peer's send queue to drain."""
         for peer in self._peers.values():  # noqa: SIM110 (a generator costs more than the rest)
             if peer.congested:
                 return True
@@ -264,7 +274,10 @@ class Engine:
     # Peers.
 
     def add_peer(self, name: str, peer: PeerConnection) -> None:
-        """A new connection to a peer; an earlier one ends first, with all that it held."""
+        """Start using a new connection to a peer.
+
+        An existing connection is closed first, and its unapplied frames are discarded.
+        """
         old = self._peers.pop(name, None)
         self._now()
         if old is not None:
@@ -285,7 +298,7 @@ class Engine:
             self.run()
 
     def frames_received(self, name: str, peer: PeerConnection, frames: list[Frame]) -> None:
-        """A turn that begins with a peer's frames."""
+        """Run a turn for frames received from a peer."""
         if self._peers.get(name) is not peer:
             return
         self._now()
@@ -304,7 +317,7 @@ class Engine:
         self.spin.after_turn(volume.now, len(frames), size_bytes)
 
     def peer_lost(self, name: str, peer: PeerConnection, reason: str) -> None:
-        """The socket broke."""
+        """Handle the loss of a peer's connection."""
         if self._peers.get(name) is not peer:
             return
         del self._peers[name]
@@ -314,32 +327,32 @@ class Engine:
         self.run()
         self._on_lost(name, reason)
 
-    # Operators.
+    # Operator commands.
 
     def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core; the verdict comes to `answer`."""
+        """Ask the core to promote this node; call `answer` with the result."""
         self.ask(lambda number: self.volume.promote(number, request), answer)
 
     def demote(self, drop_clients: bool, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core; the verdict comes to `answer`."""
+        """Ask the core to demote this node; call `answer` with the result."""
         self.ask(lambda number: self.volume.demote(number, drop_clients=drop_clients), answer)
 
     def adopt(self, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core; the verdict comes to `answer`."""
+        """Ask the core to adopt the local replica; call `answer` with the result."""
         self.ask(self.volume.adopt, answer)
 
     def leave(self, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core to prepare a clean stop; the verdict comes to `answer`."""
+        """Ask the core for the handover before a clean stop; call `answer` with the result."""
         self.ask(self.volume.leave, answer)
 
     def last_commit(self, done: Callable[[], None]) -> None:
-        """The clean stop's last commit."""
+        """Start the final commit of a clean stop; call `done` when it is durable."""
         self._now()
         self.volume.close(done)
         self.run()
 
     def ask(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
-        """Let `ask` ask the core under a number; the verdict comes to `answer`."""
+        """Call `ask` with a new command id, and later call `answer` with the core's result."""
         self._answer_number += 1
         self._answers[self._answer_number] = answer
         self._now()
@@ -349,7 +362,7 @@ class Engine:
     # The turn.
 
     def run(self) -> None:
-        """Take and carry out outboxes until the core asks for nothing more."""
+        """Carry out the core's outboxes until one is empty."""
         if self._running or self.closed:
             return
         self._running = True
@@ -376,7 +389,7 @@ class Engine:
             if (peer := self._peers.get(name)) is not None:
                 send_frames(peer, jobs, self._copier)
         if box.replies or box.reads:
-            self._answer_clients(box)  # before any disk can hold them up, or fail
+            self._answer_clients(box)  # first, so that disk I/O cannot delay or fail the replies
         if box.disk:
             self._writer.write(box.disk)
         if box.apply:
@@ -385,7 +398,8 @@ class Engine:
             self._copier.read(box.copies)
             self.spin.stop()
         if box.sync:
-            # It covers all frames given out until now: those that wait for a turn come first.
+            # The sync must cover every frame that the core has issued so far, so frames that are
+            # waiting for a later turn are applied first.
             self._sync_waiting = box.sync
             self._applier.sync_asked()
         if box.abandon_clients or box.forget:
@@ -404,7 +418,7 @@ class Engine:
         self._loop.call_soon(self._run_again, feed)
 
     def _run_again(self, feed: Callable[[], None]) -> None:
-        """A turn that begins with what a thread brought, or with what the last one left."""
+        """Run a turn that starts with `feed`: a thread's result, or deferred work."""
         if not self.closed:
             self._now()
             feed()
@@ -422,9 +436,9 @@ class Engine:
 
     def _committed(self, number: int, error: Exception | None) -> None:
         if self.closed:
-            return  # delivered while closing: the core is not asked any more
+            return  # called from `close`; the core takes no more input
         if error is not None:
-            # A failed metadata sync stops the volume; what it holds is unknown.
+            # After a failed commit the metadata on disk is unknown, so the volume must stop.
             self._on_fatal(f"the metadata cannot be written: {error}")
             return
         self._now()
@@ -453,7 +467,8 @@ class Engine:
 
     def _answer_clients(self, box: Outbox) -> None:
         if volume_now_s() - self.volume.now > AWAY_S:
-            # What this turn did until here took so long that another node may be primary.
+            # The turn has taken long enough to count as a process pause, and another node may be
+            # primary by now. Let the core decide on these replies again.
             self._now()
             self.volume.absence.answer_late(box.replies, box.reads)
             return
@@ -468,7 +483,7 @@ class Engine:
         for request in box.reads:
             self._reader.answer(request, answered)  # type: ignore[arg-type]
         if box.reads and self._reader.met_old_data():
-            self.abandon_clients()  # with what they were to be answered
+            self.abandon_clients()  # this also discards their queued replies
             return
         for connection in answered:
             connection.send_replies()

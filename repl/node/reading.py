@@ -1,7 +1,8 @@
-"""Answering what changes nothing: data, holes, statuses and hints.
+"""Serving the NBD requests that change nothing: reads, block status and hints.
 
-From the page cache inside the turn, from the disk in a thread. A read that fails is answered by
-nobody: its client sends it again where the data can be read. Decides nothing.
+Cached data is served within the turn, and anything else is read in a thread. A failed read gets no
+reply, so that the client resends it to a node that can read the data. The core makes all
+replication decisions.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from repl.node.clock import volume_now_s
 from repl.store.backing import Backing
 from repl.store.iothreads import IoThreads
 
-#: What one CACHE reads ahead at most.
+#: The most bytes that one NBD_CMD_CACHE request reads ahead.
 CACHE_BYTES_MAX: Final = 64 << 20
-#: Reads from here on use a warm buffer of a pool; below, a fresh bytearray costs less.
+#: Reads of at least this size use a pooled buffer. For smaller ones a new bytearray is cheaper.
 POOLED_READ_BYTES_MIN: Final = 64 << 10
-#: What all buffers of the pool are at most; reads beyond that get fresh ones.
+#: The total size of the pooled buffers. When they are all in use, reads allocate new ones.
 POOLED_READ_BYTES_MAX: Final = 256 << 20
 SPARE_READ_BYTES_MAX: Final = 16 << 20
 
@@ -35,7 +36,7 @@ _Holes = list[tuple[int, int]]
 
 
 class Reader:
-    """Carries out `Outbox.reads`; a disk error goes to `failed`."""
+    """An executor of `Outbox.reads`. A disk error is passed to `failed`."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class Reader:
         self._threads = threads
         self._failed = failed
         self._run_again = run_again
-        #: For this thread, which never waits for the disk.
+        #: Hole lookup for the loop's thread, which must never wait for the disk.
         self._allocation = allocation_of(backing, backing.next_data_now)
         self._status = BlockStatus(volume, allocation_of(backing, backing.next_data), threads)
         self._page_cache = PageCache(backing.fileno(), volume.size_bytes)
@@ -59,15 +60,19 @@ class Reader:
         )
 
     def close(self) -> None:
-        """Let go of the backing. Nothing is answered any more."""
+        """Release the backing. No request may be served afterwards."""
         self._page_cache.close()
 
     def forget_holes(self) -> None:
-        """Where there was data there may be holes by now."""
+        """Forget the cached data ranges, because they may contain holes by now."""
         self._allocation.forget()
 
     def answer(self, request: Request, answered: set[Connection]) -> None:
-        """Answer now, and note in `answered` whose replies are to be sent, or begin to."""
+        """Serve a request, either immediately or in a thread.
+
+        If the reply is queued immediately, its connection is added to `answered`. The caller must
+        then send that connection's replies.
+        """
         if request.command == NBD_CMD_READ:
             self._read(request, answered)
         elif isinstance(request, StatusRequest):
@@ -78,8 +83,9 @@ class Reader:
                 connection.reply_status(request, statuses)
                 answered.add(connection)
         elif request.command == NBD_CMD_TRIM:
-            # Only a hint, too, where no space comes back. Zeroes could take longer to write than
-            # the client waits, and one that asks again on a new connection would do so for ever.
+            # If the backing cannot free space, treat TRIM as a hint and do nothing. Writing zeroes
+            # could outlast the client's timeout, and a client that reconnects and retries would
+            # then do so forever.
             connection = request.connection
             assert connection is not None
             connection.reply(request)
@@ -97,10 +103,11 @@ class Reader:
         )
 
     def met_old_data(self) -> bool:
-        """To be asked before what `answer` read is sent; if so, this copy is failed.
+        """Return whether the data just read may be stale, and fail the replica if so.
 
-        What was in the page cache may have been read ahead from the disk, by anybody, and a write
-        that failed never came there. A file that was truncated and has grown again reads as zeroes.
+        Call it before sending the replies that `answer` queued. Any process may have read cached
+        pages ahead from the disk, which is stale after a writeback error. A file that was truncated
+        and has grown again reads as zeroes.
         """
         if self._backing.was_truncated():
             self._failed(f"read: {self._backing.path} was cut short by another program")
@@ -203,8 +210,11 @@ class Reader:
             connection.send_replies()
 
     def _decided_again(self, request: Request) -> bool:
-        """Whether this process stood still while a thread worked on the request: another node may
-        be primary by now, and what was found be old."""
+        """Resubmit the request to the core after a process pause; return whether it did so.
+
+        If the process was paused while a thread worked on the request, another node may be primary
+        by now, and the result may be stale.
+        """
         if not self._volume.absence.doubtful and volume_now_s() - self._volume.now <= AWAY_S:
             return False
         self._run_again(lambda: self._volume.client_read(request))
@@ -218,7 +228,7 @@ class Reader:
 def _reply_data(
     request: Request, buffer: bytearray | memoryview, holes: _Holes | None, hold: Chunk | None
 ) -> None:
-    """Answer; the buffer goes back to its pool when all of it was sent, or never will be."""
+    """Queue a read reply. The buffer returns to its pool once it is sent or discarded."""
     connection = request.connection
     assert connection is not None
     if holes is None:

@@ -1,7 +1,7 @@
-"""One volume inside its worker: store, core, engine, dialer and clients, from opening to closing.
+"""One volume in its worker, from open to close: store, core, data path, dialer and clients.
 
-Carries out what operators ask and says what the volume is. A volume that cannot be opened stays
-here too, with its problem, so that status shows it and `adopt` can mend it.
+`ServedVolume` runs operator commands and reports the volume's status. If the volume cannot be
+opened, it keeps the error, so that status shows it and `adopt` can fix it.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from repl.store.open import Store, adopt_store, open_store
 from repl.store.space import space_of
 from repl.store.stamp import BackingKind
 
-#: A clean stop hands over within this time, or without.
+#: How long a clean stop waits for the handover before it proceeds without one.
 LEAVE_TIMEOUT_S = 6.0
 
 Settings = dict[str, Any]
 
 
 class ServedVolume:
-    """The volume that a worker process exists for."""
+    """The volume that a worker process serves."""
 
     def __init__(
         self,
@@ -79,7 +79,8 @@ class ServedVolume:
         self._engine: Engine | None = None
         self._dialer: Dialer | None = None
         self._problem: ReplError | None = None
-        #: Who cut the volume from its peer, in words; empty while it may connect.
+        #: A description of the operator who disconnected the volume from its peer. Empty while the
+        #: volume may connect.
         self._cut_by: str = settings["volume"].get("cut_by", "")
         self._link_failure = ""
         self._link_said = ""
@@ -94,7 +95,7 @@ class ServedVolume:
     # Opening and closing.
 
     def open(self) -> None:
-        """Open the store and start the engine, or keep the problem."""
+        """Open the store and start the data path. On failure, keep the error for status."""
         volume = self._settings["volume"]
         try:
             store = open_store(
@@ -125,7 +126,8 @@ class ServedVolume:
             self._tell(code, text)
         if self._settings["volume"].get("preallocate"):
             self._reserve_space(store)
-        # Only configured peers take part; records of others stay in the facts.
+        # Only configured peers are replicated to. Former peers keep their entries in the volume
+        # record.
         for name in set(store.maps.dirty) - set(self._peer_names()):
             del store.maps.dirty[name]
         timeouts = self._settings["timeouts"]
@@ -166,7 +168,7 @@ class ServedVolume:
         self._on_change()
 
     def _reserve_space(self, store: Store) -> None:
-        """`preallocate`: what cannot be reserved is said, and the volume is served all the same."""
+        """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
         backing = store.backing
         try:
             reserved = backing.reserve(0, backing.size_bytes)
@@ -178,7 +180,7 @@ class ServedVolume:
             self._tell("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: not possible there")
 
     async def stop(self) -> None:
-        """A clean stop: hand over, sync, say in the metadata that the close was clean."""
+        """Stop cleanly: hand over, sync, and record the clean close in the metadata."""
         self._stopping = True
         if self._dialer is not None:
             self._dialer.stop()
@@ -186,7 +188,8 @@ class ServedVolume:
         if engine is None:
             return
         left: asyncio.Future[Verdict] = self._loop.create_future()
-        # The engine updates this only once a tick, and it decides whether the role is resumed.
+        # Refresh the client list, which `Engine` updates only once a tick. It decides whether the
+        # primary role is resumed after a restart.
         engine.volume.client_names = engine.client_names
         engine.leave(lambda verdict: _settle(left, verdict))
         with contextlib.suppress(TimeoutError):
@@ -253,13 +256,13 @@ class ServedVolume:
     def _dial_failed(self, reason: str) -> None:
         self._link_failure = reason
         if reason != self._link_said:
-            # Said once, not at every attempt of an endless series.
+            # Emit the event once per reason, not on every retry.
             self._link_said = reason
             assert self._peer is not None
             self._tell("PEER_UNREACHABLE", reason, peer=str(self._peer["name"]))
 
     def take_peer(self, sock: socket.socket) -> None:
-        """An accepted peer connection whose preamble was checked by the supervisor."""
+        """Take an incoming peer connection whose preamble the supervisor has checked."""
         if self._engine is None or self._cut_by or self._stopping or self._dials:
             sock.close()
         elif self._tls is not None:
@@ -268,7 +271,7 @@ class ServedVolume:
             self._attach_peer(sock)
 
     def _secured(self, sock: TlsSocket) -> None:
-        """An accepted connection has shown that it is the peer's."""
+        """Attach an incoming connection after TLS has authenticated the peer."""
         if self._engine is None or self._cut_by or self._stopping:
             sock.close()
         else:
@@ -306,7 +309,7 @@ class ServedVolume:
     # Clients.
 
     def take_client(self, client: Arrived) -> None:
-        """An NBD client that was negotiated for this volume."""
+        """Take an NBD client that has completed negotiation for this volume."""
         engine = self._engine
         if engine is None or self._stopping:
             client.close()
@@ -320,10 +323,10 @@ class ServedVolume:
             self._tally.attached()
         engine.add_client(connection)
 
-    # Operators.
+    # Operator commands.
 
     async def request(self, verb: str, args: dict[str, Any]) -> dict[str, Any]:
-        """Carry out a verb; raise `ReplError` with the refusal."""
+        """Run the command `verb` and return its result. Raises ReplError if it is refused."""
         if verb == "status":
             return self.status()
         if verb == "adopt":
@@ -379,7 +382,8 @@ class ServedVolume:
 
     async def _adopt(self, discard: bool, by: str) -> dict[str, Any]:
         if self._engine is None:
-            # An image that was copied a moment ago: a worker that waited for it would be killed.
+            # A freshly copied image may have many dirty pages. Write them out in a thread, because
+            # the supervisor would kill a worker whose loop blocked on them.
             await asyncio.to_thread(write_out, self._settings["volume"]["backing"])
         engine = self._engine
         if engine is not None and engine.volume.is_primary and discard:
@@ -425,7 +429,8 @@ class ServedVolume:
                 discard=discard,
             )
         except ReplError:
-            # Go on with whatever is there now: as before, or closed with the problem that it shows.
+            # Reopen whatever exists now. The volume is either served as before, or stays closed
+            # with the current error.
             self.open()
             raise
         self._serve(store, defers_to_peer=defers_to_peer)
@@ -442,11 +447,15 @@ class ServedVolume:
     # Events and status.
 
     def look(self) -> None:
-        """Called now and then: tell what is told in sums, and open what was in use."""
+        """Do the periodic work: retry a busy backing, update the error watch, report clients.
+
+        Client changes are emitted as summary events.
+        """
         was_in_use = self._problem is not None and self._problem.code == "BACKING_IN_USE"
         retry = was_in_use and not self._stopping
-        # Most likely by a killed worker, which holds it until its last write has ended. Where it is
-        # in use for good, opening would read all of the metadata each time.
+        # The likely user is a killed worker, which holds the backing until its last write ends.
+        # Check with `is_in_use` first: if the backing stays busy, each `open` would read all the
+        # metadata again.
         if retry and not is_in_use(self._settings["volume"]["backing"], self.name):
             self.open()
         if self._engine is not None:
@@ -458,7 +467,7 @@ class ServedVolume:
         self._on_event(event(code, text, fields))
 
     def status(self) -> dict[str, Any]:
-        """The volume's object of design §11, with added fields."""
+        """Return this volume's element of `volumes` in the status JSON."""
         if self._engine is None:
             return closed_status(self._settings, self._problem, self._peer_names())
         core = self._engine.volume
@@ -494,7 +503,7 @@ class ServedVolume:
 
 
 def random_id() -> int:
-    """A random number from 1 to 2**63 - 1."""
+    """Return a random number from 1 to 2**63 - 1."""
     return secrets.randbits(63) or 1
 
 

@@ -1,7 +1,7 @@
-"""The state directory belongs to one daemon at a time: made, checked and locked here.
+"""Creation and locking of the state directory, which only one daemon may use at a time.
 
-Owns `STATE_DIR/repld.lock`, whose lock (flock) ends with the process, so that nothing is stale
-after a crash. It must touch nothing else: a second daemon leaves all as it was.
+The lock is a flock(2) on `STATE_DIR/repld.lock`. It ends with the process, so a crash leaves no
+stale lock. This module must touch no other file, so that a second daemon changes nothing.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ MODE = 0o700
 
 
 class StateDirLock:
-    """The exclusive right to a state directory, from construction to `close`."""
+    """An exclusive lock on a state directory, held from construction until `close`."""
 
     def __init__(self, path: str) -> None:
-        """Make the directory if absent and lock it.
+        """Create the directory if it is missing, and lock it.
 
         Raises Refused (STATE_DIR_IN_USE), PermissionRefused or ConfigInvalid.
         """
@@ -43,26 +43,28 @@ class StateDirLock:
                 "stop it, or give this node its own [node] state_dir",
                 code="STATE_DIR_IN_USE",
             ) from None
-        # For the message above only; the lock is what counts, so a short write does no harm.
+        # The PID is only used in the error message above, so a short write is harmless.
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
 
     def close(self) -> None:
-        """Give the directory back."""
+        """Release the lock."""
         os.close(self._fd)
 
 
 def _make_durably(path: str) -> None:
-    """Make a directory and those above it, so that no loss of power takes its name; raises OSError.
+    """Create a directory and its missing parents, and make their entries durable. Raises OSError.
 
-    The metadata would go with it, and the node would take its own disk for a stranger's.
+    If a power loss removed the directory, the metadata would be lost with it, and the node would
+    refuse its own backing as unknown.
     """
     made = [path]
     while not os.path.exists(parent := os.path.dirname(made[-1])):
         made.append(parent)
     os.makedirs(path, mode=MODE, exist_ok=True)
     for each in made:
-        # Who may not read the folder above did not make it either, but for a rare set of rights.
+        # If we may not read the parent, we almost certainly did not create this entry. The
+        # exception is a parent that is writable but not readable.
         with contextlib.suppress(PermissionError):
             sync_dir(os.path.dirname(each))
 

@@ -1,8 +1,8 @@
-"""Carrying out client writes on the backing: coalesced, inside the turn, into the page cache.
+"""Writing client requests to the backing: coalesced, within the turn, into the page cache.
 
-Long zeroings go to a thread. A write that finds no room is kept and tried again as it is, in its
-order, until it succeeds or the volume lets go of it; it is never reported done, and never failed.
-Decides nothing.
+Large zeroing requests run in a thread. A write that finds no free space is queued and retried
+unchanged, in order, until it succeeds or the volume abandons it. While it waits, it is neither
+acknowledged nor failed. The core makes all replication decisions.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from repl.core.outbox import DiskJob, Op, WriteKind
 from repl.store.backing import NO_ROOM, Backing
 from repl.store.iothreads import IoThreads
 
-#: Zeroing more than this at once is left to a thread, in pieces of this size.
+#: A larger range is zeroed in a thread, in chunks of this size.
 ZERO_IN_TURN_BYTES = 8 << 20
-#: Buffers of adjacent writes that go down in one call.
+#: The most adjacent writes that are coalesced into one system call.
 BUFFERS_PER_CALL = 256
 
 _WRITE: Final = WriteKind.WRITE
 
 
 class Core(Protocol):
-    """What the writer tells the volume."""
+    """The part of `Volume` that `Writer` uses."""
 
     @property
     def failed(self) -> str: ...
@@ -34,7 +34,7 @@ class Core(Protocol):
 
 
 class Writer:
-    """Carries out `DiskJob`s; a disk error goes to `failed` and ends the batch."""
+    """An executor of `DiskJob`s. A disk error is passed to `failed` and aborts the batch."""
 
     def __init__(
         self,
@@ -50,11 +50,11 @@ class Writer:
         self._failed = failed
         self._run_again = run_again
         self._closed = False
-        #: Writes that found no room, oldest first.
+        #: Writes that are waiting for free space, oldest first.
         self._starved: deque[DiskJob] = deque()
 
     def write(self, jobs: list[DiskJob]) -> None:
-        """Carry out a turn's jobs; they do not overlap each other or any other in flight."""
+        """Carry out a turn's jobs. They must not overlap each other or any job in flight."""
         index, count = 0, len(jobs)
         try:
             while index < count:
@@ -62,7 +62,7 @@ class Writer:
                 _, kind, start, length = jobs[first]
                 index += 1
                 if kind is _WRITE and (index == count or jobs[index][2] != start + length):
-                    # Nothing is adjacent, as in nearly every random load.
+                    # Fast path: no adjacent write follows, as is usual under random I/O.
                     self._write_one(jobs[first])
                 else:
                     index = self._run_end(jobs, first)
@@ -83,7 +83,7 @@ class Writer:
             self._volume.disk_done(op)
 
     def retry(self) -> None:
-        """Try the starved writes again, as far as there is room."""
+        """Retry the writes that are waiting for free space, until one finds none again."""
         try:
             while self._starved and not self._volume.failed:
                 job = self._starved[0]
@@ -100,22 +100,22 @@ class Writer:
 
     @property
     def starved(self) -> bool:
-        """Whether a write waits for room."""
+        """Whether a write is waiting for free space."""
         return bool(self._starved)
 
     def let_go(self) -> None:
-        """The volume abandoned its writes: what waits for room is never carried out."""
+        """Drop the writes that are waiting for free space, after the volume has abandoned them."""
         starved, self._starved = self._starved, deque()
         for op, *_ in starved:
             self._volume.disk_done(op)
         self._volume.space_back()
 
     def close(self) -> None:
-        """Nothing is begun any more; a zeroing in a thread ends after its present piece."""
+        """Stop zeroing in threads. Each job ends after its current chunk."""
         self._closed = True
 
     def _run_end(self, jobs: list[DiskJob], first: int) -> int:
-        """Return the index behind the adjacent writes that begin at `first`."""
+        """Return the index just past the run of adjacent writes that starts at `first`."""
         _, kind, start, length = jobs[first]
         last = first + 1
         if kind != WriteKind.WRITE:
@@ -140,7 +140,7 @@ class Writer:
             except OSError as error:
                 if error.errno not in NO_ROOM:
                     raise
-                # One by one: those that lie in blocks which exist need no room.
+                # Retry one by one: writes to allocated blocks need no free space.
                 for job in run:
                     self._run([job])
                 return
@@ -152,7 +152,7 @@ class Writer:
             self._starved.append(run[0])
 
     def _try(self, job: DiskJob) -> bool:
-        """Carry out one job now; False if there is no room for it."""
+        """Carry out one job now. Return False if there is no free space for it."""
         op, kind, start, length = job
         try:
             if kind == WriteKind.WRITE:
@@ -174,7 +174,7 @@ class Writer:
         )
 
     def _zero_pieces(self, job: DiskJob) -> bool:
-        """In a thread: zero the whole range; False if the writer was closed before the end."""
+        """Zero the whole range; return False if the writer was closed first. Runs in a thread."""
         _op, kind, start, length = job
         zero = self._backing.punch if kind == WriteKind.TRIM else self._backing.zero
         for piece in range(start, start + length, ZERO_IN_TURN_BYTES):
@@ -202,7 +202,7 @@ class Writer:
 
 
 def _is_long(job: DiskJob) -> bool:
-    """Whether this is a zeroing that does not fit a turn."""
+    """Return whether this is a zeroing job that is too large for one turn."""
     return job[1] != WriteKind.WRITE and job[3] > ZERO_IN_TURN_BYTES
 
 
