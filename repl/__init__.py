@@ -1,7 +1,6 @@
 """repl: a replicated block device for Linux that needs no kernel module.
 
-The name is short for *replication*. The map of the packages is in README.md; start with
-`repl/core/README.md`.
+The name is short for *replication*. README.md lists the packages; start with `repl/core/README.md`.
 """
 
 __version__ = "0.1.0"

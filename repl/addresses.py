@@ -1,6 +1,6 @@
-"""TCP addresses as configurations write them: how they are read, and when two of them meet.
+"""Parsing and comparison of the TCP addresses in a configuration.
 
-Pure: decides by the text alone and never resolves a name.
+All decisions are based on the text alone. Host names are never resolved.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """True when nothing sent there can leave this machine; a name is trusted only if known."""
+        """Whether this is a loopback address. The only host name that counts is "localhost"."""
         number = numeric_host(_canonical_host(self.host))
         return number is not None and number.is_loopback
 
     @property
     def is_wildcard(self) -> bool:
-        """True when listening there means listening on every address of the machine."""
+        """Whether listening here means listening on every address of the machine."""
         return _canonical_host(self.host) in ("0.0.0.0", "::")
 
     def _covers(self, other: Address) -> bool:
-        """Whether this is a wildcard that includes `other`. Only "::" includes IPv6."""
+        """Return whether this is a wildcard that includes `other`. Only "::" includes IPv6."""
         return self.is_wildcard and (
             _canonical_host(self.host) == "::" or ":" not in _canonical_host(other.host)
         )
 
     def reaches(self, listener: Address) -> bool:
-        """Return whether dialing this address ends, by its text alone, at `listener`."""
+        """Return whether, judged by text alone, a connection to this address reaches `listener`."""
         if self.port != listener.port:
             return False
         if self.is_wildcard or (self.is_loopback and listener._covers(self)):
@@ -54,7 +54,7 @@ class Address:
 
 
 def parse_address(text: str) -> Address:
-    """Return the address that "host:port" or "[v6]:port" means; ValueError carries a sentence."""
+    """Parse "host:port" or "[v6]:port". Raises ValueError with a message for the user."""
     host, colon, port = text.rpartition(":")
     form = f'{text!r} is not an address; write it like "10.0.0.2:7790" or "[fd00::2]:7790"'
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port, re.ASCII):
@@ -80,7 +80,7 @@ def parse_address(text: str) -> Address:
 
 
 def numeric_host(host: str) -> IpAddress | None:
-    """Return the IP address that `host` spells, an IPv4-mapped one as IPv4; None for a name."""
+    """Parse `host` as an IP address; return None for a name. IPv4-mapped addresses become IPv4."""
     try:
         number = ipaddress.ip_address(host)
     except ValueError:

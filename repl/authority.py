@@ -1,7 +1,7 @@
-"""A small certificate authority for the nodes of one installation: keys and certificates as PEM.
+"""A small certificate authority (CA) for the nodes of one installation.
 
-Pure: returns what belongs into files and writes none. The authority's key signs once; whoever keeps
-it can make certificates for further nodes.
+It returns keys and certificates as PEM and writes no files. The CA key is needed only to issue
+certificates. An operator who keeps it can issue certificates for more nodes later.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-#: Clocks of nodes may differ by so much when certificates are new.
+#: New certificates are backdated by this much, to tolerate clock skew between nodes.
 BACKDATED = datetime.timedelta(hours=1)
 
 
 class Authority:
-    """A key and its self-signed certificate."""
+    """A CA: a private key and its self-signed certificate."""
 
     def __init__(self, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> None:
         self._key = key
@@ -28,7 +28,7 @@ class Authority:
 
     @classmethod
     def new(cls, now: datetime.datetime, days: int) -> Authority:
-        """Make one that is valid for `days`."""
+        """Create a CA that is valid for `days` days."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = _name("repl authority")
         certificate = (
@@ -41,7 +41,7 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes) -> Authority:
-        """Read it from PEM. Raises ValueError for what is no authority."""
+        """Load a CA from PEM. Raises ValueError unless the input is a matching EC key pair."""
         loaded = serialization.load_pem_private_key(key, password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise ValueError("the authority's key is of another kind than tls init makes")
@@ -57,8 +57,10 @@ class Authority:
     def certify(
         self, node: str, now: datetime.datetime, days: int, hosts: Sequence[str] = ()
     ) -> tuple[bytes, bytes]:
-        """Return (certificate, key) of a node: good for both ends of a connection. `hosts` are the
-        names and IP addresses, beside the node's name, by which NBD clients reach it."""
+        """Issue a node's (certificate, key), valid for both TLS server and client use.
+
+        `hosts` are the additional names and IP addresses by which NBD clients reach the node.
+        """
         alternatives = [_host(name) for name in dict.fromkeys((node, *hosts))]
         return self._issue(
             node,
@@ -69,8 +71,11 @@ class Authority:
         )
 
     def certify_client(self, client: str, now: datetime.datetime, days: int) -> tuple[bytes, bytes]:
-        """Return (certificate, key) of an NBD client. It has no DNS name, by which nodes know each
-        other: whatever the client is called, no node takes it for a node."""
+        """Issue an NBD client's (certificate, key).
+
+        Nodes identify each other by DNS name, and this certificate has none. So a client cannot
+        pass for a node, whatever its name.
+        """
         return self._issue(client, now, days, [ExtendedKeyUsageOID.CLIENT_AUTH], [])
 
     def _issue(
@@ -100,9 +105,9 @@ def fingerprint_of_pem(certificate: bytes) -> str:
 
 
 def names_of_pem(certificate: bytes) -> tuple[list[str], datetime.datetime]:
-    """Return the names of a PEM certificate and when it ends; raises ValueError.
+    """Return the names and the expiry time of a PEM certificate. Raises ValueError.
 
-    DNS names and IP addresses, or the common name of one that has no alternative names.
+    The names are its DNS names and IP addresses, or its common name if it has no alternative names.
     """
     read = x509.load_pem_x509_certificate(certificate)
     try:

@@ -1,7 +1,7 @@
 """Background tasks and threads whose failure is always reported.
 
-asyncio reports a failed task only when the task is garbage-collected, which never happens while
-its owner holds it. This module imports nothing of ours, so that every package may use it.
+asyncio reports a failed task only when the task is garbage-collected, which never happens while its
+owner holds it. This module has no project imports, so every package may use it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What is wrong or risky about a backing's path, found without opening the backing.
+"""Checks for errors and risks in a backing's path. They do not open the backing.
 
-`replctl config check` and the store use the same checks, so they name the same cause.
+`replctl config check` and the store share these checks, so both report the same cause.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def _is_under_dev(path: str) -> bool:
 
 
 def size_of(path: str) -> int | None:
-    """Return the size of a file or block device; None if it is absent or shows none."""
+    """Return the size of a file or block device, or None if it is missing or has no known size."""
     try:
         status = os.stat(path)
     except OSError:
@@ -131,7 +131,8 @@ def _udev_match(path: str) -> str:
     node = os.path.realpath(path)
     links = (path, *sorted(glob.glob("/dev/disk/by-id/*")), *glob.glob("/dev/disk/by-path/*"))
     for link in links:
-        # The link of a physical volume is named after the content, which the rule hides.
+        # An LVM physical volume's link is derived from the device's content, which the udev rule
+        # hides.
         stable = link.startswith("/dev/") and "/lvm-pv-uuid-" not in link
         if stable and link != node and os.path.realpath(link) == node:
             return f'SYMLINK=="{link.removeprefix("/dev/")}"'

@@ -1,7 +1,8 @@
-"""By what two spellings of one backing are recognised: a path, a link, another name of the file.
+"""Detection of two paths that name the same backing, through a link or otherwise.
 
-Where a filesystem does not answer, whoever asks it waits with it, perhaps for ever. That must cost
-one volume its comparison, and never hold up who reads a configuration.
+A lookup on an unresponsive filesystem can block forever. Lookups therefore run in threads with a
+deadline. A hung filesystem only weakens the check for that one volume, and never blocks loading the
+configuration.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterable
 from threading import Thread
 from typing import TypeVar
 
-#: How long all backings together may take to be looked at.
+#: The deadline for all lookups together.
 LOOK_S = 2.0
 
 
@@ -36,7 +37,10 @@ def look_at_each(keys: Iterable[str], look: Callable[[str], Result]) -> dict[str
 
 
 def identities(backings: Iterable[str]) -> dict[str, tuple[object, ...]]:
-    """Return what each backing is known by: its path alone if nothing else can be told in time."""
+    """Return each backing's identities: its path, its real path and its (device, inode).
+
+    If the lookup does not finish in time, the path is the only identity.
+    """
     paths = dict.fromkeys(backing for backing in backings if backing)
     found = look_at_each(paths, _looked_up)
     return {path: (path, *found.get(path, ())) for path in paths}
@@ -47,7 +51,7 @@ def _looked_up(backing: str) -> tuple[object, ...]:
     try:
         status = os.stat(backing)
     except OSError:
-        # A backing that does not exist yet is created later; one that cannot be looked at is
-        # reported by the worker that opens it.
+        # A missing backing is created later. If the backing is inaccessible, the worker that opens
+        # it reports that.
         return (path,)
     return (path, (status.st_dev, status.st_ino))

@@ -1,4 +1,4 @@
-"""What lies below a backing: the disk of a partition, and the file or device of a loop device.
+"""The storage below a backing: a partition's disk, and a loop device's file or device.
 
 Two backings share storage if any of their layers overlap. Everything here comes from stat(2) and
 sysfs; no backing is opened.
@@ -26,7 +26,7 @@ class Layer:
 
 
 def layers_of(path: str) -> list[Layer]:
-    """Return the file or device at `path` and all that is below it; empty if it is absent."""
+    """Return the layers from `path` downwards, or an empty list if it does not exist."""
     layers: list[Layer] = []
     start, end = 0, _NO_END
     while path:
@@ -55,7 +55,7 @@ def layers_of(path: str) -> list[Layer]:
 
 
 def overlap(first: list[Layer], second: list[Layer]) -> bool:
-    """Whether a write to one of the two can change the other."""
+    """Return whether a write to one of the two backings can change the other."""
     return any(
         one.key == other.key and one.start < other.end and other.start < one.end
         for one in first

@@ -1,4 +1,4 @@
-"""Which build of the hot path runs: compiled by mypyc (setup.py), or the interpreted sources."""
+"""Detection of the running build of the hot path: compiled by mypyc (setup.py), or interpreted."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 COMPILED = "compiled"
 INTERPRETED = "interpreted"
-#: All of the hot path is compiled, or nothing of it is.
+#: The hot path is compiled as a whole or not at all, so checking one module is enough.
 _WITNESS = "repl.core.writes"
 
 

@@ -1,9 +1,10 @@
-"""The configuration of a node: what `repld --config FILE` runs with (design §11).
+"""A node's configuration, as loaded by `repld --config FILE`.
 
-It owns the meaning of every key and the rules between keys, and turns the files into frozen
-settings. All mistakes are reported at once, each with its file, its key and what is wrong.
-Importing this module is cheap: pydantic is loaded only when a file is read (`repl/config_file.py`).
-Nothing here creates, changes or opens a file for writing, or resolves a host name.
+This module defines the meaning of every key and the rules between keys, and turns the files into
+frozen settings. It reports all mistakes at once, each with its file, its key and the problem. It
+never writes to a file or resolves a host name.
+
+Importing it is cheap: pydantic is loaded only when `load_config` is called.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ PEERS_PER_VOLUME_MAX = 1
 ADDRESSES_PER_PEER_MAX = 4
 UNIX_PATH_BYTES_MAX = 107
 SIZE_BYTES_MIN = 1 << 20
-#: Beyond it a block of the dirty map would be larger than a frame.
+#: On a larger volume, one block of the dirty bitmap would not fit into a frame.
 SIZE_BYTES_MAX = 64 << 40
 BLOCK_BYTES = 4096
 RATE_BYTES_PER_S_MAX = 1 << 60
@@ -53,13 +54,15 @@ class NodeSettings:
 
 @dataclass(frozen=True, slots=True)
 class NbdSettings:
-    """`when_secondary` is "refuse" or "hold": what an NBD client of a secondary gets.
+    """The settings of the `[nbd]` table.
 
-    With `tls` clients may, or over TCP must, begin TLS, and must then show a certificate of the
-    authority of `[tls]` unless `tls_verify_clients` is false.
+    `when_secondary` says how a secondary treats an NBD client: "refuse" or "hold".
 
-    Limits on single clients hold for each; `clients` and `total_bytes` for each volume; those on
-    handshakes and held clients for the node.
+    `tls` says whether clients may start TLS, or must do so over TCP. A TLS client must present a
+    certificate signed by the CA in `[tls]`, unless `tls_verify_clients` is false.
+
+    In `limits`, the per-client limits apply to each client, `clients` and `total_bytes` to each
+    volume, and the limits on handshakes and held clients to the whole node.
     """
 
     socket: str | None
@@ -72,7 +75,7 @@ class NbdSettings:
 
 @dataclass(frozen=True, slots=True)
 class PeerSettings:
-    """`fingerprint` is the SHA-256 of the peer's certificate in hexadecimal, or empty."""
+    """One peer's settings. `fingerprint` is the hexadecimal SHA-256 of its certificate, or ""."""
 
     name: str
     addresses: tuple[Address, ...]
@@ -85,14 +88,15 @@ class VolumeSettings:
     size_bytes: int
     backing: str
     peers: tuple[str, ...]
-    #: Reserve the backing file's whole space at start, so that it never runs out of room.
+    #: Allocate the whole backing file at start, so that it never runs out of space.
     preallocate: bool = False
-    #: "continue" or "ask" when the peer is lost; bytes per second that copies have, 0 for no limit.
+    #: `alone` is the policy when the peer is lost: "continue" degraded, or "ask" an operator.
+    #: `resync_rate_bytes_max` is the resync rate limit in bytes per second, 0 for none.
     alone: str = "continue"
     resync_rate_bytes_max: int = 0
-    #: Names of certificates that NBD clients over TCP must have one of; empty: any will do.
+    #: If not empty, an NBD client over TCP needs a certificate with one of these names.
     clients: tuple[str, ...] = ()
-    #: Stay awake between small requests that follow each other closely (`repl/node/spin.py`).
+    #: Busy-poll between small requests that follow each other closely. See `Spin`.
     spin: bool = True
     #: "many", or "one": the newest NBD connection that writes evicts the previous writer.
     writers: str = "many"
@@ -116,12 +120,15 @@ TIMEOUT_BOUNDS_S: dict[str, tuple[float, float]] = {
     "worker_timeout_s": (2.0, 600.0),
     "reconnect_backoff_max_s": (0.1, 300.0),
 }
-"""Smallest and largest value of each timeout; a worker reports every second, so it needs two."""
+"""The (minimum, maximum) of each timeout.
+
+A worker reports once a second, so `worker_timeout_s` must be at least 2.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Everything `repld` was told. Paths are absolute; all rules of this module hold."""
+    """A validated configuration. All paths are absolute."""
 
     file: str
     node: NodeSettings
@@ -156,10 +163,11 @@ def load_config(path: str | os.PathLike[str]) -> Config:
 
 
 class _Reader:
-    """Reads what the files say into settings; a value that breaks a rule becomes a placeholder.
+    """A converter from file contents to settings.
 
-    Placeholders let the other rules go on; they never leave `load_config`, because whoever makes
-    one has recorded a problem.
+    An invalid value is recorded as a problem and replaced by a placeholder, so that the other
+    checks can still run. `load_config` raises if any problem was recorded, so it never returns a
+    placeholder.
     """
 
     def __init__(self, contents: FileContents, folder: Path) -> None:
@@ -261,7 +269,7 @@ class _Reader:
         return PeerSettings(name, usable, self._fingerprint((*path, "fingerprint"), table))
 
     def _fingerprint(self, path: KeyPath, table: dict[str, Any]) -> str:
-        """Return it in lower case without colons, as `replctl tls show` prints it."""
+        """Return the fingerprint in lower case without colons, as `replctl tls show` prints it."""
         plain = str(table.get("fingerprint", "")).replace(":", "").lower()
         if plain and not re.fullmatch(r"[0-9a-f]{64}", plain):
             self._complain(path, "must be a SHA-256 of 64 hexadecimal digits; replctl tls show")
@@ -334,7 +342,7 @@ class _Reader:
         return rate or 0
 
     def _path(self, path: KeyPath, table: dict[str, Any], default: str | None) -> str | None:
-        """Return an absolute path; a relative one starts at the main file's folder."""
+        """Return an absolute path. A relative one is resolved against the main file's directory."""
         text: str | None = table.get(path[-1], default)
         if text is None:
             return None

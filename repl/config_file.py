@@ -1,9 +1,9 @@
-"""The configuration as files: reads them, merges `conf.d/*.toml` and checks names and types.
+"""Reading the configuration files: merging `conf.d/*.toml`, and checking keys and types.
 
-It owns what a key may be called and which type its value has; what the values mean is decided in
-`repl/config.py`. It never stops at the first mistake: a value of the wrong type is reported, taken
-out, and the rest goes on, so that one run names every error. This module imports pydantic, so only
-code that is about to read a configuration may import it.
+This module defines the valid keys and their types. `load_config` interprets the values. A value of
+the wrong type is reported and removed, and checking continues, so one run reports every error.
+
+This module imports pydantic. Import it only when a configuration is about to be read.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from nbdserver import limits as nbd_limits
 from repl.errors import ConfigInvalid
 
 FILE_BYTES_MAX = 4 << 20
-"""No configuration is longer; a longer file is another one (a disk image, a device)."""
+"""The size limit of a configuration file. A larger file is probably a disk image or a device."""
 
 KeyPath = tuple[str, ...]
 
@@ -40,7 +40,7 @@ class _Node(_Table):
     insecure: bool | None = None
 
 
-#: Each limit is a number, or text with a unit; `repl/config.py` knows what it may be.
+#: Each limit is a number, or text with a unit. `load_config` validates the values.
 _LIMIT_FIELDS: dict[str, Any] = dict.fromkeys(nbd_limits.names(), (Any, None))
 _NbdLimits = create_model("_NbdLimits", __base__=_Table, **_LIMIT_FIELDS)
 
@@ -119,9 +119,10 @@ _WANTED: dict[str, str] = {
 
 @dataclass(slots=True)
 class FileContents:
-    """What the files say: `values` holds only keys that exist, with values of the right type.
+    """The merged content of the configuration files.
 
-    `origins` tells which file a key came from; `problems` grows by `complain`, one line each.
+    `values` holds only known keys with values of the right type. `origins` maps each key to its
+    file. `complain` appends one line to `problems` for each problem.
     """
 
     file: str
@@ -130,7 +131,7 @@ class FileContents:
     problems: list[str] = field(default_factory=list)
 
     def complain(self, path: KeyPath, sentence: str) -> None:
-        """Record one problem of the key at `path`, naming the file that it stands in."""
+        """Record a problem with the key at `path`, naming the file that contains the key."""
         near = path
         while near and near not in self.origins:
             near = near[:-1]
@@ -223,7 +224,7 @@ def _unreadable(file: str, failure: OSError | ValueError) -> ConfigInvalid:
 def _merge(
     contents: FileContents, into: dict[str, Any], table: dict[str, Any], path: KeyPath, file: str
 ) -> None:
-    """Add `table` to `into`: tables join, any other key given twice is a problem."""
+    """Merge `table` into `into`. Tables are merged; any other repeated key is a problem."""
     for key, value in table.items():
         here = (*path, key)
         if isinstance(value, dict) and isinstance(into.get(key, {}), dict):
@@ -238,7 +239,7 @@ def _merge(
 
 
 def _check_shape(contents: FileContents) -> None:
-    """Record unknown keys, missing keys and wrong types; take the first and last out of values."""
+    """Record unknown keys, missing keys and wrong types, and remove the unusable values."""
     try:
         _File.model_validate(contents.values)
     except ValidationError as failure:

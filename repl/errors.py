@@ -1,8 +1,8 @@
-"""Every failure that reaches a person: what happened, why, what to run next, a stable code.
+"""User-facing errors: what happened, why, what to run next, and a stable code.
 
-One class per exit status (design §11), so that the status follows from the kind of failure and
-never from the place that noticed it. The code is stable and part of the public interface; `CODES`
-lists all of them, and a test checks that no other is raised. Nothing here imports anything of ours.
+There is one class for each exit status, so the status depends on the kind of failure and not on
+where it was detected. The codes are part of the public interface. `CODES` lists all of them, and a
+test checks that no other is raised. This module has no project imports.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class ReplError(Exception):
         assert self.code in CODES, f"unregistered error code {self.code}"
 
     def lines(self) -> str:
-        """Return the text for people: what with the code, then `Why` and `Next` where known."""
+        """Format the error: the message with its code, then the `Why` and `Next` lines if set."""
         text = f"{self.what}  [{self.code}]"
         if self.why:
             text += f"\nWhy   {self.why}"
@@ -112,7 +112,7 @@ class ReplError(Exception):
         return text
 
     def to_json(self) -> dict[str, Any]:
-        """Return the same fields as an object; `from_json` is its inverse."""
+        """Return the error as a JSON object. `from_json` is the inverse."""
         return {
             "code": self.code,
             "exit_status": self.exit_status,

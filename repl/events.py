@@ -1,9 +1,10 @@
-"""What happens to a volume, told as events: a stable code, a severity, one sentence, fields.
+"""Events: each has a stable code, a severity, a one-sentence message and fields.
 
-Like `errors.py` this is worded once for everybody: the log, `replctl events`, the control API and
-monitoring show the same sentence under the same code. `EVENTS` lists all codes with their severity;
-`repl/control/README.md` documents them, and tests check that each is told somewhere and documented.
-Nothing here imports anything of ours, since the pure core and the command line both use it.
+The log, `replctl events`, the control API and monitoring all show the same message under the same
+code. `EVENTS` lists all codes with their severity, and `repl/control/README.md` documents them.
+Tests check that each code is emitted somewhere and is documented.
+
+This module has no project imports, because both the pure core and the command line use it.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ EVENTS: dict[str, tuple[str, str]] = {
 
 
 class Note(NamedTuple):
-    """Something to be said: an event, or with an empty `code` a line for the log only."""
+    """An event or, if `code` is empty, a plain log line."""
 
     level: str
     text: str
@@ -94,6 +95,6 @@ class Note(NamedTuple):
 
 
 def event(code: str, text: str, fields: dict[str, Any]) -> Note:
-    """Return the event of this code; an unregistered code is a bug."""
+    """Build the event with this code, which must be registered in `EVENTS`."""
     assert code in EVENTS, f"unregistered event code {code}"
     return Note(EVENTS[code][0], text, code, fields)

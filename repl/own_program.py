@@ -1,6 +1,6 @@
-"""Starting another program of ours: the very code that runs here, and nothing else's.
+"""Starting this project's helper programs from the same code as the running process.
 
-Uses nothing of the rest of the package, so that every part may use it.
+This module has no project imports, so every package may use it.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from pathlib import Path
 
 
 def own_program(module: str) -> tuple[str, ...]:
-    """Return the command that runs a module of ours; it needs `own_environment`.
+    """Return the command that runs one of our modules. Run it with `own_environment`.
 
-    -P: nothing is loaded from the folder that an operator is in: it may be anybody's, while the
-    program is root's.
+    `-P` keeps the current directory off `sys.path`. The program may run as root, and another user
+    may control that directory.
     """
     return (sys.executable, "-P", "-m", module)
 
 
 def own_environment() -> dict[str, str]:
-    """Return an environment in which the code is found where this process has found it."""
+    """Return an environment in which a child imports the same code as this process."""
     package = str(Path(__file__).resolve().parents[1])
     paths = [package, *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}

@@ -1,7 +1,7 @@
-"""Text that a client or a peer has chosen, made harmless for a terminal and a log.
+"""Escaping of text from a client or a peer, to make it safe for terminals and logs.
 
-A character that is not printable becomes its Python escape, such as `\\n` or `\\x1b`. Backslashes
-stay as they are, so escaping twice changes nothing. This module imports nothing of ours.
+An unprintable character becomes its Python escape, such as `\\n` or `\\x1b`. Backslashes are left
+alone, so escaping twice changes nothing. This module has no project imports.
 """
 
 from __future__ import annotations

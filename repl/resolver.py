@@ -1,4 +1,4 @@
-"""From a configured address to socket addresses, for listening and for dialling.
+"""Resolution of a configured address to socket addresses, for listening and connecting.
 
 It calls the C library, not the event loop: uvloop's `getaddrinfo` drops the zone of a link-local
 address.
@@ -45,7 +45,7 @@ class Endpoint(NamedTuple):
 
 
 class Resolver:
-    """Looks one address up, again for each use, since the addresses of a name may change."""
+    """A resolver for one address. It repeats the lookup on each use, as the result may change."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
@@ -84,7 +84,7 @@ class Resolver:
 
 
 def _look_up(address: Address) -> list[Endpoint] | OSError:
-    """Ask the C library, which may block. Return the endpoints, or an error that says why not."""
+    """Call getaddrinfo(3), which may block. Return the endpoints, or an OSError with the cause."""
     host = address.host
     try:
         infos = socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM)
@@ -96,7 +96,7 @@ def _look_up(address: Address) -> list[Endpoint] | OSError:
         return OSError(error.errno, f"{host} does not resolve ({error.strerror})")
     endpoints = []
     for *_, sockaddr in infos:
-        # An IPv4-mapped address becomes plain IPv4, which works whatever IPv6 is set to.
+        # Convert an IPv4-mapped address to plain IPv4, which works under any IPv6 settings.
         number = numeric_host(str(sockaddr[0]).partition("%")[0])
         endpoints.append(Endpoint(str(number), int(sockaddr[1]), *sockaddr[3:]))
     return list(dict.fromkeys(endpoints))

@@ -1,6 +1,6 @@
-"""The TLS material of a node: where it is, whether it fits together, and contexts made from it.
+"""A node's TLS files: their paths, their validation, and SSL contexts built from them.
 
-Reads files only when asked to. Knows nothing of peers or connections.
+The files are read only on request. This module knows nothing about peers or connections.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Paths of PEM files: this node's certificate and key, and the authority of all nodes."""
+    """The paths of three PEM files: this node's certificate and key, and the CA's certificate."""
 
     certificate: str
     key: str
@@ -20,19 +20,19 @@ class TlsFiles:
 
 
 def make_context(files: TlsFiles, *, server: bool) -> ssl.SSLContext:
-    """Return a TLS 1.3 context that asks for and checks the other side's certificate.
+    """Return a TLS 1.3 context that requires and verifies the other side's certificate.
 
-    Raises OSError (ssl.SSLError is one) if a file cannot be read or does not fit.
+    Raises OSError (or its subclass ssl.SSLError) if a file is unreadable, invalid or mismatched.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Names are checked by whoever knows whom to expect, the same way on both sides.
+    # The caller knows which name to expect and checks it, the same way on both sides.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(files.authority)
     context.load_cert_chain(files.certificate, files.key, password=_no_password)
     if server:
-        # Connections are long and few: nobody would use a session ticket.
+        # Connections are few and long-lived, so session tickets would go unused.
         context.num_tickets = 0
     return context
 
@@ -42,7 +42,7 @@ def _no_password() -> str:
 
 
 def problem_of(files: TlsFiles) -> tuple[str, str] | None:
-    """Return the field that does not fit and a sentence about it; None if all is well."""
+    """Validate the files. Return (field name, message) for the first problem, or None."""
     for field, path in (
         ("authority", files.authority),
         ("certificate", files.certificate),

@@ -1,9 +1,9 @@
-"""Sizes, rates and durations as people write them, both ways: "10GiB", "250MB/s", "3m12s".
+"""Parsing and formatting of sizes, rates and durations: "10GiB", "250MB/s", "3m12s".
 
-Parsing is strict: a text has one meaning or it is refused with a sentence that says how to write
-it. Everything parsed is in base units (bytes, bytes per second, seconds). `*_exact` and
-`format_duration` give texts that parse back to the same value; the other formats round, for people.
-Nothing here imports anything of ours.
+Parsing is strict. Ambiguous text is refused with a message that shows the correct form. Results are
+in base units: bytes, bytes per second and seconds. The output of `format_duration` parses back to
+the same value, to the millisecond; the other formats round for display. This module has no project
+imports.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DURATION_UNITS_MS: dict[str, int] = {
     "ms": 1,
 }
 TEXT_CHARACTERS_MAX = 64
-"""No size, rate or duration is written longer; a longer text is refused unread."""
+"""The length limit of a size, rate or duration. Longer text is refused without parsing."""
 
 _BINARY = ("EiB", "PiB", "TiB", "GiB", "MiB", "KiB")
 _DECIMAL = ("EB", "PB", "TB", "GB", "MB", "kB")
@@ -46,19 +46,19 @@ _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|d|h|m|s)", re.ASCII)
 
 
 class UnitInvalid(ValueError):
-    """A text that is no size, rate or duration; the message is a sentence for people."""
+    """Text that is not a valid size, rate or duration. The message is meant for the user."""
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that `text` means: "4096", "512MiB", "1.5 GiB", "1TB".
+    """Parse a size into bytes: "4096", "512MiB", "1.5 GiB", "1TB".
 
-    Raises UnitInvalid: unknown unit, no number, negative, or not a whole number of bytes.
+    Raises UnitInvalid for an unknown unit, a missing or negative number, or a fraction of a byte.
     """
     return _whole_bytes(text, "size", '"10GiB", "512MiB", "1TB" or a number of bytes')
 
 
 def parse_rate(text: str) -> int:
-    """Return the bytes per second that `text` means: "250MB/s", "1GiB/s", "4096 B/s"."""
+    """Parse a rate into bytes per second: "250MB/s", "1GiB/s", "4096 B/s"."""
     form = '"250MB/s" or "64MiB/s"'
     if not text.endswith("/s"):
         raise UnitInvalid(f"{_shown(text)} is not a rate; write it like {form}")
@@ -82,7 +82,7 @@ def _whole_bytes(text: str, noun: str, form: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds that `text` means: "1.5s", "3m12s", "500ms", "1d2h", "30".
+    """Parse a duration into seconds: "1.5s", "3m12s", "500ms", "1d2h", "30".
 
     Units go from large to small, each at most once; only the last may have a fraction.
     """
@@ -105,19 +105,19 @@ def parse_duration(text: str) -> float:
 
 
 def format_size(size_bytes: int) -> str:
-    """Return `size_bytes` rounded for people, in binary units: "6.1 GiB", "0 B"."""
+    """Format a size for display, rounded, in binary units: "6.1 GiB", "0 B"."""
     _refuse_negative(size_bytes)
     return _rounded(size_bytes, _BINARY, 1024)
 
 
 def format_rate(rate_bytes_per_s: float) -> str:
-    """Return the rate rounded for people, in decimal units: "212 MB/s"."""
+    """Format a rate for display, rounded, in decimal units: "212 MB/s"."""
     _refuse_negative(rate_bytes_per_s)
     return _rounded(rate_bytes_per_s, _DECIMAL, 1000) + "/s"
 
 
 def _rounded(amount: float, units: tuple[str, ...], step: int) -> str:
-    """Return one decimal below 100 and none above; never "1024.0 MiB" for just under 1 GiB."""
+    """Format with one decimal below 100 and none above. Just under 1 GiB is not "1024.0 MiB"."""
     scaled, unit = float(amount), "B"
     for larger in reversed(units):
         if scaled < step - 0.5:
@@ -129,7 +129,7 @@ def _rounded(amount: float, units: tuple[str, ...], step: int) -> str:
 
 
 def format_duration(duration_s: float) -> str:
-    """Return the duration to the millisecond; parse_duration gives it back: "3m12s", "1.5s"."""
+    """Format a duration to the millisecond, as `parse_duration` accepts it: "3m12s", "1.5s"."""
     _refuse_negative(duration_s)
     rest_ms = round(duration_s * 1000)
     if 0 < rest_ms < 1000:
@@ -163,6 +163,6 @@ def _refuse_negative(amount: float) -> None:
 
 
 def _shown(text: str) -> str:
-    """Return `text` quoted for a message, cut short, with nothing unprintable in it."""
+    """Return `text` quoted for a message, truncated, with "?" for unprintable characters."""
     short = text if len(text) <= TEXT_CHARACTERS_MAX else text[:TEXT_CHARACTERS_MAX] + "…"
     return "'" + "".join(c if c.isprintable() else "?" for c in short) + "'"
