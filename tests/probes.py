@@ -6,6 +6,7 @@ the same probe before they skip, so a skip and its proof can never disagree.
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable
 
@@ -47,7 +48,13 @@ def no_network_faults() -> bool:
     return done.returncode != 0 or no_network_namespaces()
 
 
+def no_systemd_guest() -> bool:
+    """debootstrap needs root, and it runs the x86-64 programs of the guest on this machine."""
+    return os.geteuid() != 0 or os.uname().machine != "x86_64"
+
+
 PROBES: dict[str, Callable[[], bool]] = {
     "no_network_namespaces": no_network_namespaces,
     "no_network_faults": no_network_faults,
+    "no_systemd_guest": no_systemd_guest,
 }

@@ -46,6 +46,7 @@ iproute2        ip
 iproute2        tc
 nftables        nft
 systemd         systemd-analyze
+debootstrap     debootstrap
 gcc             gcc
 libc6-dev       /usr/include/stdlib.h
 python3-dev     /usr/include/python3*/Python.h

@@ -57,7 +57,7 @@ class EmulatedMachine:
                 stderr=said,
             )
         try:
-            guest = cls(process, _connected(process, port, folder / "qemu.log"), log)
+            guest = cls(process, connect_to_guest(process, port, folder / "qemu.log"), log)
             with guest._channel:
                 assert guest._answer(BOOT_DEADLINE_S) == "up"
                 try:
@@ -116,7 +116,7 @@ def _command(kernel: Path, image: Path, log: Path, port: Path) -> list[str]:
     return command
 
 
-def _connected(process: subprocess.Popen[bytes], port: Path, said: Path) -> socket.socket:
+def connect_to_guest(process: subprocess.Popen[bytes], port: Path, said: Path) -> socket.socket:
     ends = time.monotonic() + BOOT_DEADLINE_S
     channel = socket.socket(socket.AF_UNIX)
     while True:
