@@ -19,12 +19,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.attach import mounts
+from repl.attach import mounts, systemd
 from repl.attach.cutting import cut_off
 from repl.attach.lifeline import DEAD_AFTER_S
 from repl.attach.machine import Machine
 from repl.attach.mounts import Mount
 from repl.attach.record import (
+    FORCE_SIGNAL,
     Folder,
     Phase,
     Record,
@@ -33,6 +34,7 @@ from repl.attach.record import (
     locked_directory,
     still_unmounting,
 )
+from repl.attach.releasing import Release
 from repl.attach.ways import CLIENTS, Way
 from repl.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
 
@@ -45,6 +47,8 @@ CUT_TIMEOUT_S: Final = 20.0
 GIVEN_BACK_TIMEOUT_S: Final = 5.0
 #: The same while others have it open: udev does, but only for a moment.
 HELD_TIMEOUT_S: Final = 0.5
+#: For one filesystem to be synced before the daemon restarts.
+SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
 ANSWER_BYTES_MAX: Final = 64 << 10
 
@@ -242,7 +246,7 @@ class Attachments:
         try:
             device = self._answer_of(started, volume)
         except BaseException:
-            started.send_signal(signal.SIGUSR1)
+            started.send_signal(FORCE_SIGNAL)
             with contextlib.suppress(subprocess.TimeoutExpired, ReplError):
                 started.wait(CUT_TIMEOUT_S)
                 # One that was just starting has not taken its folder away.
@@ -277,7 +281,7 @@ class Attachments:
                 code="NOT_ATTACHED",
             )
         if force:
-            record.guardian.signal(signal.SIGUSR1)
+            record.guardian.signal(record.force_signal)
             self._wait_for_end(record, CUT_TIMEOUT_S)
             return
         self.check_unused(record.device, volume)
@@ -286,6 +290,40 @@ class Attachments:
         record.guardian.signal(signal.SIGTERM)
         self._wait_for_end(record, END_TIMEOUT_S)
         self._check_written_out(record)
+
+    def recorded(self) -> list[str]:
+        """Return the volumes that have a record, whether or not their monitor lives."""
+        return [folder.volume for folder in folders(self._run) if folder.load() is not None]
+
+    def release(self, volume: str) -> str:
+        """Unmount and detach a volume, by force if it stays in use. Raises ReplError.
+
+        Returns why force was needed, or "". Takes no lock, because the command that holds it may
+        be waiting for this very device.
+        """
+        folder = Folder(self._run, volume)
+        record = folder.load()
+        if record is None:
+            return ""
+        reason = ""
+        if record.device and self._way_of(folder, record).owns(Path(record.device)):
+            reason = Release(self._machine, record.device, record.guardian.pid, lambda: True).run()
+        if record.guardian.alive:
+            record.guardian.signal(record.force_signal if reason else signal.SIGTERM)
+            self._wait_for_end(record, END_TIMEOUT_S)
+        self.clear_leftovers(volume, force=True)
+        return reason or folder.why_lost(record.guardian)
+
+    def sync_filesystems(self) -> None:
+        """Sync what is mounted, so that a daemon that fails to restart loses nothing of it."""
+        for attachment in self.all():
+            mounted = mounts.of_device(self._machine.mounts(), attachment.device)
+            points = [mount.point for mount in mounted]
+            if points and not attachment.frozen:
+                # A sync that hangs cannot be killed. In the daemon's unit it would hold up the
+                # restart that it is waiting for.
+                command = [*systemd.in_scope(), "sync", "--file-system", "--", *points]
+                self._machine.run(*command, timeout_s=SYNC_TIMEOUT_S)
 
     def check_unused(self, device: str, volume: str) -> None:
         """Raise Refused (DEVICE_IN_USE) if a device is mounted or claimed."""

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from repl.attach.carrier import Carrier, negotiate
+from repl.attach.daemon_process import DaemonProcess
 from repl.attach.dialing import host_and_port
 from repl.attach.history import Lineage, taken_over
 from repl.attach.lifeline import Lifeline
@@ -31,6 +32,8 @@ YOUNG_S: Final = 2.0
 YOUNG_PAUSE_S_MAX: Final = 5.0
 #: How often the current generation is looked up while all is well. The lineage keeps 64 of them.
 GENERATION_LOOK_S: Final = 30.0
+#: How often to ask whether an absent daemon is being restarted. Asking runs systemctl.
+ABSENCE_LOOK_S: Final = 1.0
 
 _log = logging.getLogger("repl.attach")
 
@@ -56,6 +59,7 @@ class DaemonLine:
         carrier: Carrier,
         lifeline: Lifeline,
         on_change: Callable[[], None],
+        process: DaemonProcess | None = None,
     ) -> None:
         self._address = address
         self._volume = volume
@@ -63,6 +67,9 @@ class DaemonLine:
         self._carrier = carrier
         self.lifeline = lifeline
         self._on_change = on_change
+        self._process = process
+        self._why_absent = ""
+        self._ask_again_s = 0.0
         self._generation = 0
         self._offer: Offer | None = None
 
@@ -72,6 +79,7 @@ class DaemonLine:
         try:
             lineage = await asyncio.to_thread(self._daemon.lineage, self._volume)
             self._generation, self._offer = lineage.current, offer
+            await self._identify_daemon()
         except BaseException:
             sock.close()
             raise
@@ -129,11 +137,11 @@ class DaemonLine:
                 self.lifeline.waits(refusal.sentence)
                 await self._own_history()
             else:
-                self.lifeline.gone(time.monotonic(), refusal.sentence)
+                await self._absent(refusal.sentence, listening=refusal.cause is Cause.UNKNOWN)
             return False
         except (ConnectionRefusedError, FileNotFoundError, TimeoutError) as error:
             reason = f"nothing answers on {self._address}"
-            self.lifeline.gone(time.monotonic(), f"{reason} ({error.strerror or 'timed out'})")
+            await self._absent(f"{reason} ({error.strerror or 'timed out'})", listening=False)
             return False
         except OSError as error:
             self.lifeline.waits(f"the daemon hung up ({error.strerror or error})")
@@ -144,8 +152,25 @@ class DaemonLine:
         if not await self._may_go_on(offer):
             sock.close()
             return False
+        await self._identify_daemon()
         await self._carrier.take_server(sock)
         return True
+
+    async def _identify_daemon(self) -> None:
+        self._why_absent, self._ask_again_s = "", 0.0
+        if self._process is not None:
+            await asyncio.to_thread(self._process.identify)
+
+    async def _absent(self, reason: str, *, listening: bool) -> None:
+        """Count the daemon as gone, unless it is stopping or systemd is starting it."""
+        if self._process is not None and time.monotonic() >= self._ask_again_s:
+            ask = self._process.why_absent
+            self._why_absent = await asyncio.to_thread(ask, listening=listening)
+            self._ask_again_s = time.monotonic() + ABSENCE_LOOK_S
+        if self._why_absent:
+            self.lifeline.waits(self._why_absent)
+        else:
+            self.lifeline.gone(time.monotonic(), reason)
 
     async def _connect_watchfully(self) -> tuple[socket.socket, Offer] | None:
         """Connect; None if the volume is taken over while the daemon holds the connection."""

@@ -1,8 +1,11 @@
 """One process for each attachment: it holds the device, carries its requests, and takes it away.
 
-It lives from `attach` until the device is given back (SIGTERM, once nothing uses it) or cut off
-(`cutting.py`): because the attachment is dead (`lifeline.py`), the program that serves the device
-ended, or an operator said so (SIGUSR1).
+This is the attachment monitor. It lives from `attach` until the device is detached:
+
+- SIGTERM or SIGINT: as soon as nothing uses the device.
+- SIGWINCH, from systemd: after the monitor has unmounted it (`releasing.py`).
+- By force (`cutting.py`): the attachment is dead (`lifeline.py`), the program that serves the
+  device has ended, or an operator asks for it (`FORCE_SIGNAL`).
 
 Invariant: whatever it makes is either in its record or goes away by itself when it dies.
 """
@@ -16,20 +19,24 @@ import logging
 import os
 import signal
 import socket
+import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from repl.attach import mounts
+from repl.attach import mounts, systemd
 from repl.attach.carrier import Carrier
 from repl.attach.cutting import cut_off
 from repl.attach.daemon_line import Daemon, DaemonLine
+from repl.attach.daemon_process import DaemonProcess
 from repl.attach.lifeline import Lifeline
 from repl.attach.machine import Machine
 from repl.attach.negotiation import Cause, NotAgreed, Offer
 from repl.attach.processes import ProcessId
-from repl.attach.record import Folder, Phase, Record
+from repl.attach.record import FORCE_SIGNAL, Folder, Phase, Record
+from repl.attach.releasing import Release
 from repl.attach.ways import Way
 from repl.errors import Refused, ReplError
 
@@ -64,6 +71,7 @@ class Guardian:
         machine: Machine,
         daemon: Daemon,
         announce: Callable[[str], None],
+        daemon_process: DaemonProcess | None = None,
     ) -> None:
         self._order = order
         self._folder = folder
@@ -73,12 +81,21 @@ class Guardian:
         self._carrier = Carrier()
         self._lifeline = Lifeline(order.dead_after_s)
         self._line = DaemonLine(
-            order.address, order.volume, daemon, self._carrier, self._lifeline, self._changed
+            order.address,
+            order.volume,
+            daemon,
+            self._carrier,
+            self._lifeline,
+            self._changed,
+            daemon_process,
         )
         me = ProcessId.of(os.getpid())
         self._record = Record(order.volume, way.name, me, order.made_by, Phase.ATTACHING)
         self._asked_to_end = asyncio.Event()
         self._asked_to_cut = asyncio.Event()
+        self._why_cut = "an operator cut it off"
+        self._asked_to_release = asyncio.Event()
+        self._has_lost_a_thread = False
         self._is_cut_off = False
 
     async def run(self) -> int:
@@ -88,27 +105,67 @@ class Guardian:
         """
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._asked_to_end.set)
-        loop.add_signal_handler(signal.SIGUSR1, self._asked_to_cut.set)
-        keeping: asyncio.Task[None] | None = None
+        loop.add_signal_handler(signal.SIGINT, self._asked_to_end.set)
+        loop.add_signal_handler(FORCE_SIGNAL, self._asked_to_cut.set)
+        loop.add_signal_handler(systemd.RELEASE_SIGNAL, self._asked_to_release.set)
+        former_hook = threading.excepthook
+        threading.excepthook = partial(self._on_thread_failure, loop)
+        tasks: list[asyncio.Task[None]] = []
         try:
             self._save(self._record)
             offer = await self._unless_asked_to_end(self._open_line())
             keeping = asyncio.create_task(self._line.keep())
+            tasks.append(keeping)
             self._way.permit = self._line.why_not
             device = await self._attach(offer, keeping)
             try:
                 self._attached(device)
+                tasks.append(asyncio.create_task(self._release_on_request(device)))
                 return await self._guard(device, keeping)
             except BaseException:
                 # A bug, or the end of the process: nothing may stay behind that nobody guards.
                 await self._cut_off(device, "its guardian failed")
                 raise
         finally:
-            if keeping is not None:
-                keeping.cancel()
-                await asyncio.gather(keeping, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            threading.excepthook = former_hook
             self._carrier.drop_server()
             self._folder.remove(lost=self._is_cut_off)
+
+    def _on_thread_failure(
+        self, loop: asyncio.AbstractEventLoop, failure: threading.ExceptHookArgs
+    ) -> None:
+        """Unmount while the device still works: without its reconnector it would hang later."""
+        _log.error("A thread of the monitor failed.", exc_info=failure.exc_value)
+        self._has_lost_a_thread = True
+        loop.call_soon_threadsafe(self._asked_to_release.set)
+
+    def _must_release(self) -> bool:
+        """Return whether the device has to go even if it is in use. Blocks; for any thread."""
+        return self._has_lost_a_thread or systemd.is_stopping_own_scope()
+
+    async def _release_on_request(self, device: Path) -> None:
+        """Unmount the device whenever systemd asks for it, then have `_guard` detach it."""
+        while True:
+            await self._asked_to_release.wait()
+            self._asked_to_release.clear()
+            release = Release(self._machine, str(device), os.getpid(), self._must_release)
+            try:
+                reason = await asyncio.to_thread(release.run)
+            except Exception as error:  # a shutdown waits for this monitor, so it has to go on
+                _log.exception("%s could not be released.", device)
+                reason = f"it could not be unmounted ({error})"
+            finally:
+                release.abandon()
+            if not reason:
+                self._asked_to_end.set()
+            elif await asyncio.to_thread(self._must_release):
+                self._why_cut = f"it had to be detached, and {reason}"
+                self._asked_to_cut.set()
+            else:
+                _log.warning("%s stays attached: %s.", self._order.volume, reason)
 
     def _attached(self, device: Path) -> None:
         record = replace(self._record, phase=Phase.ATTACHED, device=str(device))
@@ -123,9 +180,8 @@ class Guardian:
     async def _unless_asked_to_end(self, opening: Coroutine[None, None, Offer]) -> Offer:
         """Wait for the first connection, which may be held for ever, or for the order to end."""
         task = asyncio.create_task(opening)
-        asked = [
-            asyncio.create_task(event.wait()) for event in (self._asked_to_end, self._asked_to_cut)
-        ]
+        events = (self._asked_to_end, self._asked_to_cut, self._asked_to_release)
+        asked = [asyncio.create_task(event.wait()) for event in events]
         try:
             await asyncio.wait([task, *asked], return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
@@ -190,7 +246,9 @@ class Guardian:
                 return await self._make_device(str(relay_socket), keeping)
             finally:
                 accepting.cancel()
-                await asyncio.gather(accepting, return_exceptions=True)
+                (outcome,) = await asyncio.gather(accepting, return_exceptions=True)
+                if isinstance(outcome, Exception):
+                    _log.error("%s could not connect.", self._way.name, exc_info=outcome)
                 relay_socket.unlink(missing_ok=True)
 
     async def _make_device(self, address: str, keeping: asyncio.Task[None]) -> Path:
@@ -227,7 +285,7 @@ class Guardian:
                     keeping.result()
                     return await self._cut_off(device, self._lifeline.reason)
                 if self._asked_to_cut.is_set():
-                    return await self._cut_off(device, "an operator cut it off")
+                    return await self._cut_off(device, self._why_cut)
                 if self._way.relayed and self._carrier.client_gone.is_set():
                     return await self._cut_off(device, f"{self._way.name} ended")
                 if not self._in_use(device):
@@ -278,7 +336,7 @@ class Guardian:
     ) -> int:
         """Cut off a device that waits to be written out: a thread cannot be stopped, but what it
         waits for can."""
-        reason = "an operator cut it off"
+        reason = self._why_cut
         if keeping.done():
             keeping.result()
             reason = self._lifeline.reason

@@ -31,6 +31,7 @@ from repl.attach.dialing import NoConnection, dial
 from repl.attach.keeping import Keeper, Plan
 from repl.attach.nbd_control import NbdControl, load_module
 from repl.attach.negotiation import Offer
+from repl.attach.processes import ignore_habitual_signals
 from repl.errors import NoSuchThing, PermissionRefused, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
@@ -283,6 +284,7 @@ def _report(fields: dict[str, Any]) -> None:
 
 
 def _end_on_signals() -> None:
+    ignore_habitual_signals()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(0))
 

@@ -5,7 +5,8 @@ back to this device: while the daemon is restarted, while it decides whether it 
 while the volume is secondary here and nobody else has it. Dead means that waiting is over:
 
 - the daemon is gone (nothing listens on its NBD address, or it has no such volume any more) for
-  `dead_after_s` without a break; or
+  `dead_after_s` without a break. The time does not count while the daemon is stopping, or while
+  systemd is starting it (`daemon_process.py`); or
 - the volume has been another node's meanwhile. A filesystem's cache is then older than the volume,
   and a write of it would spoil what the other node wrote. That is final, however short it was.
 
@@ -17,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 DEAD_AFTER_S = 5.0
-"""The default; long enough for a service manager to start a daemon again."""
+"""The default; long enough for a service manager other than systemd to restart the daemon."""
 
 
 @dataclass(slots=True)

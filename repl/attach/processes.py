@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
+#: What a closed terminal sends, and what operators send to daemons to reload or rotate logs.
+HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,12 @@ class ProcessId:
         if self.alive:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
+
+
+def ignore_habitual_signals() -> None:
+    """Ignore `HABITUAL_SIGNALS` in this process and in the programs that it starts."""
+    for number in HABITUAL_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
 
 
 def _start_of(pid: int) -> int | None:

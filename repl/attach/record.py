@@ -23,6 +23,7 @@ import json
 import os
 import shlex
 import shutil
+import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,8 @@ from repl.errors import DaemonUnreachable, Refused, ReplError
 FOLDER_NAME = "attached"
 FOLDER_MODE = 0o700
 UNMOUNT_NAME = "umount.json"
+#: Makes a monitor force-detach its device. No operator sends this signal by habit.
+FORCE_SIGNAL = signal.SIGRTMIN
 
 
 class Phase(enum.Enum):
@@ -63,6 +66,8 @@ class Record:
     program: ProcessId | None = None
     #: Why requests wait; empty while they flow.
     frozen: str = ""
+    #: The signal that makes this monitor force-detach. One of version 0.1.0 takes SIGUSR1.
+    force_signal: signal.Signals = FORCE_SIGNAL
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -75,6 +80,7 @@ class Record:
             "mark": self.mark,
             "program": None if self.program is None else self.program.to_json(),
             "frozen": self.frozen,
+            "force_signal": self.force_signal.name,
         }
 
     @classmethod
@@ -91,6 +97,7 @@ class Record:
             mark=str(fields["mark"]),
             program=None if program is None else ProcessId.from_json(program),
             frozen=str(fields["frozen"]),
+            force_signal=signal.Signals[fields.get("force_signal", "SIGUSR1")],
         )
 
 

@@ -18,8 +18,10 @@ from typing import Any
 import uvloop
 
 from repl.attach.attaching import ways_for
+from repl.attach.daemon_process import DaemonProcess
 from repl.attach.guardian import Guardian, Order, protect_process
 from repl.attach.machine import Machine, logs_to_journal
+from repl.attach.processes import ignore_habitual_signals
 from repl.attach.record import Folder
 from repl.attach.ways import choose
 from repl.cli.client import Client
@@ -29,6 +31,7 @@ from repl.errors import ReplError
 
 def main() -> int:
     """Guard one attachment; return the exit status."""
+    ignore_habitual_signals()
     fields = json.loads(sys.stdin.readline())
     # Neither this process nor the program that it starts may hold the filesystem that it was
     # started on: that can be the very one that is to be unmounted one day.
@@ -46,13 +49,17 @@ def main() -> int:
     try:
         way = choose(ways_for(machine, folder), fields["way"])
         daemon = DaemonVolumes(Client(fields["control"]))
-        guardian = Guardian(order, folder, way, machine, daemon, _announce)
+        process = DaemonProcess(fields["control"])
+        guardian = Guardian(order, folder, way, machine, daemon, _announce, process)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(guardian.run())
     except ReplError as error:
         folder.remove()
         _answer({"error": error.to_json()})
         return error.exit_status
+    except Exception:  # stderr may be /dev/null, so the trace has to go to the log
+        logging.getLogger("repl.attach").exception("The monitor of %s failed.", order.volume)
+        return ReplError.exit_status
 
 
 def _announce(device: str) -> None:

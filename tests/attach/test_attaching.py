@@ -27,7 +27,7 @@ from tests.attach.fakes import DEVICE, FakeMachine, FakeWay, refusal
 from tests.daemon import ROOT, wait_for
 
 WHERE = "/run/repl/nbd.sock"
-#: Writes its record, answers as it is told to, and ends at SIGTERM or SIGUSR1.
+#: Writes its record, answers as it is told to, and ends at SIGTERM or SIGRTMIN.
 STAND_IN = """
 import json, os, signal, sys
 from dataclasses import replace
@@ -37,7 +37,7 @@ from repl.attach.record import Folder, Phase, Record
 order = json.loads(sys.stdin.readline())
 folder = Folder(Path(order["run"]), order["volume"])
 ended = []
-for number in (signal.SIGTERM, signal.SIGUSR1):
+for number in (signal.SIGTERM, signal.SIGRTMIN):
     signal.signal(number, lambda number, frame: ended.append(number))
 me = ProcessId.of(os.getpid())
 phase = Phase(order.get("phase", "attached"))
@@ -210,7 +210,7 @@ def test_used_device_is_not_detached(here: Here) -> None:
         here.attachments.detach("r0")
     assert refused.value.why.endswith("a file tree of their own: 88 (dockerd)")
     here.attachments.detach("r0", force=True)
-    assert here.ended_by() == "SIGUSR1"
+    assert here.ended_by() == "SIGRTMIN"
 
 
 def test_frozen_device_is_not_waited_for(here: Here) -> None:
@@ -250,7 +250,7 @@ def test_guardian_that_is_held_is_ended_in_time(
     here.told |= {"answer": "", "phase": "attaching"}
     with pytest.raises(TimedOut):
         here.attachments.attach("r0", WHERE, "attach")
-    assert here.ended_by() == "SIGUSR1"
+    assert here.ended_by() == "SIGRTMIN"
 
 
 def being_given_back(here: Here) -> subprocess.Popen[bytes]:

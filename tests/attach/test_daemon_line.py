@@ -65,12 +65,12 @@ async def until(seen: Callable[[], object]) -> None:
 
 
 @asynccontextmanager
-async def scene() -> AsyncIterator[Scene]:
+async def scene(process=None) -> AsyncIterator[Scene]:
     with tempfile.TemporaryDirectory() as folder:
         server, daemon, carrier = FakeNbd(Path(folder) / "nbd"), FakeDaemon(), Carrier()
         lifeline = Lifeline(DEAD_AFTER_S)
         address = str(server.path)
-        line = DaemonLine(address, "r0", daemon, carrier, lifeline, lambda: None)
+        line = DaemonLine(address, "r0", daemon, carrier, lifeline, lambda: None, process)
         await server.start()
         export = await line.open()
         listener = socket.socket(socket.AF_UNIX)
@@ -95,11 +95,11 @@ async def scene() -> AsyncIterator[Scene]:
             await asyncio.sleep(0)
 
 
-def play(story: Callable[[Scene], Coroutine[Any, Any, None]]) -> None:
+def play(story: Callable[[Scene], Coroutine[Any, Any, None]], process=None) -> None:
     """Run one test's story, with the line being kept; a line that fails fails the test."""
 
     async def run() -> None:
-        async with scene() as on:
+        async with scene(process) as on:
             keeping = asyncio.create_task(on.line.keep())
             telling = asyncio.create_task(story(on))
             try:
@@ -150,6 +150,29 @@ def test_daemon_that_is_gone_for_long_ends_the_line() -> None:
         assert "nothing answers on" in on.lifeline.reason
 
     play(story)
+
+
+def test_time_does_not_count_while_the_daemon_is_being_restarted(monkeypatch) -> None:
+    class Restarting:
+        why, asked = "systemd is starting repld.service", 0
+
+        def identify(self):
+            pass
+
+        def why_absent(self, *, listening):
+            self.asked += 1
+            return self.why
+
+    async def story(on: Scene) -> None:
+        await on.server.stop()
+        await until(lambda: process.asked * daemon_line.RETRY_PAUSE_S > 2 * DEAD_AFTER_S)
+        assert on.lifeline.reason == process.why
+        process.why = ""
+        await until(lambda: on.lifeline.is_dead(asyncio.get_running_loop().time()))
+
+    monkeypatch.setattr(daemon_line, "ABSENCE_LOOK_S", 0.0)
+    process = Restarting()
+    play(story, process)
 
 
 def test_daemon_that_comes_back_in_time_is_only_a_pause() -> None:

@@ -15,11 +15,13 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
+from repl.attach import releasing, systemd
 from repl.attach.guardian import CUT_OFF_EXIT_STATUS, Guardian, Order
 from repl.attach.history import Generation
+from repl.attach.machine import Ran
 from repl.attach.mounts import Mount
 from repl.attach.processes import ProcessId
-from repl.attach.record import Folder, Phase
+from repl.attach.record import FORCE_SIGNAL, Folder, Phase
 from repl.errors import ReplError
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.attach.fakes import DEVICE, Diary, FakeMachine, FakeWay, failure
@@ -122,6 +124,65 @@ def test_used_device_is_given_back_when_its_user_is_done(guarded: Guarded) -> No
     assert guarded.diary == ["attach", "detach"]
 
 
+@pytest.mark.parametrize("cause", ["systemd", "a thread that fails"])
+@pytest.mark.parametrize("busy", [False, True])
+def test_release_unmounts_or_else_syncs_before_it_uses_force(guarded, monkeypatch, cause, busy):
+    monkeypatch.setattr(releasing, "BUSY_S", 0.0)
+    monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: cause == "systemd")
+    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    guarded.machine.says = {"umount": Ran(32 if busy else 0, ""), "mount": Ran(32, "")}
+
+    async def story() -> None:
+        await guarded.until(Phase.ATTACHED)
+        if cause == "systemd":
+            send(systemd.RELEASE_SIGNAL)
+        else:
+            threading.Thread(target=lambda: 1 / 0).start()
+
+    status = asyncio.run(run(guarded, guarded.guardian(), story()))
+    if busy:
+        assert status == CUT_OFF_EXIT_STATUS
+        assert guarded.diary[:5] == ["attach", "umount", "sync", "mount", "cut off"]
+    else:
+        assert (status, guarded.diary) == (0, ["attach", "umount", "detach"])
+
+
+def test_stop_of_the_mount_unit_alone_leaves_a_busy_filesystem_writable(
+    guarded, monkeypatch, caplog
+):
+    monkeypatch.setattr(releasing, "BUSY_S", 0.0)
+    monkeypatch.setattr(releasing, "BUSY_UNFORCED_S", 0.0)
+    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    guarded.machine.says = {"umount": Ran(32, "")}
+
+    async def story() -> None:
+        await guarded.until(Phase.ATTACHED)
+        send(systemd.RELEASE_SIGNAL)
+        while not any(record.levelname == "WARNING" for record in caplog.records):
+            await asyncio.sleep(0.01)
+        assert guarded.diary == ["attach", "umount", "sync"]
+        guarded.machine.says = {}
+        send(systemd.RELEASE_SIGNAL)
+
+    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+
+
+def test_release_of_a_device_that_answers_nothing_ends_by_force(guarded, monkeypatch):
+    monkeypatch.setattr(releasing, "STALL_S", 0.0)
+    monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: True)
+    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    failed = threading.Event()
+    guarded.machine.after = lambda program: failed.wait(DEADLINE_S)
+    monkeypatch.setattr(guarded.way, "cut_off", lambda device: failed.set())
+
+    async def story() -> None:
+        await guarded.until(Phase.ATTACHED)
+        send(systemd.RELEASE_SIGNAL)
+
+    assert asyncio.run(run(guarded, guarded.guardian(), story())) == CUT_OFF_EXIT_STATUS
+    assert failed.is_set()
+
+
 def test_dead_daemon_takes_the_device_from_its_users(guarded: Guarded) -> None:
     guarded.machine.table = [
         Mount("/mnt", "ext4", DEVICE, "7:99"),
@@ -200,7 +261,7 @@ def test_operator_may_cut_off_a_device_that_is_used(guarded: Guarded) -> None:
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
-        send(signal.SIGUSR1)
+        send(FORCE_SIGNAL)
 
     assert asyncio.run(run(guarded, guarded.guardian(), story())) == CUT_OFF_EXIT_STATUS
     assert guarded.diary == ["attach", "cut off"]
@@ -247,7 +308,7 @@ def test_held_attaching_ends_when_it_is_asked_to(guarded: Guarded) -> None:
         await guarded.until(Phase.ATTACHING)
         while not guarded.server.connections:
             await asyncio.sleep(0.01)
-        send(signal.SIGUSR1)
+        send(FORCE_SIGNAL)
 
     with pytest.raises(ReplError, match="not attached"):
         asyncio.run(run(guarded, guarded.guardian(), story()))
@@ -283,7 +344,7 @@ def test_slow_way_is_cut_off_when_asked_to(guarded: Guarded) -> None:
     async def story() -> None:
         while guarded.diary != ["attach"]:
             await asyncio.sleep(0.01)
-        send(signal.SIGUSR1)
+        send(FORCE_SIGNAL)
 
     with pytest.raises(ReplError, match="It was cut off"):
         asyncio.run(run(guarded, guarded.guardian(), story()))
@@ -383,7 +444,7 @@ def test_device_that_waits_to_be_written_out_can_be_cut_off(guarded: Guarded) ->
         await guarded.until(Phase.ATTACHED)
         send(signal.SIGTERM)
         await asyncio.to_thread(begun.wait, DEADLINE_S)
-        send(signal.SIGUSR1)
+        send(FORCE_SIGNAL)
 
     status = asyncio.run(run(guarded, guarded.guardian(), story()))
     assert status == CUT_OFF_EXIT_STATUS

@@ -32,12 +32,11 @@ VARIABLES = {
 
 
 def commands(unit: Path) -> dict[str, list[str]]:
-    """Return the command lines of a unit by their setting, with the variables filled in."""
+    """Return the first command line of each setting, with the variables filled in."""
     found = {}
     for setting, line in EXEC.findall(unit.read_text()):
-        # "-": its failure is none of the unit's.
-        words = shlex.split(line.removeprefix("-"))
-        found[setting] = [part for word in words for part in VARIABLES.get(word, [word])]
+        words = shlex.split(line.lstrip("-+"))
+        found.setdefault(setting, [part for word in words for part in VARIABLES.get(word, [word])])
     return found
 
 
@@ -49,7 +48,7 @@ def verified(folder: Path, **texts: str) -> str:
     """Have systemd check units; return what it complains about."""
     for name, text in texts.items():
         # Programs that are not installed on this machine are not what is checked.
-        (folder / name).write_text(re.sub(r"=(-?)(repld|replctl) ", r"=\1/bin/true ", text))
+        (folder / name).write_text(re.sub(r"=([-+]*)(repld|replctl) ", r"=\1/bin/true ", text))
     done = subprocess.run(
         ["systemd-analyze", "verify", *(str(folder / name) for name in texts)],
         capture_output=True,
@@ -123,10 +122,36 @@ def test_main_process_of_a_mount_is_its_guardian() -> None:
 
 
 def test_crash_of_the_daemon_unmounts_nothing() -> None:
-    # systemd stops what has this from a service, and starts that one again only afterwards.
-    assert settings(MOUNT, "StopPropagatedFrom") == [MOUNTS.name]
-    assert settings(MOUNTS, "PartOf") == [DAEMON.name]
-    assert MOUNTS.name in settings(MOUNT, "Wants")[0].split()
+    for unit in (MOUNT, MOUNTS):
+        for key in ("Requires", "BindsTo", "PartOf", "StopPropagatedFrom"):
+            assert DAEMON.name not in " ".join(settings(unit, key))
+
+
+def test_daemon_has_the_volumes_detached_before_it_stops() -> None:
+    program, verb, *arguments = commands(DAEMON)["ExecStop"]
+    assert program == "replctl"
+    assert cli.commands[verb].make_context(verb, arguments).params == {"unit": "%n"}
+
+
+@pytest.mark.parametrize(
+    ("config", "units"),
+    [
+        ('state_dir = "/zz/state"', "zz zz-state"),
+        ("  backing='/zz/my disk/r-0' # a comment", r"zz zz-my\x20disk zz-my\x20disk-r\x2d0"),
+        ('r0 = { backing = "/zz//a/" }\nr1.backing = "/zz/b"', "zz zz-a zz-b"),
+        ('backing = "{link}/a"', "zz zz-a"),
+        ('# backing = "/zz/a"\ncontrol = "/zz/b"', ""),
+    ],
+)
+def test_generator_orders_the_daemon_after_the_mounts_of_its_files(tmp_path, config, units):
+    (tmp_path / "link").symlink_to("/zz")
+    (tmp_path / "repld.toml").write_text(config.replace("{link}", str(tmp_path / "link")))
+    environment = {**os.environ, "REPL_CONFIG": str(tmp_path / "repld.toml")}
+    subprocess.run([UNITS / "repl-generator", tmp_path], env=environment, check=True)
+    after = " ".join(settings(tmp_path / "repld.service.d/mounts.conf", "After")).split()
+    found = {unit for unit in after if unit.startswith("zz")}
+    assert found == {f"{unit}.mount" for unit in units.split()}
+    assert verified(tmp_path, **{"repld.service": DAEMON.read_text()}) == ""
 
 
 def test_daemon_may_open_block_devices() -> None:

@@ -1,0 +1,60 @@
+"""A mounted volume without an init system: stray signals, `detach-all`, an older monitor."""
+
+import json
+import os
+import signal
+import subprocess
+
+import pytest
+
+from tests.attached import BY_NBDFUSE, GONE_DEADLINE_S, attaching_pair, mount_point, traces_of
+from tests.daemon import ROOT, wait_for
+from tests.released import released_tree
+
+CONTENT = os.urandom(5 << 20)
+
+
+def mount_new(pair):
+    pair.start_in_sync()
+    here = mount_point(pair.alpha)
+    pair.alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+    return here
+
+
+def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
+    with attaching_pair() as pair:
+        here = mount_new(pair)
+        traces = traces_of(pair.alpha)
+        (here / "below").mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "none", here / "below"], check=True)
+        (here / "file").write_bytes(CONTENT)
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            traces.record.guardian.signal(number)
+            traces.record.program.signal(number)
+        assert json.loads(pair.alpha.ctl_ok("--json", "detach-all"))["detached"] == ["r0"]
+        assert traces.left() == []
+        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_NBDFUSE)
+        assert (here / "file").read_bytes() == CONTENT
+
+
+@pytest.mark.slow
+def test_detach_all_syncs_a_busy_filesystem_and_reports_the_force():
+    with attaching_pair() as pair:
+        here = mount_new(pair)
+        with (here / "file").open("wb", buffering=0) as held:
+            held.write(CONTENT)
+            done = pair.alpha.ctl("--json", "detach-all")
+        assert json.loads(done.stdout)["error"]["code"] == "WRITES_LOST"
+        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_NBDFUSE)
+        assert (here / "file").read_bytes() == CONTENT
+
+
+@pytest.mark.slow
+def test_monitor_of_the_last_release_can_be_force_detached():
+    with attaching_pair() as pair:
+        pair.alpha.root = released_tree()
+        here = mount_new(pair)
+        pair.alpha.root = ROOT
+        traces = traces_of(pair.alpha)
+        pair.alpha.ctl_ok("umount", str(here), "--force")
+        wait_for(lambda: not traces.left(), GONE_DEADLINE_S)
