@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Final
 
-from repl.attach import mounts, systemd
+from repl.attach import mounts, stack, systemd
 from repl.attach.machine import Machine
 
 #: How long the users of a device get to close it when the daemon is about to stop.
@@ -111,6 +111,7 @@ class Release:
                 break
             if not self._machine.run("umount", "--recursive", "--", point).status:
                 _log.info("%s was unmounted.", point)
+        self._remove_unused_layers()
         points = self._points()
         holders = self._machine.holders([self._device, *points])
         users = [each for each in holders if not each.startswith(f"{self._monitor_pid} (")]
@@ -119,6 +120,16 @@ class Release:
         if self._machine.is_claimed(self._device):
             return "a container, swap, a volume group or a RAID"
         return ""
+
+    def _remove_unused_layers(self) -> None:
+        """Take down the mapper, RAID and loop devices on the device, the top one first."""
+        table = self._machine.mounts()
+        for layer in reversed(stack.layers(self._device, table)):
+            if self._abandoned.is_set() or any(map(layer.carries, table)):
+                return
+            # A RAID refuses while it is open; the others go when they are closed.
+            if layer.removal and self._machine.has(layer.removal[0]) and self._is_forced():
+                self._machine.run(*layer.removal)
 
     def _save_what_is_written(self) -> None:
         points = self._points()

@@ -14,6 +14,7 @@ import json
 import shutil
 import subprocess
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -98,37 +99,51 @@ def machine():
         folder = Path(name)
         trees = {"new": ROOT, "old": release_with_units(folder / "release")}
         with SystemdMachine.boot(folder, trees) as guest:
-            for path, text in FILES.items():
-                guest.write(path, text)
-            guest.write("/etc/repl/repld.toml", config("alpha", "beta", 7790, 7791, VOLUMES))
-            add_daemon(guest, "beta", config("beta", "alpha", 7791, 7790, REPLICATED))
-            guest.run(
-                """mkdir -p /var/late /srv/alpha /srv/beta /var/lib/repl/alpha
-                mkdir /mnt/r0 /mnt/r1 /mnt/r2
-                head -c 5M /dev/urandom >/root/sample
-                sysctl -q -p /etc/sysctl.d/test.conf"""
-            )
-            guest.install("new")
-            guest.run(
-                """systemctl restart systemd-logind srv-alpha.mount
-                systemctl enable --now repld beta"""
-            )
-            for_each(guest, VOLUMES, "replctl wait $v --for promotable --timeout 300")
-            for_each(guest, VOLUMES, "replctl mount $v /mnt/$v --promote --mkfs ext4")
-            for_each(guest, VOLUMES, "replctl umount /mnt/$v")
+            with journal_shown(guest):
+                set_up(guest)
             yield guest
 
 
 @pytest.fixture
 def guest(machine):
-    """The machine with its daemons running. If the test fails, its part of the journal is shown."""
-    machine.run("date +@%s >/root/began")
-    machine.run("systemctl reset-failed; systemctl start repld")
-    yield machine
-    print(
-        machine.run('journalctl -q -o short-monotonic --since "$(cat /root/began)" | tail -n 300')
+    """The machine, with its daemons running."""
+    with journal_shown(machine):
+        machine.run("systemctl reset-failed; systemctl start repld")
+        yield machine
+
+
+def set_up(guest):
+    """Install and start both nodes, and make the filesystems."""
+    for path, text in FILES.items():
+        guest.write(path, text)
+    guest.write("/etc/repl/repld.toml", config("alpha", "beta", 7790, 7791, VOLUMES))
+    add_daemon(guest, "beta", config("beta", "alpha", 7791, 7790, REPLICATED))
+    guest.run(
+        """mkdir -p /var/late /srv/alpha /srv/beta /var/lib/repl/alpha
+        mkdir /mnt/r0 /mnt/r1 /mnt/r2
+        head -c 5M /dev/urandom >/root/sample
+        sysctl -q -p /etc/sysctl.d/test.conf"""
     )
-    print(machine.attempt("tail -n 30 /run/repl/attached/.logs/*")[1])
+    guest.install("new")
+    guest.run(
+        """systemctl restart systemd-logind srv-alpha.mount
+        systemctl enable repld beta
+        systemctl start repld beta"""
+    )
+    for_each(guest, VOLUMES, "replctl wait $v --for promotable --timeout 300")
+    for_each(guest, VOLUMES, "replctl mount $v /mnt/$v --promote --mkfs ext4")
+    for_each(guest, VOLUMES, "replctl umount /mnt/$v")
+
+
+@contextmanager
+def journal_shown(guest):
+    """Print what was logged during the block; pytest shows it if the test fails."""
+    began = guest.run("date +@%s")
+    try:
+        yield
+    finally:
+        print(guest.run(f"journalctl -q -o short-monotonic --since {began} | tail -n 300"))
+        print(guest.attempt("tail -n 30 /run/repl/attached/.logs/*")[1])
 
 
 def for_each(guest, volumes, script):
@@ -337,3 +352,24 @@ def test_whole_disk_is_adopted_at_the_first_attempt_while_udev_watches_it(guest)
         )
     finally:
         guest.run("systemctl stop gamma")
+
+
+def test_host_does_not_activate_a_volume_group_inside_a_marked_backing(guest):
+    def is_activated_by_udev():
+        guest.run(
+            f"""vgchange -q -an inner
+            rm -f /run/lvm/pvs_online/* /run/lvm/vgs_online/*
+            udevadm trigger --settle --action=add {SPARE_DISK}
+            while systemctl is-active -q lvm-activate-inner; do sleep 0.2; done"""
+        )
+        return "inner-data" in guest.run("dmsetup ls")
+
+    rule = "/etc/udev/rules.d/63-repl-backings.rules"
+    guest.run(f"wipefs -qa {SPARE_DISK}; vgcreate inner {SPARE_DISK}; lvcreate -n data -l 1 inner")
+    try:
+        assert is_activated_by_udev()
+        guest.write(rule, f'KERNEL=="{Path(SPARE_DISK).name}", ENV{{REPL_BACKING}}="1"\n')
+        guest.run("udevadm control --reload")
+        assert not is_activated_by_udev()
+    finally:
+        guest.run(f"rm -f {rule}; udevadm control --reload; vgremove -f inner")
