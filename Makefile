@@ -12,10 +12,10 @@ PYTEST := $(PYTHON) -m pytest -n $(TEST_WORKERS) --dist worksteal -q
 # The tests meet the hot path compiled, as an installation has it. What a compiled build does not
 # allow (the marker `interpreted`), and these again, meet the sources as they are.
 IN_COMPILED := cd build/compiled && ../../
-INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/core/test_writes.py \
-  tests/link tests/node/test_applying.py tests/node/test_writing.py \
+INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/core/replication/test_writes.py \
+  tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
-ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/test_applying.py tests/node/test_writing.py \
+ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing \
   tests/e2e/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
 # What an event loop can make a difference to: `make test-all` runs it again on the standard library's.

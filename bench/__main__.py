@@ -37,7 +37,7 @@ from bench.contenders.ours import commit_of
 from bench.processes import unwind_on_signals
 from bench.results import ContenderFacts, Memory, RowFacts, Run
 from bench.scale import measuring, tables
-from tests.daemon import ROOT, DeadlineMissed
+from tests.support.daemon import ROOT, DeadlineMissed
 
 
 class Commands(click.Group):

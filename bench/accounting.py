@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.daemon import process_group_members
+from tests.support.daemon import process_group_members
 
 #: Written to /proc/PID/clear_refs: forget the highest resident size seen so far.
 RESET_PEAK = "5"

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from bench.processes import ContenderBroke
-from tests.certificates import server_folder
+from tests.support.certificates import server_folder
 
 _NODE = "server"
 

@@ -33,7 +33,7 @@ from bench.summary import (
     spread,
     verdict,
 )
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 BEFORE, AFTER = "before", "after"
 DEFAULT_ROWS = "write-4k-1 write-4k-32 read-4k-32 write-128k write-1m read-1m flush-32"

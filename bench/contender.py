@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.processes import running
-from tests.daemon import PORTS, Node
+from tests.support.daemon import PORTS, Node
 
 
 class Kind(enum.Enum):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from bench.accounting import pss_bytes
 from bench.contenders.ours import product_root
 from bench.results import Memory
-from tests.daemon import Node, VolumeSpec, process_group_members
-from tests.pair import Pair
+from tests.support.daemon import Node, VolumeSpec, process_group_members
+from tests.support.pair import Pair
 
 VOLUME_BYTES = 1 << 40
 

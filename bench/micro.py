@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from repl.core import wire
-from repl.core.blockmap import DIRTY_PAGE_BYTES, BlockMap
-from repl.core.facts import Facts, Maps
-from repl.core.outbox import Outbox, WriteKind
-from repl.core.promotion import PromoteRequest
-from repl.core.spans import Spans
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, BlockMap
+from repl.core.model.outbox import Outbox, WriteKind
+from repl.core.model.ranges import Spans
+from repl.core.model.record import Facts, Maps
 from repl.core.volume import Volume
 from repl.core.wire import Type
 from tests.core.pair_of_cores import SIZE, Node, established_pair

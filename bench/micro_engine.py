@@ -21,12 +21,12 @@ from bench.micro_nbd import BATCH, VOLUME_BYTES, request
 from nbdserver.connection import Connection
 from nbdserver.export import ExportInfo
 from nbdserver.protocol import NBD_CMD_WRITE, SIMPLE_REPLY, SIMPLE_REPLY_BYTES
-from repl.core.promotion import PromoteRequest
+from repl.core.cluster.promotion import PromoteRequest
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
 from repl.node.clock import volume_now_s
-from repl.node.engine import Engine
 from repl.node.event_loop import new_event_loop
+from repl.node.worker.datapath.loop import Engine
 from repl.store.open import open_store
 
 DEADLINE_S = 30.0

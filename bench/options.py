@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 OUTPUT = ROOT / "build/bench"
 

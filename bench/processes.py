@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from tests.daemon import DeadlineMissed, process_group_members, wait_for
+from tests.support.daemon import DeadlineMissed, process_group_members, wait_for
 
 START_DEADLINE_S = 30.0
 STOP_DEADLINE_S = 10.0

@@ -28,7 +28,7 @@ from bench.contenders.limit import Limit
 from bench.contenders.ours import Repl
 from bench.pages import cannot_hold, held, populate
 from bench.processes import ContenderBroke, missing_command, unwind_on_signals
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 SAMPLES_PER_S = 500
 TOOL_DEADLINE_S = 60.0

@@ -7,8 +7,8 @@ import os
 from bench import fio
 from bench.contender import Served
 from bench.processes import ContenderBroke
-from tests.daemon import DeadlineMissed, Json
-from tests.pair import is_in_sync
+from tests.support.daemon import DeadlineMissed, Json
+from tests.support.pair import is_in_sync
 
 VOLUME = "r0"
 

@@ -33,7 +33,7 @@ from bench.pages import cannot_hold, held, populate
 from bench.polling import Poller
 from bench.processes import ContenderBroke
 from bench.results import Breakage, Cell, CopyCheck, Sample
-from tests.daemon import process_group_members
+from tests.support.daemon import process_group_members
 
 CLIENT_CPU, PRIMARY_CPU = 0, 1
 VERIFY_BYTES = 16 << 20

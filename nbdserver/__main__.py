@@ -32,14 +32,14 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from nbdserver.activation import INHERITED, inherited_sockets
 from nbdserver.admission import TlsMode
-from nbdserver.command_line import Served, Settings, parse_arguments
+from nbdserver.cli.arguments import Served, Settings, parse_arguments
+from nbdserver.cli.service import FileService
 from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import FileBackend
-from nbdserver.file_service import FileService
-from nbdserver.listening import waits_for_address
+from nbdserver.net.activation import INHERITED, inherited_sockets
+from nbdserver.net.listeners import waits_for_address
 from nbdserver.tls import problem_of
 
 EXIT_CANNOT_SERVE: Final = 8

@@ -14,13 +14,13 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 
 from nbdserver.buffers import ByteBudget, Chunk
-from nbdserver.client_socket import ClientSocket
 from nbdserver.counters import TransmissionCounters
 from nbdserver.errors import LocalError
-from nbdserver.file_data import FILE_DATA_TURN_BYTES_MAX, FileData
+from nbdserver.net.client_socket import ClientSocket
+from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData
 from nbdserver.protocol import NBD_CMD_READ
-from nbdserver.replies import Data, Extents, Part, ReplyQueue
 from nbdserver.requests import Request
+from nbdserver.wire.replies import Data, Extents, Part, ReplyQueue
 
 
 class AnsweringHalf(ClientSocket):

@@ -25,21 +25,21 @@ from typing import Final
 
 from nbdserver.answering import AnsweringHalf
 from nbdserver.buffers import CHUNK_BYTES, ByteBudget, ChunkPool
-from nbdserver.chunked_replies import ExtendedReplies, StructuredReplies
 from nbdserver.client_log import client_log
 from nbdserver.counters import End, TransmissionCounters
 from nbdserver.errors import ClientError, ClientStalled
 from nbdserver.export import Backend, ExportInfo
-from nbdserver.extended_headers import ExtendedRequestReader
-from nbdserver.file_data import FileFailed
 from nbdserver.limits import Limits
 from nbdserver.logs import log
+from nbdserver.net.sendfile import FileFailed
 from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
-from nbdserver.replies import ReplyQueue
 from nbdserver.requests import Request
 from nbdserver.terms import ReplyStyle, Terms
 from nbdserver.transmission import RequestReader
 from nbdserver.watch import ClientWatches, Watch
+from nbdserver.wire.chunked_replies import ExtendedReplies, StructuredReplies
+from nbdserver.wire.extended_headers import ExtendedRequestReader
+from nbdserver.wire.replies import ReplyQueue
 
 _WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {

@@ -27,13 +27,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nbdserver.allocation import cut
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.contexts import BASE_ALLOCATION
-from nbdserver.file_data import FILE_DATA_BYTES_MIN, FileData, PageCache
-from nbdserver.file_threads import FileThreads, Outcome
-from nbdserver.file_work import FileWork
-from nbdserver.overlaps import Overlaps
+from nbdserver.files.allocation import cut
+from nbdserver.files.blocking_io import FileWork
+from nbdserver.files.range_lock import Overlaps
+from nbdserver.files.threads import FileThreads, Outcome
+from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import (
     NBD_CMD_BLOCK_STATUS,
     NBD_CMD_CACHE,
@@ -44,8 +43,9 @@ from nbdserver.protocol import (
     NBD_CMD_WRITE,
     NBD_CMD_WRITE_ZEROES,
 )
-from nbdserver.replies import IOVECS_MAX
 from nbdserver.requests import StatusRequest
+from nbdserver.wire.contexts import BASE_ALLOCATION
+from nbdserver.wire.replies import IOVECS_MAX
 
 if TYPE_CHECKING:
     from nbdserver.connection import Connection

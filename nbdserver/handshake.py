@@ -33,20 +33,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from nbdserver import contexts
 from nbdserver.admission import TlsMode
 from nbdserver.errors import HandshakeLimit, HandshakeViolation, LocalError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
-from nbdserver.option_data import (
-    error_text,
-    info_replies,
-    name_from,
-    parse_context_queries,
-    parse_info_request,
-    printable,
-    server_reply,
-)
 from nbdserver.protocol import (
     CLIENT_FLAGS,
     EXPORT_NAME_REPLY,
@@ -66,6 +56,16 @@ from nbdserver.protocol import (
     Reply,
 )
 from nbdserver.terms import ReplyStyle, Terms
+from nbdserver.wire import contexts
+from nbdserver.wire.options import (
+    error_text,
+    info_replies,
+    name_from,
+    parse_context_queries,
+    parse_info_request,
+    printable,
+    server_reply,
+)
 
 
 @dataclass(frozen=True, slots=True)

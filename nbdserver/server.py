@@ -28,12 +28,13 @@ from typing import Any, Protocol, TypeVar
 from nbdserver.admission import Credentials, TlsMode
 from nbdserver.client_log import client_log
 from nbdserver.counters import HandshakeCounters
-from nbdserver.crowd import Crowd
 from nbdserver.errors import ClientError, HandshakeLimit
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, Ended, ExportAsked, Handshake, ListAsked, State, TlsAsked
 from nbdserver.limits import Limits
-from nbdserver.listening import (
+from nbdserver.logs import log
+from nbdserver.net.handshake_slots import Crowd
+from nbdserver.net.listeners import (
     UNIX_SOCKET_MODE,
     client_address,
     client_origin,
@@ -41,10 +42,9 @@ from nbdserver.listening import (
     listen_on_unix,
     prepare_client_socket,
 )
-from nbdserver.logs import log
 from nbdserver.protocol import Option, Reply
+from nbdserver.proxy.pool import TlsProxies
 from nbdserver.tls import TlsRefused, TlsServerFiles
-from nbdserver.tls_proxies import TlsProxies
 
 RECEIVE_BYTES = 16 << 10
 ACCEPT_RETRY_S = 0.5  # delay after the process ran out of descriptors or memory

@@ -23,10 +23,10 @@ from collections import deque
 from typing import Any, Final, cast
 
 from nbdserver import signals
-from nbdserver.listening import SEND_BUFFER_BYTES, grow_send_buffer
+from nbdserver.net.listeners import SEND_BUFFER_BYTES, grow_send_buffer
+from nbdserver.proxy.pool import DRAIN_S, receive_packet
+from nbdserver.proxy.relay import Relay
 from nbdserver.tls import TlsServerFiles, reason_of, server_context
-from nbdserver.tls_proxies import DRAIN_S, receive_packet
-from nbdserver.tls_relay import Relay
 
 _PR_SET_PDEATHSIG: Final = 1
 #: The most names of one certificate that are passed to the server. No real client needs more, and

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Final
 from nbdserver.buffers import ChunkPool
 from nbdserver.errors import TransmissionViolation
 from nbdserver.export import ExportInfo
-from nbdserver.legality import Fault, Legality
 from nbdserver.protocol import (
     NBD_CMD_BLOCK_STATUS,
     NBD_CMD_DISC,
@@ -32,9 +31,10 @@ from nbdserver.protocol import (
     REQUEST,
     REQUEST_BYTES,
 )
-from nbdserver.receiving import ReceiveWindow
 from nbdserver.requests import Request, StatusRequest
 from nbdserver.terms import Terms
+from nbdserver.wire.receiving import ReceiveWindow
+from nbdserver.wire.validation import Fault, Legality
 
 if TYPE_CHECKING:
     from nbdserver.connection import Connection

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 COMPILED = "compiled"
 INTERPRETED = "interpreted"
 #: The hot path is compiled as a whole or not at all, so checking one module is enough.
-_WITNESS = "repl.core.writes"
+_WITNESS = "repl.core.replication.writes"
 
 
 def kind() -> str:

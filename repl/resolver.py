@@ -11,8 +11,8 @@ import ipaddress
 import socket
 from typing import NamedTuple
 
-from repl.addresses import Address, numeric_host
 from repl.background import in_thread
+from repl.config.addresses import Address, numeric_host
 
 
 class Endpoint(NamedTuple):

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import libnbd
-from tests.probes import PROBES
+from tests.support import libnbd
+from tests.support.probes import PROBES
 
 # From here on `import nbd` finds Debian's binding. Where it is missing, tests that need it say so.
 with contextlib.suppress(libnbd.LibnbdMissing):

@@ -21,16 +21,18 @@ NAMES = frozenset({"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "write_ra
 NO_SYNC = "box.sync"
 
 _MADE = "store/test_open_power_loss.py::"
-_METADATA = "store/test_metadata_power_loss.py::"
+_METADATA = "store/metadata/test_commit_power_loss.py::"
 _OPENS = f"{_MADE}test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made"
 #: The recorded run of two engines, cut at every step.
-RECORDED = "node/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
+RECORDED = (
+    "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
+)
 
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
-    "repl/node/engine.py::Engine._sync": RECORDED,
-    "repl/node/state_dir.py::_make_durably": (
-        "node/test_listeners.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
+    "repl/node/worker/datapath/loop.py::Engine._sync": RECORDED,
+    "repl/node/supervisor/state_dir.py::_make_durably": (
+        "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),
     "repl/store/backing.py::Backing.sync": RECORDED,
     "repl/store/backing.py::Backing._keep_what_is_there": (
@@ -38,37 +40,37 @@ PROOFS = {
     ),
     "repl/store/backing.py::Backing.set_size": _OPENS,
     "repl/store/backing.py::Backing.write_tag": _OPENS,
-    "repl/store/metadata.py::Metadata.create": (
+    "repl/store/metadata/commit.py::Metadata.create": (
         f"{_METADATA}test_a_new_file_is_on_the_disk_when_it_is_made"
     ),
-    "repl/store/metadata.py::Metadata.load": (
+    "repl/store/metadata/commit.py::Metadata.load": (
         f"{_METADATA}test_what_a_killed_process_wrote_is_on_the_disk_before_it_is_believed"
     ),
-    "repl/store/metadata.py::Metadata.carry_out": RECORDED,
-    "repl/store/metadata.py::Metadata.carry_out 2": RECORDED,
-    "repl/store/metadata.py::Metadata.carry_out 3": (
+    "repl/store/metadata/commit.py::Metadata.carry_out": RECORDED,
+    "repl/store/metadata/commit.py::Metadata.carry_out 2": RECORDED,
+    "repl/store/metadata/commit.py::Metadata.carry_out 3": (
         f"{_METADATA}test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost"
     ),
-    "repl/store/metadata.py::Metadata._repair": (
-        "store/test_metadata.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
+    "repl/store/metadata/commit.py::Metadata._repair": (
+        "store/metadata/test_commit.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
     ),
-    "repl/store/metadata.py::Metadata._write_record": RECORDED,
-    "repl/store/metafile.py::DiskMetadataFile.sync": RECORDED,
-    "repl/store/metafile.py::DiskMetadataFile.retire": (
+    "repl/store/metadata/commit.py::Metadata._write_record": RECORDED,
+    "repl/store/metadata/file.py::DiskMetadataFile.sync": RECORDED,
+    "repl/store/metadata/file.py::DiskMetadataFile.retire": (
         f"{_MADE}test_metadata_that_is_discarded_is_kept_whenever_power_is_lost"
     ),
-    "repl/store/metafile.py::open_locked": (
+    "repl/store/metadata/file.py::open_locked": (
         f"{_MADE}test_what_is_cached_of_metadata_is_written_before_it_is_forgotten"
     ),
-    "repl/store/metafile.py::open_locked 2": (
+    "repl/store/metadata/file.py::open_locked 2": (
         f"{_MADE}test_a_volume_whose_making_was_killed_outlives_a_loss_of_power_once_it_is_open"
     ),
-    "repl/store/metafile.py::create_locked": (
+    "repl/store/metadata/file.py::create_locked": (
         f"{_MADE}test_a_metadata_file_has_its_name_only_when_all_of_it_is_on_the_disk"
     ),
-    "repl/store/metafile.py::create_locked 2": _OPENS,
-    "repl/store/metafile.py::make_volumes_dir": _OPENS,
-    "repl/store/metafile.py::sync_dir": _OPENS,
+    "repl/store/metadata/file.py::create_locked 2": _OPENS,
+    "repl/store/metadata/file.py::make_volumes_dir": _OPENS,
+    "repl/store/metadata/file.py::sync_dir": _OPENS,
     "repl/store/open.py::_finish_creation": _OPENS,
     "repl/store/samples.py::Sampler._flush": (
         "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"

@@ -93,5 +93,5 @@ def test_no_source_names_an_unregistered_code() -> None:
         for file in REPL.rglob("*.py")
         for code in codes_in(ast.parse(file.read_text(encoding="utf-8")))
     }
-    assert ("CONFIG_UNREADABLE", "config_file.py") in found
+    assert ("CONFIG_UNREADABLE", "config/files.py") in found
     assert sorted(pair for pair in found if pair[0] and pair[0] not in errors.CODES) == []

@@ -48,7 +48,7 @@ def test_codes_are_words_with_a_severity_and_a_sentence() -> None:
 
 def test_no_source_tells_an_unregistered_code() -> None:
     told = {(code, path.name) for path, text in sources() for code in codes_told(ast.parse(text))}
-    assert ("PEER_SLOW", "chronicle.py") in told
+    assert ("PEER_SLOW", "events.py") in told
     assert sorted(pair for pair in told if pair[0] not in EVENTS) == []
 
 

@@ -7,7 +7,7 @@ from bench.contenders.limit import Limit
 from bench.contenders.ours import NbdServer, Repl, Tls
 from bench.contenders.plain import Nbdkit, NbdServerC, QemuNbd
 from bench.contenders.qemu import QemuPair
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 CONTENDERS: dict[str, Contender] = {
     contender.key: contender

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, missing_command, running
-from tests.daemon import PORTS, ROOT
+from tests.support.daemon import PORTS, ROOT
 
 SOURCES = (ROOT / "bench/limit.c", ROOT / "bench/crc32c.h")
 BUILD_FOLDER = ROOT / "build/bench"

@@ -13,8 +13,8 @@ from bench.certificates import server_certificates, unverified
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, accepts, running
 from repl.build import COMPILED, INTERPRETED
-from tests.daemon import PORTS, ROOT, DeadlineMissed, Node, VolumeSpec
-from tests.pair import is_in_sync
+from tests.support.daemon import PORTS, ROOT, DeadlineMissed, Node, VolumeSpec
+from tests.support.pair import is_in_sync
 
 VOLUME = "r0"
 #: What stands for a commit where files lie in no repository, or git does not answer.

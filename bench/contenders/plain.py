@@ -14,7 +14,7 @@ from bench.certificates import server_certificates, unverified
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders.qemu import fastest_aio, first_line
 from bench.processes import accepts, missing_command, running, running_daemon
-from tests.daemon import PORTS
+from tests.support.daemon import PORTS
 
 
 class PlainServer(Contender):

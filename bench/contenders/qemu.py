@@ -17,7 +17,7 @@ from pathlib import Path
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import accepts, accepts_tcp, missing_command, running
 from bench.qmp import Monitor
-from tests.daemon import PORTS, wait_for
+from tests.support.daemon import PORTS, wait_for
 
 PROGRAM = "qemu-storage-daemon"
 READY_DEADLINE_S = 60.0

@@ -23,10 +23,10 @@ from bench.scale.pairs import (
     two_nodes,
     until,
 )
-from repl.cli.client import Client
-from repl.core.facts import extent_shift_for
-from tests.daemon import Node, VolumeSpec
-from tests.pair import Pair, is_in_sync
+from repl.api.client import Client
+from repl.core.model.record import extent_shift_for
+from tests.support.daemon import Node, VolumeSpec
+from tests.support.pair import Pair, is_in_sync
 
 #: Extents cool down when they rest for two seconds: on a slow disk the first ones do so before the
 #: last ones are written, and are written once more.

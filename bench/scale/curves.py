@@ -23,8 +23,8 @@ from bench.scale.pairs import (
     until,
     worker_mib,
 )
-from tests.daemon import VolumeSpec
-from tests.pair import Pair, is_in_sync
+from tests.support.daemon import VolumeSpec
+from tests.support.pair import Pair, is_in_sync
 
 GIB, TIB = 1 << 30, 1 << 40
 #: The part of a volume that is written.

@@ -21,7 +21,7 @@ from bench.scale import crashes
 from bench.scale.curves import CURVES, Figures
 from bench.scale.tables import Point, ScaleRun, Table, save
 from bench.scale.times import EVENTS, idle, resync
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 Sampling = Callable[[Path], Figures]
 

@@ -15,10 +15,10 @@ from bench import accounting, fio
 from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke
 from bench.scale.gate import run_together
-from repl.cli.client import Client
+from repl.api.client import Client
 from repl.errors import ReplError
-from tests.daemon import DeadlineMissed, Node, VolumeSpec
-from tests.pair import Pair, is_in_sync
+from tests.support.daemon import DeadlineMissed, Node, VolumeSpec
+from tests.support.pair import Pair, is_in_sync
 
 POLL_PAUSE_S = 0.01
 STATE_DEADLINE_S = 120.0

@@ -23,9 +23,9 @@ from bench.fio import Workload
 from bench.processes import ContenderBroke, running
 from bench.scale.curves import Figures
 from bench.scale.pairs import STATE_DEADLINE_S, groups, start_serving, two_nodes, until
-from repl.cli.client import Client
-from tests.daemon import Node, VolumeSpec, process_group_members
-from tests.pair import Pair, is_in_sync
+from repl.api.client import Client
+from tests.support.daemon import Node, VolumeSpec, process_group_members
+from tests.support.pair import Pair, is_in_sync
 
 VOLUME_BYTES = 256 << 20
 RESYNC_BYTES = 1 << 30

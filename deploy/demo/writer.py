@@ -51,7 +51,7 @@ def write_files(folder: Path, seed: int, count: int) -> None:
 def connect(uri: str) -> Any:
     """Return a libnbd handle that is connected to `uri`."""
     sys.path.insert(0, str(ROOT))
-    from tests import libnbd
+    from tests.support import libnbd
 
     handle = libnbd.load().NBD()
     handle.connect_uri(uri)

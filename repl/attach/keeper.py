@@ -27,11 +27,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any, Final
 
-from repl.attach.dialing import NoConnection, dial
-from repl.attach.keeping import Keeper, Plan
-from repl.attach.nbd_control import NbdControl, load_module
-from repl.attach.negotiation import Offer
-from repl.attach.processes import ignore_habitual_signals
+from repl.attach.client.connect import NoConnection, dial
+from repl.attach.client.handshake import Offer
+from repl.attach.drivers.kernel_reconnect import Keeper, Plan
+from repl.attach.drivers.nbd_control import NbdControl, load_module
+from repl.attach.host.processes import ignore_habitual_signals
 from repl.errors import NoSuchThing, PermissionRefused, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")

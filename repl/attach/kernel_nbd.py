@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from repl import errors
-from repl.attach import partitions
+from repl.attach.drivers import partitions
+from repl.attach.drivers.nbd_control import NbdControl, module_is_installed
 from repl.attach.keeper import (
     CONNECTIONS,
     DEAD_CONN_TIMEOUT_S,
@@ -30,9 +31,8 @@ from repl.attach.keeper import (
     device_index,
     open_control,
 )
-from repl.attach.nbd_control import NbdControl, module_is_installed
 from repl.errors import NoSuchThing, Refused, ReplError
-from repl.own_program import own_environment, own_program
+from repl.spawn import own_environment, own_program
 
 #: For a keeper to try every address once and make the device.
 ATTACH_DEADLINE_S: Final = 60.0

@@ -6,9 +6,9 @@ import ipaddress
 import time
 from typing import Any
 
-from repl.attach.history import Generation, Lineage
-from repl.cli.client import ACTION_TIMEOUT_S, Client
-from repl.cli.snapshot import read_node, read_volume
+from repl.api.client import ACTION_TIMEOUT_S, Client
+from repl.api.status import read_node, read_volume
+from repl.attach.monitor.history import Generation, Lineage
 from repl.errors import Refused, ReplError, from_json
 
 #: For the daemon to notice that a device which was just given back is no client any more.
@@ -19,7 +19,7 @@ DATA_LOST = "data-lost"
 
 
 class DaemonVolumes:
-    """Implements `repl.attach.volumes.Volumes` and `repl.attach.daemon_line.Daemon`."""
+    """Implements `repl.attach.mount.daemon.Volumes` and `repl.attach.monitor.reconnect.Daemon`."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

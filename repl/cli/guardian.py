@@ -17,14 +17,14 @@ from typing import Any
 
 import uvloop
 
-from repl.attach.attaching import ways_for
-from repl.attach.daemon_process import DaemonProcess
-from repl.attach.guardian import Guardian, Order, protect_process
-from repl.attach.machine import Machine, logs_to_journal
-from repl.attach.processes import ignore_habitual_signals
-from repl.attach.record import Folder
-from repl.attach.ways import choose
-from repl.cli.client import Client
+from repl.api.client import Client
+from repl.attach.attachments import ways_for
+from repl.attach.drivers.driver import choose
+from repl.attach.host.machine import Machine, logs_to_journal
+from repl.attach.host.processes import ignore_habitual_signals
+from repl.attach.monitor.daemon_process import DaemonProcess
+from repl.attach.monitor.process import Guardian, Order, protect_process
+from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.errors import ReplError
 

@@ -14,26 +14,26 @@ import sys
 
 import click
 
-from repl.cli.alone import continue_
-from repl.cli.attach import attach, detach
-from repl.cli.client import Client
-from repl.cli.config import config
-from repl.cli.events import events
-from repl.cli.metadata import metadata
-from repl.cli.mount import mount, umount
+from repl.api.client import Client
+from repl.cli.commands.alone import continue_
+from repl.cli.commands.attach import attach, detach
+from repl.cli.commands.config import config
+from repl.cli.commands.events import events
+from repl.cli.commands.metadata import metadata
+from repl.cli.commands.mount import mount, umount
+from repl.cli.commands.peer import connect, disconnect
+from repl.cli.commands.resync import resync
+from repl.cli.commands.role import demote, promote
+from repl.cli.commands.splitbrain import splitbrain
+from repl.cli.commands.status import status
+from repl.cli.commands.tls import tls
+from repl.cli.commands.version import version
+from repl.cli.commands.volume import volume
+from repl.cli.commands.wait import wait
 from repl.cli.output import ReaderGone, Session, report
-from repl.cli.peer import connect, disconnect
-from repl.cli.resync import resync
-from repl.cli.role import demote, promote
-from repl.cli.splitbrain import splitbrain
-from repl.cli.status import status
-from repl.cli.tls import tls
-from repl.cli.version import version
-from repl.cli.volume import volume
-from repl.cli.wait import wait
-from repl.config import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
+from repl.config.settings import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
 from repl.errors import ReplError, UsageError
-from repl.own_program import open_closed_streams
+from repl.spawn import open_closed_streams
 
 INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""

@@ -15,9 +15,9 @@ from typing import Any, TextIO
 
 import click
 
-from repl.cli.client import Client
+from repl.api.client import Client
 from repl.errors import ReplError
-from repl.plain_text import one_line, printable
+from repl.sanitize import one_line, printable
 
 
 @dataclass(frozen=True, slots=True)

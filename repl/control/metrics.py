@@ -19,8 +19,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from repl.api.commands import Backend, JsonObject
 from repl.control.nbd_metrics import nbd_families
-from repl.control.schema import Backend, JsonObject
 from repl.events import SEVERITIES
 
 ROLES: Final = ("primary", "secondary")

@@ -12,7 +12,7 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from repl.control.schema import JsonObject
+from repl.api.commands import JsonObject
 
 #: The names of the counters for the ways in which a handshake or a connection can end.
 HANDSHAKE_OUTCOMES: Final = (

@@ -27,8 +27,7 @@ from aiohttp import web
 
 import repl
 from repl import build
-from repl.control.events import EventSource, EventStreams
-from repl.control.schema import (
+from repl.api.commands import (
     BODY_BYTES_MAX,
     CALLER_KEY,
     QUESTIONS,
@@ -39,6 +38,7 @@ from repl.control.schema import (
     http_status,
     parse_body,
 )
+from repl.control.events import EventSource, EventStreams
 from repl.errors import ReplError, UsageError
 
 #: `struct ucred` of unix(7).

@@ -15,26 +15,28 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from repl.core import adopting, chronicle, contact, invariants, routing, splitbrain
-from repl.core.absence import Absence
-from repl.core.blockmap import runs_of
-from repl.core.changes import Changes
-from repl.core.commits import Commits, Syncs
-from repl.core.facts import Facts, Maps, PeerRecord
-from repl.core.hearing import Hearing, sole_survivor
-from repl.core.intents import Intents
-from repl.core.outbox import Op, Outbox, WriteKind
-from repl.core.pacing import Pacing, Wish
-from repl.core.permits import Alone, Manual, Provider
-from repl.core.promotion import PromoteRequest
-from repl.core.roles import Roles
-from repl.core.session import Session
-from repl.core.states import DiskState, Phase, Role
-from repl.core.timeouts import AWAY_S, Timeouts
-from repl.core.upkeep import Upkeep
-from repl.core.verdict import Verdict
+from repl.core import dispatch
+from repl.core.cluster import adopting, identity, splitbrain
+from repl.core.cluster.generations import Changes
+from repl.core.cluster.permits import Alone, Manual, Provider
+from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.cluster.revalidation import Hearing, sole_survivor
+from repl.core.cluster.roles import Roles
+from repl.core.model.bitmap import runs_of
+from repl.core.model.intents import Intents
+from repl.core.model.outbox import Op, Outbox, WriteKind
+from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.states import DiskState, Phase, Role
+from repl.core.model.throttle import Pacing, Wish
+from repl.core.model.timeouts import AWAY_S, Timeouts
+from repl.core.model.verdict import Verdict
+from repl.core.replication.writes import ClientWrites
+from repl.core.state import events, invariants
+from repl.core.state.commits import Commits, Syncs
+from repl.core.state.peer import Session
+from repl.core.timers import Upkeep
 from repl.core.wire import Frame, Type, encode_body
-from repl.core.writes import ClientWrites
 from repl.events import Note, event
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
@@ -85,7 +87,7 @@ class Volume:
         self._freezes: set[str] = set()
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
         self._chunk_number = 0
-        self.commits = Commits(facts, maps, lambda old, new: chronicle.stored(self, old, new))
+        self.commits = Commits(facts, maps, lambda old, new: events.stored(self, old, new))
         self.syncs = Syncs()
         self.intents = Intents(maps.intents)
         self.writes = ClientWrites(self)
@@ -112,7 +114,7 @@ class Volume:
             boot_id=boot_id,
             cache_lost=facts.cache_lost or lost,
             crashed=facts.crashed or not (facts.clean or facts.fresh),
-            peers=contact.without_bases(facts, self.sessions),
+            peers=identity.without_bases(facts, self.sessions),
         )
         for session in self.sessions.values():
             if not session.is_member and facts.lineage:
@@ -342,7 +344,7 @@ class Volume:
         Raises `PeerError` for a frame that breaks the protocol; the caller must then drop the peer.
         The frames before it have taken effect.
         """
-        routing.route(self, peer, frames)
+        dispatch.route(self, peer, frames)
 
     # Operators.
 

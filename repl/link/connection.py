@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from repl.core import wire
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
-from repl.link.drain import Drain
+from repl.link.send_window import Drain
 from repl.link.tls import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20

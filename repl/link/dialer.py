@@ -13,8 +13,8 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 
-from repl.addresses import Address
 from repl.background import spawn
+from repl.config.addresses import Address
 from repl.link import preamble
 from repl.link.preamble import Preamble
 from repl.link.tls import TlsFailure, TlsSocket

@@ -18,7 +18,7 @@ import ssl
 from collections.abc import Sequence
 
 from repl.core import wire
-from repl.tls_files import TlsFiles, fingerprint_of, make_context
+from repl.tls.files import TlsFiles, fingerprint_of, make_context
 
 #: The most ciphertext that one receive reads from the socket.
 RECEIVE_BYTES = 256 << 10

@@ -15,15 +15,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from nbdserver.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
-from nbdserver.contexts import BASE_ALLOCATION
+from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_STATE_ZERO
-from nbdserver.replies import Extents
 from nbdserver.requests import StatusRequest
-from repl.core.snapshot import out_of_sync
+from nbdserver.wire.contexts import BASE_ALLOCATION
+from nbdserver.wire.replies import Extents
+from repl.core.status import out_of_sync
 from repl.core.volume import Volume
+from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
-from repl.store.iothreads import IoThreads
 
 OUT_OF_SYNC_PREFIX = "x-repl:out-of-sync:"
 STATE_OUT_OF_SYNC = 1

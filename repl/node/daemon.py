@@ -16,14 +16,15 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import repl
-from repl.config import Config, load_config
+from repl.config.settings import Config, load_config
 from repl.errors import ReplError, UsageError
-from repl.node import logs, signals, systemd
+from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.failures import FailureWatch
-from repl.node.supervisor import Supervisor
-from repl.node.worker_process import WORKER_COMMAND
-from repl.own_program import open_closed_streams
+from repl.node.supervisor import systemd
+from repl.node.supervisor.supervisor import Supervisor
+from repl.node.supervisor.worker_process import WORKER_COMMAND
+from repl.spawn import open_closed_streams
 
 
 class _Arguments(argparse.ArgumentParser):

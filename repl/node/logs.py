@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, cast
 
 import structlog
 
-from repl.plain_text import escaped_strings
+from repl.sanitize import escaped_strings
 
 LogFormat = Literal["text", "json"]
 

@@ -21,15 +21,16 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from repl import backing_checks
-from repl.core.facts import Facts, Maps, PeerRecord
-from repl.core.outbox import Commit
+from repl.config import backing_checks
+from repl.core.model.outbox import Commit
+from repl.core.model.record import Facts, Maps, PeerRecord
 from repl.errors import ReplError
-from repl.store import metafile, refusals
+from repl.store import errors
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
-from repl.store.format import DIRTY_ID, PEER_SLOTS, Layout
-from repl.store.metadata import OPENING_COMMIT, Loaded, Metadata
+from repl.store.metadata import file as metafile
+from repl.store.metadata.commit import OPENING_COMMIT, Loaded, Metadata
+from repl.store.metadata.format import DIRTY_ID, PEER_SLOTS, Layout
 from repl.store.samples import Sampler
 from repl.store.stamp import BackingKind, Stamp, difference
 
@@ -148,7 +149,7 @@ def adopt_store(
             if not discard:
                 store = _open_with(request, file, undo)
                 if not store.facts.fresh:
-                    raise refusals.adopt_not_needed(name)
+                    raise errors.adopt_not_needed(name)
                 undo.pop_all()
                 return store
         if not os.path.lexists(backing_path):
@@ -182,25 +183,25 @@ def _creating_stamp(request: _Request) -> Stamp:
     folder = os.path.dirname(request.backing_path) or "."
     if not os.access(folder, os.W_OK | os.X_OK):
         error = PermissionError(errno.EACCES, os.strerror(errno.EACCES))
-        raise refusals.open_failure(request.backing_path, request.name, error)
+        raise errors.open_failure(request.backing_path, request.name, error)
     tag = f"{request.random_id():016x}"
     return Stamp(BackingKind.FILE, request.size_bytes, tag=tag, creating=True)
 
 
 def _check_path(request: _Request) -> None:
     if (problem := backing_checks.path_problem(request.backing_path)) is not None:
-        raise refusals.unusable_path(request.name, request.backing_path, problem)
+        raise errors.unusable_path(request.name, request.backing_path, problem)
 
 
 def _unknown(request: _Request, backing: Backing) -> ReplError:
-    return refusals.unknown_backing(
+    return errors.unknown_backing(
         request.name, backing.path, backing.kind, backing.size_bytes, request.size_bytes
     )
 
 
 def _missing(request: _Request) -> ReplError:
     problem = backing_checks.path_problem(request.backing_path)
-    return refusals.missing_backing(request.name, request.backing_path, problem)
+    return errors.missing_backing(request.name, request.backing_path, problem)
 
 
 def _adopt_backing(request: _Request) -> Stamp:
@@ -209,7 +210,7 @@ def _adopt_backing(request: _Request) -> Stamp:
     backing = Backing.open(request.backing_path, request.name)
     try:
         if backing.size_bytes < request.size_bytes:
-            raise refusals.small_backing(
+            raise errors.small_backing(
                 request.name, backing.path, backing.kind, backing.size_bytes, request.size_bytes
             )
         backing.limit_to(request.size_bytes)
@@ -251,9 +252,9 @@ def _open_with(
     try:
         loaded = Metadata.load(file, name, file.path)
     except OSError as error:
-        raise refusals.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
+        raise errors.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
     if loaded.facts.size_bytes != request.size_bytes:
-        raise refusals.size_changed(name, loaded.facts.size_bytes, request.size_bytes)
+        raise errors.size_changed(name, loaded.facts.size_bytes, request.size_bytes)
     recorded = loaded.metadata.stamp
     if recorded.creating:
         backing = _finish_creation(request, loaded.metadata, undo)
@@ -264,7 +265,7 @@ def _open_with(
             raise _missing(request) from error
         undo.callback(backing.close)
     if backing.size_bytes < request.size_bytes:
-        raise refusals.shrunk_backing(
+        raise errors.shrunk_backing(
             name, path, backing.kind, backing.size_bytes, request.size_bytes
         )
     backing.limit_to(request.size_bytes)
@@ -272,7 +273,7 @@ def _open_with(
     if not recorded.creating:
         reason = difference(recorded, found)
         if reason:
-            raise refusals.foreign_backing(name, path, file.path, reason)
+            raise errors.foreign_backing(name, path, file.path, reason)
         # The identity matched. Refresh the stamp, because a reboot may have changed the device
         # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
@@ -341,7 +342,7 @@ def _check_content(
             )
             warnings.append(("BACKING_UNVERIFIED", text))
     if reason:
-        raise refusals.foreign_backing(request.name, path, request.metadata_path, reason)
+        raise errors.foreign_backing(request.name, path, request.metadata_path, reason)
     return sampler
 
 
@@ -371,7 +372,7 @@ def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.Exi
         # configure another size.
         os.unlink(path)
         os.unlink(request.metadata_path)
-        raise refusals.cannot_make(name, path, request.size_bytes, error) from error
+        raise errors.cannot_make(name, path, request.size_bytes, error) from error
     metafile.sync_dir(os.path.dirname(path))
     metadata.set_stamp(backing.stamp())
     facts = metadata.facts
@@ -391,7 +392,7 @@ def _with_peers(name: str, facts: Facts, peer_names: tuple[str, ...]) -> Facts:
 
 def _check_peer_count(name: str, peer_names: tuple[str, ...]) -> None:
     if len(peer_names) > PEER_SLOTS:
-        raise refusals.too_many_peers(name, peer_names, PEER_SLOTS)
+        raise errors.too_many_peers(name, peer_names, PEER_SLOTS)
 
 
 @contextlib.contextmanager
@@ -401,4 +402,4 @@ def _explained(request: _Request) -> Iterator[None]:
         yield
     except OSError as error:
         path = error.filename or request.metadata_path
-        raise refusals.open_failure(str(path), request.name, error) from error
+        raise errors.open_failure(str(path), request.name, error) from error

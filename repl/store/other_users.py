@@ -17,7 +17,7 @@ import signal
 import stat
 import struct
 
-from nbdserver.holes import EXT4_MAGIC, ZFS_MAGIC, file_system_magic
+from nbdserver.linux.holes import EXT4_MAGIC, ZFS_MAGIC, file_system_magic
 from repl.backing_layers import (
     Layer,
     device_node,

@@ -17,11 +17,11 @@ from functools import cache
 
 from crc32c import crc32c
 
-from repl.core.blockmap import BlockMap
-from repl.core.facts import Facts
-from repl.core.outbox import Commit, MapName
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.outbox import Commit, MapName
+from repl.core.model.record import Facts
 from repl.store.backing import Backing
-from repl.store.format import PIECE_BYTES, Sample, Samples
+from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
 
 #: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
 #: volume is sampled too.

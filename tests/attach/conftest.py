@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.mounting import Mounting
-from repl.attach.unmounting import Unmounting
+from repl.attach.mount.mount import Mounting
+from repl.attach.mount.unmount import Unmounting
 from tests.attach.fakes import (
     Diary,
     FakeAttachments,

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
 
-from repl.attach.nbd_control import NbdControl
-from repl.attach.nbd_netlink import DeviceSettings
+from repl.attach.drivers.nbd_control import NbdControl
+from repl.attach.drivers.nbd_netlink import DeviceSettings
 
 
 @dataclass

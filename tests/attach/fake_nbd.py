@@ -13,7 +13,7 @@ from pathlib import Path
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, ExportAsked, Handshake
-from repl.attach.history import Generation, Lineage
+from repl.attach.monitor.history import Generation, Lineage
 from repl.errors import DaemonUnreachable
 
 ME, OTHER = 11, 22
@@ -112,7 +112,7 @@ class FakeNbd:
 
 
 class FakeDaemon:
-    """Implements `repl.attach.daemon_line.Daemon`."""
+    """Implements `repl.attach.monitor.reconnect.Daemon`."""
 
     def __init__(self) -> None:
         self.entries = [Generation(1, ME)]

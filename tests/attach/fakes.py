@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from repl.attach.attaching import Attachment, Attachments, Leftover, Started
-from repl.attach.blankness import Extents, Progress
-from repl.attach.kernel_log import Message
-from repl.attach.machine import Machine, Ran, tool_missing
-from repl.attach.mounts import Mount
-from repl.attach.processes import ProcessId
-from repl.attach.ways import Availability, permitted
+from repl.attach.attachments import Attachment, Attachments, Leftover, Started
+from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.host.kernel_log import Message
+from repl.attach.host.machine import Machine, Ran, tool_missing
+from repl.attach.host.mounts import Mount
+from repl.attach.host.processes import ProcessId
+from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import Refused, ReplError
 
 DEVICE = "/dev/fake0"

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from repl.attach.attaching import Attachment
-from repl.attach.mounting import Mounting
-from repl.attach.mounts import Mount
-from repl.attach.unmounting import Unmounting
-from repl.attach.wish import Wish
+from repl.attach.attachments import Attachment
+from repl.attach.host.mounts import Mount
+from repl.attach.mount.mount import Mounting
+from repl.attach.mount.request import Wish
+from repl.attach.mount.unmount import Unmounting
 from repl.errors import ReplError
 from tests.attach.fakes import (
     DEVICE,

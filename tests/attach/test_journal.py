@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from repl.own_program import own_environment
+from repl.spawn import own_environment
 
-ASK = "from repl.attach.machine import logs_to_journal as found; print(found())"
+ASK = "from repl.attach.host.machine import logs_to_journal as found; print(found())"
 
 
 @pytest.mark.parametrize("is_journal", [True, False])

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from repl.attach import kernel_nbd
-from repl.attach.record import Folder
-from repl.cli.attach import _start_guardian
+from repl.attach.registry import Folder
+from repl.cli.commands.attach import _start_guardian
 from repl.errors import ReplError
 
 SHADOWED = ("uvloop.py", "json.py", "repl/__init__.py", "nbdserver/__init__.py", "argparse.py")

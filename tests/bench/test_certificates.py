@@ -9,8 +9,8 @@ import pytest
 import bench.certificates
 from bench.certificates import server_certificates, unverified
 from bench.processes import ContenderBroke
-from nbdserver.command_line import CERTIFICATE_FILES
-from tests.certificates import server_folder
+from nbdserver.cli.arguments import CERTIFICATE_FILES
+from tests.support.certificates import server_folder
 
 
 def test_a_measured_server_has_the_folder_that_tested_ones_have(

@@ -12,7 +12,7 @@ from bench.compare import AFTER, BEFORE, changes, checkout, suite_of
 from bench.results import Cell
 from bench.summary import Verdict
 from tests.bench.runs import sample
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 
 def cell(row: str, contender: str, *speeds: float) -> Cell:

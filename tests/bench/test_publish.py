@@ -13,7 +13,7 @@ from bench.scale import measuring
 from bench.scale.tables import Point, ScaleRun
 from bench.targets import Answer
 from tests.bench.runs import MACHINE, run_of, scale_run_of
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 README = f"before\n{publish.BEGIN}\nold\n{publish.END}\nafter\n"
 SPIN_RATIO = "p50 of the limit's, with the spin"

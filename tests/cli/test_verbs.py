@@ -10,9 +10,9 @@ import pytest
 
 from repl import __version__, build
 from tests.cli import recorded
+from tests.cli.commands.test_role import at_a_terminal, posted
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
-from tests.cli.test_role import at_a_terminal, posted
 
 ADOPT = "/v1/volumes/r0/adopt"
 #: What this side says of itself: its version and its build.

@@ -11,15 +11,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.daemon import MIB, VolumeSpec
-from tests.libnbd import load
-from tests.pair import Pair
-from tests.released import RELEASE, released_tree
+from tests.support.daemon import MIB, VolumeSpec
+from tests.support.libnbd import load
+from tests.support.pair import Pair
+from tests.support.released import RELEASE, released_tree
 
 STORED = Path(__file__).parent / "stored" / RELEASE
 SIZE_BYTES = 8 * MIB
 DUMP = (
-    "import json, sys; from repl.store.dump import dump_json;"
+    "import json, sys; from repl.store.metadata.dump import dump_json;"
     " print(json.dumps(dump_json(sys.argv[1], 'r0')))"
 )
 

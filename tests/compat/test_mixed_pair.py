@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.daemon import ROOT, VolumeSpec
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
-from tests.released import released_tree
+from tests.support.daemon import ROOT, VolumeSpec
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
+from tests.support.released import released_tree
 
 SIZE_BYTES = 16 << 20
 

@@ -9,19 +9,19 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.outbox import Commit
+from repl.core.model.outbox import Commit
 from repl.store.backing import TAG_ATTRIBUTE
-from repl.store.dump import dump_json
-from repl.store.format import Sample, Samples
-from repl.store.metadata import Metadata
+from repl.store.metadata.commit import Metadata
+from repl.store.metadata.dump import dump_json
+from repl.store.metadata.format import Sample, Samples
+from repl.store.metadata.record_json import to_json
 from repl.store.open import open_store
-from repl.store.record_json import to_json
 from tests.compat.make_stored import SIZE_BYTES, STORED, write
-from tests.daemon import MIB, VolumeSpec, wait_for
-from tests.libnbd import load
-from tests.pair import Pair
-from tests.released import released_tree
 from tests.store.power_loss_disk import PowerLossDisk
+from tests.support.daemon import MIB, VolumeSpec, wait_for
+from tests.support.libnbd import load
+from tests.support.pair import Pair
+from tests.support.released import released_tree
 
 #: State → the first offsets of alpha's intents, and of its dirty bitmap for beta.
 STATES = {

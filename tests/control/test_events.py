@@ -16,8 +16,8 @@ import uvloop
 
 from repl.control import events as streams
 from repl.control.server import ControlServer
-from repl.node.event_ring import EventRing
-from repl.node.listeners import listen_unix
+from repl.node.supervisor.event_ring import EventRing
+from repl.node.supervisor.sockets import listen_unix
 from tests.control.test_server import RecordingBackend
 
 DEADLINE_S = 60.0

@@ -14,6 +14,7 @@ import uvloop
 from prometheus_client.parser import text_string_to_metric_families
 
 from nbdserver.counters import End, HandshakeCounters, TransmissionCounters
+from repl.api.commands import JsonObject
 from repl.control import metrics
 from repl.control.metrics import (
     CONNECTION_STATES,
@@ -23,12 +24,11 @@ from repl.control.metrics import (
     VolumeCollector,
 )
 from repl.control.nbd_metrics import CONNECTION_ENDS, HANDSHAKE_OUTCOMES
-from repl.control.schema import JsonObject
-from repl.node.listeners import listen_tcp
-from repl.node.volume_status import unknown_volume
+from repl.node.supervisor.sockets import listen_tcp
+from repl.node.supervisor.volume_status import unknown_volume
 from repl.resolver import Endpoint
 from tests.control.test_server import RecordingBackend, run
-from tests.daemon import PORTS
+from tests.support.daemon import PORTS
 
 R0: JsonObject = {
     "name": "r0",

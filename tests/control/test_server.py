@@ -21,11 +21,11 @@ import uvloop
 
 import repl
 from repl import build
-from repl.control.schema import BODY_BYTES_MAX, QUESTIONS, VERBS, JsonObject, caller_gone
+from repl.api.commands import BODY_BYTES_MAX, QUESTIONS, VERBS, JsonObject, caller_gone
 from repl.control.server import ControlServer
 from repl.errors import NoSuchThing, Refused, TimedOut
-from repl.node.caller import Caller
-from repl.node.listeners import listen_unix
+from repl.node.supervisor.sockets import listen_unix
+from repl.node.worker.caller import Caller
 
 DEADLINE_S = 30.0
 VOLUME = {"name": "r0", "role": "primary"}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.states import Phase
 from tests.core.pair_of_cores import Node, Pair, data, established_pair
 
 Stage = Callable[[], Node]

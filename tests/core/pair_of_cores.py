@@ -15,12 +15,21 @@ from itertools import count
 from typing import Any
 
 from repl.core import wire
-from repl.core.facts import Facts, Maps, PeerRecord
-from repl.core.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName, Op, Outbox, WriteKind
-from repl.core.promotion import PromoteRequest
-from repl.core.session import Session
-from repl.core.timeouts import Timeouts
-from repl.core.verdict import Verdict
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.outbox import (
+    ApplyJob,
+    Commit,
+    CopyJob,
+    DiskJob,
+    MapName,
+    Op,
+    Outbox,
+    WriteKind,
+)
+from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.timeouts import Timeouts
+from repl.core.model.verdict import Verdict
+from repl.core.state.peer import Session
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.events import Note

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.states import Phase
+from repl.core.model.states import Phase
 from repl.errors import CODES
 from tests.core.asking import contact_until_rest
 from tests.core.every_phase import split_pair

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.states import Phase
 from tests.core.pair_of_cores import BLOCK, Pair, data, established_pair
 
 

@@ -14,11 +14,11 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import Phase as Steps
 from hypothesis import strategies as st
 
-from repl.core import hello as hellos
 from repl.core import wire
-from repl.core.hello import Hello
-from repl.core.lineage import Generation, Origin
-from repl.core.states import Phase
+from repl.core.handshake import hello as hellos
+from repl.core.handshake.hello import Hello
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.states import Phase
 from repl.core.wire import (
     HEADER_BYTES,
     NUMBER_MAX,

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from repl import build
-from tests.daemon import ROOT
-from tests.pair import Pair
+from tests.support.daemon import ROOT
+from tests.support.pair import Pair
 
 LISTED = re.findall(r'"((?:repl|nbdserver)/[a-z_/]+)\.py"', (ROOT / "setup.py").read_text())
 

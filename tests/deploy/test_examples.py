@@ -11,7 +11,7 @@ import pytest
 
 from nbdserver.limits import Limits
 from repl.cli.main import cli, main
-from repl.config import Config, TimeoutSettings, load_config
+from repl.config.settings import Config, TimeoutSettings, load_config
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
 

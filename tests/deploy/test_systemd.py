@@ -12,11 +12,11 @@ import click
 import pytest
 
 from repl import errors
-from repl.attach.record import Folder
+from repl.attach.registry import Folder
 from repl.cli.main import cli
-from repl.config import CONTROL_DEFAULT
+from repl.config.settings import CONTROL_DEFAULT
 from repl.node.daemon import parse_arguments
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 UNITS = ROOT / "deploy/systemd"
 DAEMON, MOUNT = UNITS / "repld.service", UNITS / "repl-mount@.service"

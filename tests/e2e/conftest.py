@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import DEFAULT_SIZE_BYTES, VolumeSpec
-from tests.ledger import Ledger
-from tests.pair import Pair
+from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec
+from tests.support.ledger import Ledger
+from tests.support.pair import Pair
 
 #: One block of the ledger is one block of the dirty map.
 BLOCK_BYTES = 4096

@@ -166,7 +166,7 @@ class Agent:
         kernel_nbd.resume(Path(device))
 
     def attach_guarded(self, address: str, export: str) -> str:
-        from repl.attach.kernel_way import KernelWay
+        from repl.attach.drivers.kernel import KernelWay
 
         self._way = KernelWay()
         return str(self._way.attach(address, export))

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 KERNEL_FOLDER = ROOT / ".cache" / "guest-kernel"
 FETCH = ROOT / "deploy" / "setup" / "fetch-guest-kernel.sh"
@@ -30,7 +30,7 @@ FETCH_DEADLINE_S = 180.0
 PROJECT = "/project"
 AGENT = ROOT / "tests" / "e2e" / "guest_agent.py"
 #: What the guest's programs import by name; what these import comes along.
-ENTRY_MODULES = ("repl.attach.kernel_nbd", "repl.attach.keeper", "repl.attach.kernel_way")
+ENTRY_MODULES = ("repl.attach.kernel_nbd", "repl.attach.keeper", "repl.attach.drivers.kernel")
 #: Found by name at run time; `runpy` is what `python -m` begins with.
 UNNAMED_MODULES = ("runpy", "encodings.ascii", "encodings.idna", "encodings.latin_1")
 COMMANDS = ("mkfs.ext4",)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.daemon import Node
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.pair import Pair
+from tests.support.daemon import Node
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.pair import Pair
 
 #: A resync may put this many bytes on the wire for each byte of dirty blocks and intents.
 WIRE_OVERHEAD = 1.05

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.daemon import ROOT, wait_for
+from tests.support.daemon import ROOT, wait_for
 
 ADDRESSES = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
 BOOT_DEADLINE_S = 20.0

@@ -20,8 +20,8 @@ import tarfile
 import time
 from contextlib import contextmanager
 
-from tests.daemon import ROOT
 from tests.e2e.emulated import GuestFailed, connect_to_guest
+from tests.support.daemon import ROOT
 
 SUITE = os.environ.get("REPL_GUEST_SUITE", "trixie")
 IMAGE = (ROOT / ".cache").resolve() / f"systemd-guest-{SUITE}"

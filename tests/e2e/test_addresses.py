@@ -5,10 +5,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.daemon import Place, wait_for
 from tests.e2e.machines import two_machines
-from tests.pair import Pair
-from tests.probes import no_network_namespaces
+from tests.support.daemon import Place, wait_for
+from tests.support.pair import Pair
+from tests.support.probes import no_network_namespaces
 
 NODE_PORT, NBD_PORT, METRICS_PORT = 7790, 10809, 9790
 DEGRADED = 10

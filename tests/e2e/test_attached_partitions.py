@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.machine import SEARCH_PATH, Machine
-from tests.attached import (
+from repl.attach.host.machine import SEARCH_PATH, Machine
+from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     attaching_pair,
@@ -18,7 +18,7 @@ from tests.attached import (
     stopped,
     traces_of,
 )
-from tests.daemon import MIB, wait_for
+from tests.support.daemon import MIB, wait_for
 
 
 def attached_with_partitions(pair, *sizes_bytes):

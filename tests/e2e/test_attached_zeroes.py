@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.attached import BY_NBDFUSE, attaching_pair, shell
-from tests.daemon import MIB
-from tests.small_disk import loop_device_on
+from tests.support.attached import BY_NBDFUSE, attaching_pair, shell
+from tests.support.daemon import MIB
+from tests.support.small_disk import loop_device_on
 
 SIZE_BYTES = 32 * MIB
 GIB = 1 << 30

@@ -7,9 +7,15 @@ import subprocess
 
 import pytest
 
-from tests.attached import BY_NBDFUSE, GONE_DEADLINE_S, attaching_pair, mount_point, traces_of
-from tests.daemon import ROOT, wait_for
-from tests.released import released_tree
+from tests.support.attached import (
+    BY_NBDFUSE,
+    GONE_DEADLINE_S,
+    attaching_pair,
+    mount_point,
+    traces_of,
+)
+from tests.support.daemon import ROOT, wait_for
+from tests.support.released import released_tree
 
 CONTENT = os.urandom(5 << 20)
 

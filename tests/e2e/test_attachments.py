@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.loop_device import binding_of
-from tests.attached import (
+from repl.attach.drivers.loop_device import binding_of
+from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     FileWriter,
@@ -27,8 +27,8 @@ from tests.attached import (
     refusal,
     traces_of,
 )
-from tests.daemon import wait_for
-from tests.pair import Pair
+from tests.support.daemon import wait_for
+from tests.support.pair import Pair
 
 
 def mounted_on_alpha(pair: Pair, *options: str) -> Path:

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from tests.daemon import wait_for
+from tests.support.daemon import wait_for
 
 NO_PIDFD = "import os; vars(os).pop('pidfd_open', None)"
 PIDFD_REFUSED = """
@@ -59,10 +59,12 @@ def test_workers_are_started_and_replaced_without_pidfd_open(start_with, fault):
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        ("repl.node.worker_process", "WorkerProcess._watch"),
-        pytest.param("repl.node.peer_front", "PeerFront._admit", marks=pytest.mark.slow),
+        ("repl.node.supervisor.worker_process", "WorkerProcess._watch"),
+        pytest.param(
+            "repl.node.supervisor.peer_listener", "PeerFront._admit", marks=pytest.mark.slow
+        ),
         pytest.param("nbdserver.server", "Server._accept", marks=pytest.mark.slow),
-        pytest.param("repl.node.event_file", "EventFile._run", marks=pytest.mark.slow),
+        pytest.param("repl.node.supervisor.event_file", "EventFile._run", marks=pytest.mark.slow),
     ],
 )
 def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, module, name):
@@ -86,9 +88,9 @@ def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, 
     ("program", "module", "name"),
     [
         (WORKER, "repl.link.dialer", "Dialer._connect"),
-        (WORKER, "repl.store.iothreads", "IoThreads._work"),
-        (SUPERVISOR, "repl.node.event_file", "EventFile._write"),
-        (SUPERVISOR, "repl.node.disk_witness", "DiskWitness.take"),
+        (WORKER, "repl.node.worker.datapath.iothreads", "IoThreads._work"),
+        (SUPERVISOR, "repl.node.supervisor.event_file", "EventFile._write"),
+        (SUPERVISOR, "repl.node.writeback_watch", "DiskWitness.take"),
     ],
 )
 def test_other_failures_are_logged_while_the_daemon_runs_on(start_with, program, module, name):

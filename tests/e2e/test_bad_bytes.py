@@ -8,11 +8,11 @@ import struct
 
 import pytest
 
-from tests.daemon import Node, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.daemon import Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 CLOSE_DEADLINE_S = 30.0
 #: NBD: the client's flags after the greeting (fixed newstyle, no zeroes), and an option's magic.

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import MIB, Node, VolumeSpec
-from tests.pair import Pair
+from tests.support.daemon import MIB, Node, VolumeSpec
+from tests.support.pair import Pair
 
 REFUSED_AS_UNSAFE = 5
 CONFIGURATION_INVALID = 8

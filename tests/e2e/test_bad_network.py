@@ -10,13 +10,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.daemon import Place, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.machines import ADDRESSES, Machine, two_machines
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
-from tests.probes import no_network_faults
+from tests.support.daemon import Place, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
+from tests.support.probes import no_network_faults
 
 PEER_TIMEOUT_S = 2.0
 PATIENT_S = 20.0

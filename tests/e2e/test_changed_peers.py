@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.daemon import MIB, Node, VolumeSpec
-from tests.libnbd import load
-from tests.pair import Pair
+from tests.support.daemon import MIB, Node, VolumeSpec
+from tests.support.libnbd import load
+from tests.support.pair import Pair
 
 BLOCK = 4096
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from repl.node.event_ring import BURST_MAX
-from tests.daemon import Node, wait_for
+from repl.node.supervisor.event_ring import BURST_MAX
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
-from tests.wire import CountingProxy, Way
+from tests.support.daemon import Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
+from tests.support.wire import CountingProxy, Way
 
 #: How far ahead a fault may lie. What goes back are acknowledgements: far less.
 AHEAD_BYTES = {Way.FROM_DIALER: 300_000, Way.TO_DIALER: 3_000}

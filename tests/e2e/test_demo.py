@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.daemon import ROOT, process_group_members, wait_for
+from tests.support.daemon import ROOT, process_group_members, wait_for
 
 DEMO_DEADLINE_S = 200.0
 

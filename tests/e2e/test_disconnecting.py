@@ -7,9 +7,9 @@ import signal
 import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 
 @pytest.mark.slow

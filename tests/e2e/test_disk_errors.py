@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from tests import libnbd
-from tests.daemon import MIB, Json, Node, VolumeSpec, process_group_members, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
-from tests.failing_disk import FailingDisk
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.pair import Pair
+from tests.support import libnbd
+from tests.support.daemon import MIB, Json, Node, VolumeSpec, process_group_members, wait_for
+from tests.support.failing_disk import FailingDisk
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.pair import Pair
 
 Faulty = tuple[Pair, FailingDisk]
 LOAD: dict[str, Any] = {"region": range(2048), "flush_every": 30, "zero_every": 17}

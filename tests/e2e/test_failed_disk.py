@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import MIB, VolumeSpec
-from tests.pair import Pair
+from tests.support.daemon import MIB, VolumeSpec
+from tests.support.pair import Pair
 
 SIZE_BYTES = 24 * MIB
 POOL_BYTES = 20 * MIB

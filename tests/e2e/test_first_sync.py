@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from tests.daemon import DEFAULT_SIZE_BYTES, MIB, Node
 from tests.e2e.judging import WIRE_OVERHEAD, assert_promises_kept, sent_in_resyncs
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.pair import Pair
+from tests.support.daemon import DEFAULT_SIZE_BYTES, MIB, Node
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.pair import Pair
 
 #: Room for metadata blocks of the file systems that hold the backing files.
 ALLOCATION_SLACK_BYTES = 2 * MIB

@@ -7,7 +7,7 @@ import nbd
 import pytest
 
 from repl.link import preamble
-from tests.daemon import wait_for
+from tests.support.daemon import wait_for
 
 FORGED = "x\nSECOND LINE\x1b[2J\r\x9b\u202e"
 ESCAPED = r"x\nSECOND LINE\x1b[2J\r\x9b\u202e"

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from tests import libnbd
 from tests.control.test_server import order_and_leave
-from tests.daemon import Node, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support import libnbd
+from tests.support.daemon import Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 #: So that a test need not wait for the default of 5 s.
 PEER_TIMEOUT_S = 2.0

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.daemon import MIB, Json, Node, VolumeSpec, wait_for
 from tests.e2e.conftest import BLOCK_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.pair import Pair
-from tests.small_disk import DISK_BYTES, fill, make_room, small_disk
+from tests.support.daemon import MIB, Json, Node, VolumeSpec, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.pair import Pair
+from tests.support.small_disk import DISK_BYTES, fill, make_room, small_disk
 
 SIZE_BYTES = 16 * MIB
 

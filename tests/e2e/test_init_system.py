@@ -19,8 +19,6 @@ from pathlib import Path
 
 import pytest
 
-from tests import probes
-from tests.daemon import ROOT, wait_for
 from tests.e2e.systemd_machine import (
     BUILD_DEADLINE_S,
     DEADLINE_S,
@@ -28,7 +26,9 @@ from tests.e2e.systemd_machine import (
     SPARE_DISK_BYTES,
     SystemdMachine,
 )
-from tests.released import RELEASE, released_tree
+from tests.support import probes
+from tests.support.daemon import ROOT, wait_for
+from tests.support.released import RELEASE, released_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_DEADLINE_S + 3 * DEADLINE_S)]
 

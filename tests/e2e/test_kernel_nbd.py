@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.attached import partition_table
-from tests.daemon import MIB, Node, wait_for
 from tests.e2e.emulated import HOST, EmulatedMachine, GuestFailed
-from tests.pair import Pair
+from tests.support.attached import partition_table
+from tests.support.daemon import MIB, Node, wait_for
+from tests.support.pair import Pair
 
 #: What the guest's kernel says when a filesystem was given an error, or the kernel itself is ill.
 BAD_NEWS = re.compile(r"I/O error|EXT4-fs (error|warning)|aborted|Call Trace|hung_task", re.I)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.advice import run_advice
 from tests.e2e.judging import assert_promises_kept
-from tests.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient
 
 
 def write(node, ledger, seed):

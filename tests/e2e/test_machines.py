@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import wait_for
 from tests.e2e.machines import two_machines
-from tests.probes import no_network_namespaces
+from tests.support.daemon import wait_for
+from tests.support.probes import no_network_namespaces
 
 
 def test_machines_reach_each_other_and_leave_nothing(tmp_path: Path) -> None:

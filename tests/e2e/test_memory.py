@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from bench.memory import VOLUME_BYTES, node_memory
 from bench.report import MEMORY_BYTES_MAX
-from tests.daemon import VolumeSpec
-from tests.pair import Pair
+from tests.support.daemon import VolumeSpec
+from tests.support.pair import Pair
 
 
 def test_clean_map_of_a_tebibyte_costs_no_memory() -> None:

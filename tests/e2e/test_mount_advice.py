@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.attached import attaching_pair, partition_table, shell
-from tests.daemon import MIB
+from tests.support.attached import attaching_pair, partition_table, shell
+from tests.support.daemon import MIB
 
 SIZE_BYTES = 320 * MIB
 #: $M is an empty directory whose name needs quoting. The volume starts blank and secondary.

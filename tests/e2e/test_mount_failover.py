@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.attached import (
+from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     FileWriter,
@@ -17,7 +17,7 @@ from tests.attached import (
     mount_point,
     traces_of,
 )
-from tests.daemon import MIB, wait_for
+from tests.support.daemon import MIB, wait_for
 
 #: The smallest that mkfs.xfs accepts.
 XFS_BYTES = 300 * MIB

@@ -7,8 +7,8 @@ import signal
 import subprocess
 import sys
 
-from tests.attached import attaching_pair, mount_point, stopped
-from tests.daemon import wait_for
+from tests.support.attached import attaching_pair, mount_point, stopped
+from tests.support.daemon import wait_for
 
 
 def test_mount_interrupted_while_its_promotion_waits_leaves_a_secondary() -> None:

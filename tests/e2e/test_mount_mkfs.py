@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.attached import BY_NBDFUSE, attaching_pair, mount_point, shell
-from tests.daemon import MIB, Node, wait_for
-from tests.pair import Pair
+from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, shell
+from tests.support.daemon import MIB, Node, wait_for
+from tests.support.pair import Pair
 
 SIZE_BYTES = 320 * MIB
 

@@ -15,15 +15,15 @@ from pathlib import Path
 import pytest
 
 from nbdserver import protocol as nbd
-from nbdserver.tcp_progress import progress_of
-from tests import libnbd
-from tests.attached import BY_NBDFUSE, attaching_pair, mount_point
-from tests.certificates import make_certificates, make_client, server_folder
-from tests.daemon import MIB, Node, VolumeSpec, wait_for
+from nbdserver.net.tcp_progress import progress_of
 from tests.nbdserver.own_network import dropping, own_network
+from tests.nbdserver.raw_client import RawClient, disc, go, request, write
 from tests.nbdserver.serving import ServerProcess
 from tests.nbdserver.tls_client import client_context, start_tls
-from tests.nbdserver.wire import RawClient, disc, go, request, write
+from tests.support import libnbd
+from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point
+from tests.support.certificates import make_certificates, make_client, server_folder
+from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
 
 W0, W1, W2 = (bytes([number]) * 4096 for number in (10, 11, 12))
 slow = pytest.mark.slow

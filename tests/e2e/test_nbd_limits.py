@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from nbdserver.protocol import Reply
-from tests.daemon import MIB, PORTS, Node, wait_for
-from tests.nbdserver.wire import RawClient, go, option, read
+from tests.nbdserver.raw_client import RawClient, go, option, read
+from tests.support.daemon import MIB, PORTS, Node, wait_for
 
 LIMITS = ("[nbd.limits]", "clients = 1", "options = 8", "handshakes = 2", "unsent_bytes = 1")
 

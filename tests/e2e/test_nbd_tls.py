@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from tests import libnbd
-from tests.certificates import make_certificates, make_client, rename
-from tests.daemon import MIB, Node, VolumeSpec, wait_for
 from tests.interop.targets import uri_with
+from tests.support import libnbd
+from tests.support.certificates import make_certificates, make_client, rename
+from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
 
 
 @pytest.fixture(scope="module")

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from tests.daemon import MIB, ROOT, Json, Node, VolumeSpec, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.daemon import MIB, ROOT, Json, Node, VolumeSpec, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 ASKING = VolumeSpec(options=('alone = "ask"',))
 ME = f"uid {os.getuid()}"

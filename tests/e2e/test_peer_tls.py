@@ -11,11 +11,11 @@ import pytest
 
 from repl.cli.main import main
 from repl.link.preamble import Preamble, encode
-from tests.daemon import Node, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.daemon import Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 
 @pytest.fixture

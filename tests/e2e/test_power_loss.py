@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from tests.daemon import Json, Node, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.failing_disk import FailingDisk
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.libnbd import load
-from tests.pair import Pair
+from tests.support.daemon import Json, Node, wait_for
+from tests.support.failing_disk import FailingDisk
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.libnbd import load
+from tests.support.pair import Pair
 
 #: Shows another file in the place of the kernel's, to the daemon and its workers alone.
 AS_BOOTED = 'mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"'

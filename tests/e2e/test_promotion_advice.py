@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.daemon import VolumeSpec
 from tests.e2e.advice import advised, run_advice
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.daemon import VolumeSpec
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 slow = pytest.mark.slow
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.attached import dead_devices, loop_devices
-from tests.daemon import ROOT, wait_for
 from tests.e2e.machines import Machine, two_machines
 from tests.e2e.readme_blocks import NODES, Step, steps_of
-from tests.probes import no_network_namespaces
+from tests.support.attached import dead_devices, loop_devices
+from tests.support.daemon import ROOT, wait_for
+from tests.support.probes import no_network_namespaces
 
 #: What a crash and a reboot leave: no process of ours, no mount of a volume, and an empty /run.
 #: It runs in the machine's own process namespace. The brackets keep pkill from matching itself.

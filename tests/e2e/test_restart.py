@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient
 
 
 def stop_under_load(pair, ledger):

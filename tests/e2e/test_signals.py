@@ -5,8 +5,8 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.daemon import wait_for
-from tests.ledger_client import LedgerClient
+from tests.support.daemon import wait_for
+from tests.support.ledger_client import LedgerClient
 
 HABITUAL = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE, signal.SIGALRM)
 

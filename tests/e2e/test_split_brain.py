@@ -18,13 +18,13 @@ from functools import partial
 
 import pytest
 
-from tests.daemon import ROOT, Json, Node, wait_for
 from tests.e2e.judging import WIRE_OVERHEAD, assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.libnbd import load
-from tests.pair import Pair
-from tests.wire import CountingProxy
+from tests.support.daemon import ROOT, Json, Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.libnbd import load
+from tests.support.pair import Pair
+from tests.support.wire import CountingProxy
 
 #: What alpha writes alone, and what beta does, in blocks: some of it is the same.
 ALPHA_REGION = range(900)

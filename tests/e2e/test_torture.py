@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import DeadlineMissed
-from tests.ledger import LedgerViolated
+from tests.support.daemon import DeadlineMissed
+from tests.support.ledger import LedgerViolated
 from tests.torture.plan import Kind, Load, RoundPlan, Strike
 from tests.torture.run import Tally, main, play_round, torture
 from tests.torture.scene import Scene, TortureFailed

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.attaching import Attachments
-from repl.attach.dialing import dial
-from repl.attach.guardian import Guardian, Order
-from repl.attach.kernel_way import KernelWay
-from repl.attach.machine import Machine
-from repl.attach.record import Folder
-from repl.cli.client import Client
+from repl.api.client import Client
+from repl.attach.attachments import Attachments
+from repl.attach.client.connect import dial
+from repl.attach.drivers.kernel import KernelWay
+from repl.attach.host.machine import Machine
+from repl.attach.monitor.process import Guardian, Order
+from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from tests.attach.fake_kernel import OwnedKernel
 from tests.attach.fakes import never_start
-from tests.attached import BY_NBDFUSE, attaching_pair, mount_point, refusal
-from tests.daemon import START_DEADLINE_S, Node
-from tests.pair import Pair
+from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, refusal
+from tests.support.daemon import START_DEADLINE_S, Node
+from tests.support.pair import Pair
 
 
 @pytest.mark.slow

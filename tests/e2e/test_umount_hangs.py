@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.record import Folder, Phase
-from tests.attached import (
+from repl.attach.registry import Folder, Phase
+from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     attaching_pair,
@@ -22,7 +22,7 @@ from tests.attached import (
     stopped,
     traces_of,
 )
-from tests.daemon import Node, wait_for
+from tests.support.daemon import Node, wait_for
 
 #: Opens a device, reads of it when it is told to, and says how that ended.
 READER = """

@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from tests.daemon import Json, Node
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient, judge_over_nbd
-from tests.pair import Pair
+from tests.support.daemon import Json, Node
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.pair import Pair
 
 LOAD = range(2048)
 

@@ -6,8 +6,8 @@ import json
 import subprocess
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from tests.daemon import Node
-from tests.pair import Pair
+from tests.support.daemon import Node
+from tests.support.pair import Pair
 
 STATES = ("connected", "in-sync", "promotable", "primary")
 LONG_ENOUGH = "30"

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import nbd
 import pytest
 
-from repl.cli.health import judge_node
-from repl.cli.snapshot import read_node
-from tests.attached import BY_NBDFUSE, attaching_pair, mount_point, traces_of
-from tests.daemon import PORTS, wait_for
-from tests.failing_disk import FailingDisk
+from repl.api.health import judge_node
+from repl.api.status import read_node
+from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, traces_of
+from tests.support.daemon import PORTS, wait_for
+from tests.support.failing_disk import FailingDisk
 
 OK, DEGRADED, CRITICAL = 0, 10, 11
 

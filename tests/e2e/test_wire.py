@@ -6,19 +6,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from repl.core.facts import extent_shift_for
-from tests import libnbd
-from tests.daemon import Json, Node, wait_for
+from repl.core.model.record import extent_shift_for
 from tests.e2e.judging import (
     WIRE_OVERHEAD,
     assert_no_error_reached,
     assert_promises_kept,
     sent_in_resyncs,
 )
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
-from tests.wire import CountingProxy
+from tests.support import libnbd
+from tests.support.daemon import Json, Node, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
+from tests.support.wire import CountingProxy
 
 #: Greetings, pings and status between two nodes while a test waits for them.
 CHATTER_BYTES = 64 << 10

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.daemon import DEFAULT_SIZE_BYTES, VolumeSpec, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair
+from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
 
 #: Short, so that a stopped worker is replaced soon; the configuration takes 2 at least.
 WORKER_TIMEOUT_S = 3.0

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import MIB, Node, VolumeSpec
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.test_disk_errors import has_failed
-from tests.failing_disk import FailingDisk
-from tests.libnbd import load
-from tests.small_disk import loop_device_on, needs_loop, small_disk
+from tests.support.daemon import MIB, Node, VolumeSpec
+from tests.support.failing_disk import FailingDisk
+from tests.support.libnbd import load
+from tests.support.small_disk import loop_device_on, needs_loop, small_disk
 
 pytestmark = needs_loop
 slow = pytest.mark.slow

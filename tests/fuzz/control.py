@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from repl.control.schema import BODY_BYTES_MAX, VERBS, error_object, parse_body
+from repl.api.commands import BODY_BYTES_MAX, VERBS, error_object, parse_body
 from repl.errors import UsageError
-from repl.node.channel import encode
+from repl.node.ipc import encode
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted
 

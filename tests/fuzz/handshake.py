@@ -46,7 +46,7 @@ from tests.fuzz.option_model import (
     Expected,
     expected,
 )
-from tests.nbdserver.wire import OptionReply, context_data, info_data, option, option_replies
+from tests.nbdserver.raw_client import OptionReply, context_data, info_data, option, option_replies
 
 MODES = (TlsMode.OFF, TlsMode.ALLOWED, TlsMode.REQUIRED)
 

@@ -16,12 +16,12 @@ from typing import Final
 
 from crc32c import crc32c
 
-from repl.core.facts import Facts, Maps, PeerRecord
-from repl.core.outbox import Commit, MapName, MapPage
+from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.record import Facts, Maps, PeerRecord
 from repl.errors import Refused
-from repl.store.format import DIRTY_ID, MAP_COUNT, REMAINING_ID, SECTOR_BYTES, Layout
-from repl.store.metadata import Loaded, Metadata
-from repl.store.record_json import to_json
+from repl.store.metadata.commit import Loaded, Metadata
+from repl.store.metadata.format import DIRTY_ID, MAP_COUNT, REMAINING_ID, SECTOR_BYTES, Layout
+from repl.store.metadata.record_json import to_json
 from repl.store.stamp import BackingKind, Stamp
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted

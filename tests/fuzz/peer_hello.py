@@ -12,9 +12,9 @@ from functools import cache
 from itertools import pairwise
 from typing import Any
 
-from repl.core import hello as hellos
-from repl.core.handshake import MIRROR, decide
-from repl.core.hello import Hello
+from repl.core.handshake import hello as hellos
+from repl.core.handshake.decision import MIRROR, decide
+from repl.core.handshake.hello import Hello
 from repl.core.wire import HEADER_BYTES, PeerError, Type, decode_body, encode_control
 from repl.link import preamble
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, PreambleError

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from repl.core.states import Phase
+from repl.core.model.states import Phase
 from repl.core.wire import HEADER_BYTES, PeerError, decode_header, verify
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Node

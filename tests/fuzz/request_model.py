@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass, field
 
-from tests.nbdserver.wire import chunks
+from tests.nbdserver.raw_client import chunks
 
 READ, WRITE, DISC, FLUSH, TRIM, CACHE, ZEROES, STATUS = range(8)
 EPERM, EINVAL, ENOSPC = 1, 22, 28

@@ -63,12 +63,17 @@ TARGETS: Final = {
             "peer-hello",
             "peer_hello",
             (
-                *("repl.core.wire", "repl.core.hello", "repl.core.handshake", "repl.core.lineage"),
+                *(
+                    "repl.core.wire",
+                    "repl.core.handshake.hello",
+                    "repl.core.handshake.decision",
+                    "repl.core.model.lineage",
+                ),
                 *("repl.link.preamble", "repl.link.tls"),
             ),
         ),
         Target("peer-session", "peer_session", ("repl.core",)),
-        Target("metadata-file", "metadata_file", ("repl.store", "repl.core.blockmap")),
-        Target("control-request", "control", ("repl.control.schema",)),
+        Target("metadata-file", "metadata_file", ("repl.store", "repl.core.model.bitmap")),
+        Target("control-request", "control", ("repl.api.commands",)),
     )
 }

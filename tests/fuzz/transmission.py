@@ -25,7 +25,7 @@ from tests.fuzz.fake_loop import FakeLoop, FakeSocket
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import Choices, claim, parted, pieces, whole
 from tests.fuzz.request_model import Answer, Asked, Disk, Followed
-from tests.nbdserver.wire import extended_request, request
+from tests.nbdserver.raw_client import extended_request, request
 
 SIZE = 64 << 10
 STYLES = (model.SIMPLE, model.STRUCTURED, model.EXTENDED)

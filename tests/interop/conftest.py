@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from tests import libnbd
-from tests.certificates import make_certificates, make_client, server_folder
-from tests.daemon import VolumeSpec
 from tests.interop.targets import FileTarget, PairTarget, Target
-from tests.pair import Pair
+from tests.support import libnbd
+from tests.support.certificates import make_certificates, make_client, server_folder
+from tests.support.daemon import VolumeSpec
+from tests.support.pair import Pair
 
 TOOL_DEADLINE_S = 120.0
 

@@ -14,9 +14,9 @@ import socket
 from pathlib import Path
 from typing import Protocol
 
-from tests.daemon import DEFAULT_SIZE_BYTES, Node
 from tests.nbdserver.serving import ServerProcess
-from tests.pair import Pair
+from tests.support.daemon import DEFAULT_SIZE_BYTES, Node
+from tests.support.pair import Pair
 
 SIZE_BYTES = DEFAULT_SIZE_BYTES
 NAME = "r0"

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests import libnbd
 from tests.interop.conftest import Connect
 from tests.interop.targets import Target
+from tests.support import libnbd
 
 BLOCK = 8192
 BLOCKS = 2048

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from tests import libnbd
-from tests.daemon import MIB
 from tests.interop.conftest import Connect
 from tests.interop.targets import SIZE_BYTES, Target
 from tests.nbdserver.serving import ServerProcess
+from tests.support import libnbd
+from tests.support.daemon import MIB
 
 KIB = 1 << 10
 #: What base:allocation says of a hole in a sparse file.

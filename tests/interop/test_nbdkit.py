@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import MIB, wait_for
 from tests.interop.conftest import Connect, Tool
 from tests.interop.targets import (
     SIZE_BYTES,
@@ -23,6 +22,7 @@ from tests.interop.targets import (
 )
 from tests.interop.test_tools import fuse_mounted
 from tests.nbdserver.serving import ServerProcess
+from tests.support.daemon import MIB, wait_for
 
 
 @contextlib.contextmanager

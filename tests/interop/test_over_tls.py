@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests import libnbd
-from tests.certificates import make_certificates, make_client
-from tests.daemon import MIB
 from tests.interop.conftest import Connect, Tool
 from tests.interop.targets import Target, qemu_name, qemu_objects, uri_with
 from tests.interop.test_tools import image, run_fio
+from tests.support import libnbd
+from tests.support.certificates import make_certificates, make_client
+from tests.support.daemon import MIB
 
 __all__ = ["image"]
 

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import MIB, wait_for
 from tests.interop.conftest import Connect, Tool, tls_pair
 from tests.interop.targets import (
     SIZE_BYTES,
@@ -26,7 +25,8 @@ from tests.interop.targets import (
     qemu_objects,
 )
 from tests.interop.test_tools import image
-from tests.pair import Pair
+from tests.support.daemon import MIB, wait_for
+from tests.support.pair import Pair
 
 __all__ = ["image"]
 

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from tests.daemon import MIB, wait_for
 from tests.interop.conftest import Connect, Tool
 from tests.interop.targets import SIZE_BYTES, Target, nbdkit_plugin
+from tests.support.daemon import MIB, wait_for
 
 KIB = 1 << 10
 NOBODY = 65534

@@ -8,9 +8,9 @@ import pytest
 from nbdserver.protocol import NBD_CMD_FLAG_FUA, NBD_CMD_WRITE_ZEROES
 from repl.store.backing import Backing
 from tests.interop.test_tools import fuse_mounted
+from tests.nbdserver.raw_client import RawClient, request
 from tests.nbdserver.serving import ServerProcess
-from tests.nbdserver.wire import RawClient, request
-from tests.small_disk import loop_device_on, needs_loop
+from tests.support.small_disk import loop_device_on, needs_loop
 
 SIZE_BYTES = 64 << 10
 

@@ -18,9 +18,9 @@ from repl.core.wire import Frame, Type, encode_header
 from repl.link.connection import PeerConnection
 from repl.link.preamble import encode_refusal
 from repl.link.tls import TlsFailure, TlsSocket, secure
-from repl.tls_files import TlsFiles, fingerprint_of, make_context
-from tests.certificates import make_certificates, make_client, rename, rename_to_bytes
-from tests.key_updates import KeyUpdates
+from repl.tls.files import TlsFiles, fingerprint_of, make_context
+from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
+from tests.support.key_updates import KeyUpdates
 
 DEADLINE_S = 20.0
 

@@ -13,8 +13,8 @@ import uvloop
 
 from nbdserver.protocol import NBD_CMD_WRITE_ZEROES
 from tests.nbdserver.honest import LAST_MIB, Honest
+from tests.nbdserver.raw_client import request
 from tests.nbdserver.serving import ServerProcess, wait_for
-from tests.nbdserver.wire import request
 
 DISK_BYTES = 64 << 20
 

@@ -15,7 +15,7 @@ from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.requests import Request
 from nbdserver.terms import Terms
-from tests.nbdserver.wire import LoopClient, eventually
+from tests.nbdserver.raw_client import LoopClient, eventually
 
 MIB = 1 << 20
 EXPORT = ExportInfo("vol", 256 * MIB)

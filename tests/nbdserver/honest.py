@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tests.nbdserver.raw_client import RawClient, write
 from tests.nbdserver.serving import ServerProcess
-from tests.nbdserver.wire import RawClient, write
 
 #: Where it writes; the tests leave that part alone.
 LAST_MIB = 63 << 20

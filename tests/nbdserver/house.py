@@ -7,9 +7,9 @@ import socket
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
-from nbdserver.succession import Succession
+from nbdserver.ordering.reconnect_barrier import Succession
 from tests.nbdserver.held_backend import Served
-from tests.nbdserver.wire import write
+from tests.nbdserver.raw_client import write
 
 
 class House:

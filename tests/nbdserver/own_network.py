@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from tests.probes import no_network_faults
+from tests.support.probes import no_network_faults
 
 CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)

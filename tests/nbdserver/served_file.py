@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from nbdserver import zeroing
 from nbdserver.connection import Connection, State
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import FileBackend
 from nbdserver.limits import Limits
+from nbdserver.linux import zeroing
 from nbdserver.terms import Terms
-from tests.nbdserver.wire import LoopClient, eventually, read
+from tests.nbdserver.raw_client import LoopClient, eventually, read
 
 STEP_BYTES = 1 << 20
 

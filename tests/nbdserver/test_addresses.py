@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from nbdserver.listening import client_address, listen_on_tcp
+from nbdserver.net.listeners import client_address, listen_on_tcp
 from tests.nbdserver.own_network import own_network, run
+from tests.nbdserver.raw_client import RawClient
 from tests.nbdserver.serving import ROOT
-from tests.nbdserver.wire import RawClient
 
 
 @pytest.fixture(autouse=True)

@@ -11,9 +11,14 @@ from pathlib import Path
 import pytest
 
 from nbdserver import protocol as nbd
+from tests.nbdserver.raw_client import RawClient, read, request, write
 from tests.nbdserver.serving import ServerProcess
-from tests.nbdserver.wire import RawClient, read, request, write
-from tests.small_disk import device_that_writes_nothing, drop_cached, loop_device_on, needs_loop
+from tests.support.small_disk import (
+    device_that_writes_nothing,
+    drop_cached,
+    loop_device_on,
+    needs_loop,
+)
 
 SIZE_BYTES = 8 << 20
 MIB = 1 << 20

@@ -16,7 +16,7 @@ from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import EXPORT, MIB, Served
-from tests.nbdserver.wire import disc, eventually, read, request, write
+from tests.nbdserver.raw_client import disc, eventually, read, request, write
 
 
 def test_one_batch_is_one_turn_and_replies_come_in_answer_order(run: Run) -> None:

@@ -16,7 +16,7 @@ from nbdserver.requests import Request
 from nbdserver.transmission import RequestReader
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import MIB, Served, tcp_pair
-from tests.nbdserver.wire import disc, eventually, read, request, write
+from tests.nbdserver.raw_client import disc, eventually, read, request, write
 
 
 @pytest.mark.interpreted

@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 
 from nbdserver import protocol as nbd
-from nbdserver import zeroing
 from nbdserver.connection import Connection
 from nbdserver.file_backend import FileBackend
-from nbdserver.file_data import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.limits import Limits
-from nbdserver.replies import IOVECS_MAX
+from nbdserver.linux import zeroing
+from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
+from nbdserver.wire.replies import IOVECS_MAX
 from tests.nbdserver.conftest import DISK_BYTES, Run
+from tests.nbdserver.raw_client import eventually, read, request, write
 from tests.nbdserver.served_file import Gate, ServedFile
-from tests.nbdserver.wire import eventually, read, request, write
 
 MIB = 1 << 20
 FUA = nbd.NBD_CMD_FLAG_FUA

@@ -23,7 +23,7 @@ from nbdserver.handshake import (
 from nbdserver.limits import Limits
 from nbdserver.protocol import Info, Option, Reply
 from nbdserver.terms import Terms
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE,
     FIXED_NEWSTYLE_NO_ZEROES,
     go,

@@ -14,7 +14,7 @@ from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, ExportAsked, Handshake, ListAsked, State
 from nbdserver.protocol import Option, Reply
 from nbdserver.terms import ReplyStyle, Terms
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
     context_data,
     go,

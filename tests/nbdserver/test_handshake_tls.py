@@ -11,8 +11,8 @@ from nbdserver.errors import HandshakeViolation, LocalError
 from nbdserver.handshake import Agreed, Ended, Handshake, State, TlsAsked
 from nbdserver.protocol import Option, Reply
 from nbdserver.terms import ReplyStyle, Terms
+from tests.nbdserver.raw_client import FIXED_NEWSTYLE_NO_ZEROES, context_data, go, info_data, option
 from tests.nbdserver.test_handshake import EXPORT, OTHER_OPTIONS, Driver
-from tests.nbdserver.wire import FIXED_NEWSTYLE_NO_ZEROES, context_data, go, info_data, option
 
 STARTTLS = option(Option.STARTTLS)
 ACKED = (Option.STARTTLS, Reply.ACK, b"")

@@ -11,11 +11,11 @@ import pytest
 
 from nbdserver.connection import State
 from nbdserver.limits import Limits
-from nbdserver.succession import LOOK_S, QUIET_S
+from nbdserver.ordering.reconnect_barrier import LOOK_S, QUIET_S
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import MIB, Served, tcp_pair
 from tests.nbdserver.house import House, works
-from tests.nbdserver.wire import eventually, read, write
+from tests.nbdserver.raw_client import eventually, read, write
 
 #: Linux's number, which the socket module does not export: bytes a second.
 SO_MAX_PACING_RATE = 47

@@ -21,9 +21,7 @@ from nbdserver.limits import IN_HANDSHAKE, IN_TRANSMISSION, Limits
 from nbdserver.protocol import Reply
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import MIB, Served
-from tests.nbdserver.serving import ServerProcess, wait_for
-from tests.nbdserver.test_handshake import greeted
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
     RawClient,
     eventually,
@@ -32,6 +30,8 @@ from tests.nbdserver.wire import (
     read,
     write,
 )
+from tests.nbdserver.serving import ServerProcess, wait_for
+from tests.nbdserver.test_handshake import greeted
 
 #: Nothing that a client does meets these: how much is kept for it, how many processes there are.
 NEVER_MET = {"spare_buffer_bytes", "tls_proxies"}

@@ -8,7 +8,7 @@ import pytest
 from nbdserver.export import Refusal
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server, log
-from tests.nbdserver.wire import RawClient, go, option
+from tests.nbdserver.raw_client import RawClient, go, option
 
 FORGED = "x\nSECOND LINE\r\x1b[2J\x9b\u2028\u202e é"
 

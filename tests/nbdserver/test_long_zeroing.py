@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from nbdserver import protocol as nbd
-from nbdserver import zeroing
 from nbdserver.connection import Connection
-from nbdserver.file_threads import FileThreads
+from nbdserver.files.threads import FileThreads
+from nbdserver.linux import zeroing
 from tests.nbdserver.conftest import Run
+from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write
 from tests.nbdserver.served_file import ServedFile, Steps
 from tests.nbdserver.serving import wait_for
-from tests.nbdserver.wire import eventually, read, request, simple_reply, write
 
 MIB = 1 << 20
 ZEROES = nbd.NBD_CMD_WRITE_ZEROES

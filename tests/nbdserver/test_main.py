@@ -18,8 +18,8 @@ import pytest
 from nbdserver.__main__ import uris_of
 from nbdserver.admission import TlsMode
 from nbdserver.protocol import Option, Reply
+from tests.nbdserver.raw_client import RawClient, go, option, request, write
 from tests.nbdserver.serving import ROOT, ServerProcess, wait_for
-from tests.nbdserver.wire import RawClient, go, option, request, write
 
 
 def ended(*arguments: str) -> tuple[int, str]:

@@ -13,8 +13,7 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.protocol import Option, Reply
 from tests.nbdserver.honest import Honest
-from tests.nbdserver.serving import ServerProcess
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
     RawClient,
     context_data,
@@ -26,6 +25,7 @@ from tests.nbdserver.wire import (
     request,
     write,
 )
+from tests.nbdserver.serving import ServerProcess
 
 MIB = 1 << 20
 SR = option(Option.STRUCTURED_REPLY)

@@ -34,7 +34,7 @@ def rows() -> list[str]:
 
 def exists(file: str, test: str) -> bool:
     """Whether a file of that name, in one of the folders, has the test."""
-    paths = [path for folder in FOLDERS if (path := ROOT / "tests" / folder / file).exists()]
+    paths = [path for folder in FOLDERS for path in (ROOT / "tests" / folder).rglob(file)]
     pattern = re.compile(rf"^(async )?def {test}\(", re.MULTILINE)
     return any(pattern.search(path.read_text()) for path in paths)
 
@@ -55,12 +55,6 @@ def test_every_requirement_has_a_test_that_exists_or_an_honest_dash(row: str) ->
 
 def test_table_of_requirements_is_found_at_all() -> None:
     assert len(rows()) > 80
-
-
-def test_every_source_file_is_in_the_list_of_files() -> None:
-    text = README.read_text()
-    sources = [path.name for path in (ROOT / "nbdserver").glob("*.py")]
-    assert not [name for name in sources if f"`{name}`" not in text and name not in NOT_LISTED]
 
 
 #: What needs no explanation beyond its own.

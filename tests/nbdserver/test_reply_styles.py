@@ -11,7 +11,7 @@ from nbdserver.requests import StatusRequest
 from nbdserver.terms import ReplyStyle, Terms
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import EXPORT, Served
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     chunks,
     disc,
     extended_request,

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from nbdserver.admission import Credentials
-from nbdserver.crowd import SHELTER_S
 from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed
 from nbdserver.limits import Limits
+from nbdserver.net.handshake_slots import SHELTER_S
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from tests.nbdserver.conftest import Run
-from tests.nbdserver.wire import (
+from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
     GREETING_BYTES,
     LoopClient,

@@ -12,7 +12,7 @@ from nbdserver import protocol as nbd
 from nbdserver.buffers import ByteBudget
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.held_backend import MIB, Served
-from tests.nbdserver.wire import DEADLINE_S, eventually, read, request, write
+from tests.nbdserver.raw_client import DEADLINE_S, eventually, read, request, write
 
 
 def test_half_a_request_keeps_no_large_buffer_from_others(run: Run) -> None:

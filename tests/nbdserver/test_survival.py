@@ -8,10 +8,10 @@ import sys
 import time
 from pathlib import Path
 
-from tests.certificates import make_certificates, server_folder
+from tests.nbdserver.raw_client import RawClient, go, write
 from tests.nbdserver.serving import DEADLINE_S, ROOT, ServerProcess, wait_for
 from tests.nbdserver.tls_client import client_context, start_tls
-from tests.nbdserver.wire import RawClient, go, write
+from tests.support.certificates import make_certificates, server_folder
 
 HABITUAL = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE)
 

@@ -18,11 +18,11 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.protocol import Option, Reply
 from nbdserver.tls import TlsServerFiles, problem_of
-from tests.certificates import expire, make_certificates, make_client, server_folder
 from tests.nbdserver.conftest import DISK_BYTES
+from tests.nbdserver.raw_client import RawClient, disc, go, info_data, option, read, request, write
 from tests.nbdserver.serving import ServerProcess, wait_for
 from tests.nbdserver.tls_client import TlsEnd, client_context, start_tls
-from tests.nbdserver.wire import RawClient, disc, go, info_data, option, read, request, write
+from tests.support.certificates import expire, make_certificates, make_client, server_folder
 
 MIB = 1 << 20
 

@@ -19,11 +19,11 @@ import pytest
 from cryptography import x509
 
 from nbdserver.admission import Credentials
+from nbdserver.proxy.pool import TlsProxies
 from nbdserver.tls import TlsRefused, TlsServerFiles
-from nbdserver.tls_proxies import TlsProxies
 from nbdserver.tls_proxy import Proxy
-from tests.certificates import make_certificates, make_client, rename, rename_to_bytes
 from tests.nbdserver.tls_client import TlsEnd, client_context
+from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 
 DEADLINE_S = 30.0
 
@@ -301,7 +301,7 @@ def test_client_that_a_dying_proxy_had_begun_with_is_refused(folder: Path) -> No
 def test_proxy_that_hangs_is_given_up_and_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nbdserver.tls_proxies.ANSWER_S", 0.2)
+    monkeypatch.setattr("nbdserver.proxy.pool.ANSWER_S", 0.2)
 
     async def script() -> None:
         async with proxies(folder, handshake_s=3.0) as (one, lost):

@@ -15,7 +15,7 @@ from nbdserver.errors import TransmissionViolation
 from nbdserver.export import ExportInfo
 from nbdserver.requests import Request
 from nbdserver.transmission import RequestReader
-from tests.nbdserver.wire import disc, read, request, write
+from tests.nbdserver.raw_client import disc, read, request, write
 
 MIB = 1 << 20
 SIZE = 256 * MIB

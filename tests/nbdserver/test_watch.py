@@ -6,7 +6,7 @@ import asyncio
 
 from nbdserver.watch import Watch
 from tests.nbdserver.conftest import Run
-from tests.nbdserver.wire import eventually
+from tests.nbdserver.raw_client import eventually
 
 PERIOD_S = 0.01
 

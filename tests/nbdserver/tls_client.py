@@ -13,7 +13,7 @@ from socket import socket
 from typing import cast
 
 from nbdserver.protocol import Option, Reply
-from tests.nbdserver.wire import RawClient, option
+from tests.nbdserver.raw_client import RawClient, option
 
 RECEIVE_BYTES = 256 << 10
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import uvloop
 
-from repl.addresses import Address
-from repl.config import (
+from repl.config.addresses import Address
+from repl.config.settings import (
     Config,
     NbdSettings,
     NodeSettings,
@@ -25,10 +25,10 @@ from repl.config import (
     TimeoutSettings,
     VolumeSettings,
 )
-from repl.node.channel import Message
-from repl.node.supervisor import Supervisor
-from repl.node.worker_process import WorkerProcess, WorkerTimes
-from tests.daemon import PORTS
+from repl.node.ipc import Message
+from repl.node.supervisor.supervisor import Supervisor
+from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
+from tests.support.daemon import PORTS
 
 FAKE_WORKER = (sys.executable, str(Path(__file__).with_name("fake_worker.py")))
 DEADLINE_S = 60.0

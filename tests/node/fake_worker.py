@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.errors import Refused
-from repl.node.channel import Channel, Message, die_with_parent
+from repl.node.ipc import Channel, Message, die_with_parent
 
 HEARTBEAT_S = 0.1
 

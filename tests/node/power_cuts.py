@@ -16,12 +16,12 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from repl.core.blockmap import BlockMap
-from repl.core.facts import Facts, Maps
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.record import Facts, Maps
 from repl.core.volume import Volume
 from repl.core.wire import Type
 from repl.errors import Refused
-from repl.store.metadata import Metadata
+from repl.store.metadata.commit import Metadata
 from tests.sim.laws import Laws
 from tests.sim.meeting import Meeting
 from tests.sim.violation import Rule, Violation

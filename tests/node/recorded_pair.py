@@ -24,14 +24,14 @@ import pytest
 from nbdserver.connection import Connection
 from nbdserver.export import ExportInfo
 from repl.core import wire
-from repl.core.promotion import PromoteRequest
-from repl.core.verdict import Verdict
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
-from repl.node.engine import Engine
+from repl.node.worker.datapath.iothreads import Done, IoThreads
+from repl.node.worker.datapath.loop import Engine
 from repl.store import fallocate
-from repl.store.iothreads import Done, IoThreads
-from repl.store.metafile import metadata_path
+from repl.store.metadata.file import metadata_path
 from repl.store.open import Store, open_store
 from tests.node.power_cuts import (
     BLOCK_BYTES,

@@ -13,13 +13,13 @@ from nbdserver.connection import Connection
 from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
-from repl.core.promotion import PromoteRequest
-from repl.core.verdict import Verdict
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.block_status import contexts_of
-from repl.node.engine import Engine
+from repl.node.worker.datapath.loop import Engine
 from repl.store.open import adopt_store, open_store
-from tests.nbdserver.wire import LoopClient, eventually
+from tests.nbdserver.raw_client import LoopClient, eventually
 
 SIZE_BYTES = 16 << 20
 CONTEXTS = contexts_of(["beta"])

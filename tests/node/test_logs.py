@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from repl.node.logs import RepeatLimit
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 
 PROGRAM = """
 import logging, sys

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import repl
-from tests.daemon import ROOT, wait_for
 from tests.node.daemon_parts import alive
+from tests.support.daemon import ROOT, wait_for
 
 PROGRAM = (sys.executable, "-m", "tests.node.fake_repld")
 CONFIG = """

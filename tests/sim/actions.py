@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase, Role, Task
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.states import Phase, Role, Task
 from tests.sim.cells import Event, row_name
 from tests.sim.disk import Operation
 from tests.sim.node import Node

@@ -1,6 +1,6 @@
 """Coverage: which event met which state of a node (design §9).
 
-A cell is (phase of the connection, role, event) with the states of `repl/core/states.py`; the
+A cell is (phase of the connection, role, event) with the states of `repl/core/model/states.py`; the
 connection and replication states that people see derive from the phase. A second table pairs the
 procedure under way (a change of generation, a change of role) with what is done to a node from
 outside. A long swarm hits every cell that is not named in `unreachable.py` with the reason, and the
@@ -13,8 +13,8 @@ import enum
 from collections import Counter
 from dataclasses import dataclass, field
 
-from repl.core.changes import Kind
-from repl.core.states import Phase, Role, Task
+from repl.core.cluster.generations import Kind
+from repl.core.model.states import Phase, Role, Task
 from repl.core.volume import Volume
 from repl.core.wire import Type
 

@@ -14,15 +14,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from repl.core.blockmap import BlockMap
-from repl.core.handshake import SOURCE_ACTIONS, TARGET_ACTIONS, Action, decide
-from repl.core.hello import Hello
-from repl.core.lineage import Origin
-from repl.core.states import Phase
+from repl.core.handshake.decision import SOURCE_ACTIONS, TARGET_ACTIONS, Action, decide
+from repl.core.handshake.hello import Hello
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.lineage import Origin
+from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.core.wire import PeerError
 from repl.errors import ReplError
-from repl.store.metadata import Metadata
+from repl.store.metadata.commit import Metadata
 from tests.sim.disk import SECTOR_BYTES, Loss
 from tests.sim.meeting import Meeting
 from tests.sim.node import TEAR, VOLUME, Node

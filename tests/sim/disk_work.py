@@ -9,14 +9,14 @@ import errno
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
-from repl.core.states import Phase
+from repl.core.model.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
+from repl.core.model.states import Phase
 from repl.core.volume import Volume
-from repl.node.applying import Applier, digests_of
-from repl.node.writing import Writer
+from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.iothreads import IoThreads
+from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
-from repl.store.iothreads import IoThreads
-from repl.store.metadata import Metadata
+from repl.store.metadata.commit import Metadata
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES, Operation
 from tests.sim.violation import Rule, Violation

@@ -12,10 +12,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from types import ModuleType
 
-from repl.core import facts, intents, receiver, source, unsynced, upkeep, wire, writes
+from repl.core import timers, wire
+from repl.core.model import intents, record
+from repl.core.replication import receiver, writes
+from repl.core.resync import source
+from repl.core.state import unsynced
 from repl.link import connection
-from repl.node import writing
-from repl.store import format as metadata_format
+from repl.node.worker.datapath import client_writes
+from repl.store.metadata import format as metadata_format
 
 MIB = 1 << 20
 
@@ -80,10 +84,10 @@ def applied(geometry: Geometry) -> Iterator[None]:
 
     frame_max = geometry.frame_bytes + wire.HEADER_BYTES
     values: list[tuple[ModuleType, str, object]] = [
-        (facts, "extent_shift_for", shift),
+        (record, "extent_shift_for", shift),
         (metadata_format, "extent_shift_for", shift),
-        (facts, "BLOCK_SHIFT_MIN", geometry.block_shift),
-        (facts, "DIRTY_PAGE_BYTES", geometry.page_bytes),
+        (record, "BLOCK_SHIFT_MIN", geometry.block_shift),
+        (record, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (metadata_format, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (source, "CHUNK_BYTES", geometry.chunk_bytes),
         (source, "WINDOW_BYTES", geometry.window_bytes),
@@ -91,10 +95,10 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (unsynced, "BACKGROUND_SYNC_BYTES", geometry.background_sync_bytes),
         (unsynced, "COPY_SYNC_BYTES", geometry.copy_sync_bytes),
         (receiver, "REST_BYTES", geometry.background_sync_bytes),
-        (upkeep, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
-        (writing, "ZERO_IN_TURN_BYTES", geometry.zero_in_turn_bytes),
+        (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
+        (client_writes, "ZERO_IN_TURN_BYTES", geometry.zero_in_turn_bytes),
         (intents, "HOT_EXTENTS_MAX", geometry.hot_extents_max),
-        (upkeep, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
+        (timers, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
         *((module, "PAYLOAD_BYTES_MAX", geometry.frame_bytes) for module in _FRAME_LIMITED),
         (connection, "_FRAME_BYTES_MAX", frame_max),
         (connection, "RECEIVE_BUFFER_BYTES", geometry.receive_buffer_bytes),

@@ -7,9 +7,9 @@ import json
 from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.facts import Facts, Maps
-from repl.core.lineage import Origin
-from repl.core.outbox import Commit, MapName, SendJob
+from repl.core.model.lineage import Origin
+from repl.core.model.outbox import Commit, MapName, SendJob
+from repl.core.model.record import Facts, Maps
 from repl.core.wire import Type
 from tests.sim.ledger import WRITES, Op
 from tests.sim.violation import Rule, Violation

@@ -13,9 +13,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from repl.core.facts import Facts
-from repl.core.lineage import Generation, Origin, sole_and_answered
-from repl.core.verdict import Verdict
+from repl.core.model.lineage import Generation, Origin, sole_and_answered
+from repl.core.model.record import Facts
+from repl.core.model.verdict import Verdict
 from tests.sim.cells import Event
 from tests.sim.ledger import Ledger
 from tests.sim.violation import Rule, Violation

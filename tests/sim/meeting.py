@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from repl.core.blockmap import BlockMap
-from repl.core.outbox import SendJob
-from repl.core.states import Phase
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.outbox import SendJob
+from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.core.wire import Type
 

@@ -10,16 +10,16 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.changes import Kind
-from repl.core.facts import Facts, PeerRecord
-from repl.core.outbox import Outbox
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase, Role, Task
-from repl.core.verdict import Verdict
+from repl.core.cluster.generations import Kind
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.outbox import Outbox
+from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.states import Phase, Role, Task
+from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import ReplError
-from repl.store.format import Layout
-from repl.store.metadata import Loaded, Metadata
+from repl.store.metadata.commit import Loaded, Metadata
+from repl.store.metadata.format import Layout
 from repl.store.stamp import BackingKind, Stamp
 from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from repl.core import replacement
-from repl.core.promotion import PromoteRequest, join_bar
-from repl.core.states import Phase
+from repl.core.cluster import replacement
+from repl.core.cluster.promotion import PromoteRequest, join_bar
+from repl.core.model.states import Phase
 from tests.sim.node import Node
 from tests.sim.splits import is_unheard
 from tests.sim.violation import Rule, Violation

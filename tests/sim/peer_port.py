@@ -10,7 +10,7 @@ import socket
 from typing import TYPE_CHECKING, cast
 
 from repl.core import wire
-from repl.core.outbox import SendJob
+from repl.core.model.outbox import SendJob
 from repl.core.wire import Frame, PeerError, Type
 from repl.link.connection import PeerConnection
 from tests.sim.cells import Event

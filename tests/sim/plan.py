@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from repl.core.timeouts import Timeouts
+from repl.core.model.timeouts import Timeouts
 from tests.sim.cells import NEVER_ENTERED, PROCEDURES, STATES, Row
 from tests.sim.client import Load
 from tests.sim.dice import Dice

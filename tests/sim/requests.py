@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.outbox import WriteKind
+from repl.core.model.outbox import WriteKind
 from repl.core.volume import Volume
 from tests.sim.ledger import Op, OpKind
 

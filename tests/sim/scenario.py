@@ -6,9 +6,9 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from repl.core.changes import Kind
-from repl.core.states import Role, Task
-from repl.core.verdict import Verdict
+from repl.core.cluster.generations import Kind
+from repl.core.model.states import Role, Task
+from repl.core.model.verdict import Verdict
 from tests.sim import actions, orders, unmounted
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client

@@ -41,9 +41,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from repl.core.promotion import PromoteRequest
-from repl.core.snapshot import split_brain_snapshot
-from repl.core.verdict import Verdict
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.verdict import Verdict
+from repl.core.status import split_brain_snapshot
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
 from tests.sim.geometry import Geometry, applied

@@ -11,8 +11,8 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.states import Phase
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.disk import Loss
 from tests.sim.node import Node

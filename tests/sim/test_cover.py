@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from repl.core.states import Phase
+from repl.core.model.states import Phase
 from tests.sim.cover import Cover
 from tests.sim.geometry import Geometry, applied
 from tests.sim.node import Node

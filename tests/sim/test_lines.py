@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from repl.core.facts import Facts
-from repl.core.lineage import Generation, Origin
-from repl.core.promotion import PromoteRequest
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.record import Facts
 from tests.sim.node import Node
 from tests.sim.world import World
 

@@ -62,11 +62,11 @@ def test_runs_of_other_sources_are_not_added(
 
 
 def test_the_core_the_store_and_the_simulator_are_the_sources() -> None:
-    counted = {"/".join(path.parts[-3:]) for path in counted_sources().values()}
-    for each in ("core/writes.py", "store/metadata.py", "link/connection.py", "core/__init__.py"):
-        assert f"repl/{each}" in counted
-    assert "tests/sim/cover.py" in counted
-    assert not counted & {"tests/sim/run.py", "tests/sim/tally.py", "tests/sim/test_tally.py"}
+    counted = set(counted_sources())
+    for each in ("core.replication.writes", "store.metadata.commit", "link.connection", "core"):
+        assert f"repl.{each}" in counted
+    assert "tests.sim.cover" in counted
+    assert not counted & {"tests.sim.run", "tests.sim.tally", "tests.sim.test_tally"}
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """A primary that continued alone boots without its disks, and later with them again."""
 
-from repl.core.states import Phase
+from repl.core.model.states import Phase
 from tests.sim.actions import action
 from tests.sim.disk import DataDisk
 from tests.sim.violation import Rule, Violation

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from repl.core.changes import Kind
-from repl.core.states import Phase, Role, Task
+from repl.core.cluster.generations import Kind
+from repl.core.model.states import Phase, Role, Task
 from repl.core.wire import Type
 from tests.sim.cells import (
     NEVER_ENTERED,

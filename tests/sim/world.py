@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from repl.core import full_compare, lineage
-from repl.core.full_compare import Ordered
-from repl.core.lineage import Origin
-from repl.core.permits import AskOperator, Manual, Provider
-from repl.core.promotion import PromoteRequest
-from repl.core.states import Phase
-from repl.core.timeouts import Timeouts
-from repl.core.verdict import Verdict
+from repl.core.cluster import full_resync
+from repl.core.cluster.full_resync import Ordered
+from repl.core.cluster.permits import AskOperator, Manual, Provider
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model import lineage
+from repl.core.model.lineage import Origin
+from repl.core.model.states import Phase
+from repl.core.model.timeouts import Timeouts
+from repl.core.model.verdict import Verdict
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
 from tests.sim.dice import Dice
@@ -448,11 +449,11 @@ class World:
     def compare_all(self, node: Node) -> None:
         """`replctl resync --full` on a node whose copy may be the target."""
         core = node.core
-        if not node.stopping and full_compare.judge(core, node.peer) is Ordered.GIVE_UP_CLAIM:
+        if not node.stopping and full_resync.judge(core, node.peer) is Ordered.GIVE_UP_CLAIM:
             self.fault(node.name, "resync --full")
             node.note(Event.COMPARE)
             node.admin(
-                lambda number: full_compare.order(core, number, node.peer, "uid 0"),
+                lambda number: full_resync.order(core, number, node.peer, "uid 0"),
                 lambda _verdict: None,
             )
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from repl.core.blockmap import BlockMap
-from repl.core.facts import Facts, Maps, PeerRecord
-from repl.core.lineage import Generation, Origin, extend
-from repl.core.outbox import Commit, MapName, MapPage
-from repl.store.format import Layout
-from repl.store.metadata import Loaded, Metadata
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.lineage import Generation, Origin, extend
+from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.store.metadata.commit import Loaded, Metadata
+from repl.store.metadata.format import Layout
 from repl.store.stamp import BackingKind, Stamp
 from tests.store.power_loss_disk import PowerLossDisk
 

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nbdserver.file_data import PageCache
-from nbdserver.lost_writes import write_range_out
+from nbdserver.linux.writeback import write_range_out
+from nbdserver.net.sendfile import PageCache
 from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store import backing as backing_module
 from repl.store import fallocate
 from repl.store.backing import BUFFERS_MAX, Backing
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.stamp import BackingKind
-from tests.small_disk import (
+from tests.support.small_disk import (
     device_that_writes_nothing,
     drop_cached,
     full_ext4_with,

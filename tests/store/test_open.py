@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from repl.core.lineage import Generation, Origin
-from repl.core.outbox import Commit, MapName, MapPage
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.errors import PermissionRefused, Refused, ReplError
-from repl.store import fallocate, metafile
+from repl.store import fallocate
 from repl.store import open as opening
 from repl.store.backing import TAG_ATTRIBUTE, Backing
-from repl.store.metadata import Metadata
+from repl.store.metadata import file as metafile
+from repl.store.metadata.commit import Metadata
 from repl.store.open import Store, adopt_store, open_store
 
 SIZE_BYTES = 8 << 20

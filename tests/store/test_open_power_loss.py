@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.store import metafile
+from repl.store.metadata import file as metafile
 from tests.store.power_loss_folder import Killed, PowerLossFolder
 from tests.store.test_open import Site
 

@@ -12,8 +12,8 @@ from repl.errors import Refused
 from repl.store import backing as backing_module
 from repl.store.backing import Backing, is_in_use
 from repl.store.open import adopt_store
-from tests.daemon import MIB
-from tests.small_disk import loop_device_on, needs_loop
+from tests.support.daemon import MIB
+from tests.support.small_disk import loop_device_on, needs_loop
 
 SIZE_BYTES = 8 * MIB
 pytestmark = needs_loop

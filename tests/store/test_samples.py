@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.outbox import Commit, MapName, MapPage
+from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.errors import Refused
 from repl.store import open as opening
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.open import adopt_store, open_store
-from tests.daemon import MIB
-from tests.small_disk import loop_device_on, needs_loop
 from tests.store.test_open import GENERATION
+from tests.support.daemon import MIB
+from tests.support.small_disk import loop_device_on, needs_loop
 
 SIZE_BYTES = 16 * MIB
 

@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from repl.store.backing import Backing, DataGone
-from tests.daemon import MIB
-from tests.small_disk import drop_cached, needs_loop
+from tests.support.daemon import MIB
+from tests.support.small_disk import drop_cached, needs_loop
 
 MKFS = {"ext4": ["mkfs.ext4", "-q"], "xfs": ["mkfs.xfs", "-q"]}
 

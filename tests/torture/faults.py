@@ -11,10 +11,10 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
-from tests import libnbd
-from tests.daemon import Node, wait_for
-from tests.pair import is_in_sync
-from tests.small_disk import fill_up, make_room
+from tests.support import libnbd
+from tests.support.daemon import Node, wait_for
+from tests.support.pair import is_in_sync
+from tests.support.small_disk import fill_up, make_room
 from tests.torture.plan import Kind
 from tests.torture.scene import VOLUME, Mend, Scene, send
 

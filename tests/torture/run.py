@@ -18,7 +18,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.daemon import ROOT
+from tests.support.daemon import ROOT
 from tests.torture.faults import FAULTS
 from tests.torture.plan import Kind, RoundPlan, Strike, plan_round
 from tests.torture.scene import Mend, Scene, can_mount

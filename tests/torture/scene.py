@@ -15,14 +15,22 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.daemon import MIB, CommandFailed, Json, Node, VolumeSpec, process_group_members, wait_for
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.ledger import Ledger
-from tests.ledger_client import LedgerClient
-from tests.pair import Pair, is_in_sync
-from tests.small_disk import small_disk
+from tests.support.daemon import (
+    MIB,
+    CommandFailed,
+    Json,
+    Node,
+    VolumeSpec,
+    process_group_members,
+    wait_for,
+)
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair, is_in_sync
+from tests.support.small_disk import small_disk
+from tests.support.wire import CountingProxy
 from tests.torture.plan import Load, RoundPlan
-from tests.wire import CountingProxy
 
 VOLUME = "r0"
 SIZE_BYTES = 16 * MIB

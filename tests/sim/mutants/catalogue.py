@@ -56,7 +56,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Intents.
     _mutant(
         "write-without-an-intent",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "if volume.intents.touch(write.offset, write.length, write.number):",
         "if volume.intents.touch(write.offset, write.length, write.number) or True:",
         Rule.ORDER,
@@ -64,14 +64,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "apply-without-an-intent",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)):",
         "if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)) or True:",
         Rule.ORDER,
     ),
     _mutant(
         "apply-a-run-of-writes-without-intents",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "if not intents.touch(offset, length, seq):",
         "if not intents.touch(offset, length, seq) and not length:",
         Rule.ORDER,
@@ -79,7 +79,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "clear-an-intent-under-a-write-in-flight",
-        "repl/core/intents.py",
+        "repl/core/model/intents.py",
         "if last <= number and extent not in self.coming",
         "if extent not in self.coming",
         Rule.ORDER,
@@ -87,7 +87,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "clear-intents-before-they-are-covered-everywhere",
-        "repl/core/upkeep.py",
+        "repl/core/timers.py",
         "volume.writes.barrier(\n            Waiter.UPKEEP, lambda: "
         "self._checkpoint_durable(number, generation, clear_there)\n        )",
         "self._checkpoint_durable(number, generation, clear_there)",
@@ -95,14 +95,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "clear-intents-with-the-dirty-bits-only-in-memory",
-        "repl/core/upkeep.py",
+        "repl/core/timers.py",
         "self._cleared(cleared, with_maps=bool(outside))",
         "self._cleared(cleared, with_maps=False)",
         *_DATA,
     ),
     _mutant(
         "clear-the-intent-of-an-extent-that-is-written-again",
-        "repl/core/intents.py",
+        "repl/core/model/intents.py",
         "if extent not in self.hot and extent not in self.coming:",
         "if True:",
         Rule.ORDER,
@@ -111,28 +111,28 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "let-no-write-wait-for-room",
-        "repl/core/room.py",
+        "repl/core/replication/intent_slots.py",
         "admitted = not self.waiting and self._intents.has_room(missing)",
         "admitted = True",
         Rule.BOUND,
     ),
     _mutant(
         "take-the-room-before-it-is-durable",
-        "repl/core/intents.py",
+        "repl/core/model/intents.py",
         "taken = len(self.hot) + self.clearing",
         "taken = len(self.hot)",
         Rule.BOUND,
     ),
     _mutant(
         "make-room-before-it-is-covered-everywhere",
-        "repl/core/upkeep.py",
+        "repl/core/timers.py",
         "session.require_durable(barrier, settled=False)",
         "barrier.peer_done(session.name)",
         *_DATA,
     ),
     _mutant(
         "make-room-with-the-dirty-bits-only-in-memory",
-        "repl/core/upkeep.py",
+        "repl/core/timers.py",
         "self._cleared(cleared, with_maps=True)",
         "self._cleared(cleared, with_maps=False)",
         *_DATA,
@@ -140,7 +140,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Acknowledgements.
     _mutant(
         "acknowledge-before-the-peer",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "        write.waiting += 1\n        session.awaiting.append((seq, write))",
         "        session.awaiting.append((seq, write))",
         Rule.LEDGER,
@@ -148,7 +148,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "acknowledge-before-it-is-applied",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "self._session.send(Type.ACK, self.applied_seq, self._durable_seq)",
         "self._session.send(Type.ACK, self._last_seq, self._durable_seq)",
         Rule.LEDGER,
@@ -156,7 +156,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "answer-before-the-mark-is-stored",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "answered = generation.answered and not self.taking_back",
         "answered = not self.taking_back",
         Rule.ORDER,
@@ -164,14 +164,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "answer-from-the-cache-beside-a-member-that-gives-way",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "elif self.sync_first or write.sync_first:",
         "elif False:",
         Rule.LEDGER,
     ),
     _mutant(
         "answer-a-flush-without-the-peer",
-        "repl/core/session.py",
+        "repl/core/state/peer.py",
         "while self._barriers and self._barriers[0][0] <= self.durable_seq:",
         "while self._barriers:",
         Rule.LEDGER,
@@ -179,14 +179,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "answer-a-fua-write-like-any-other",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "if write.fua:",
         "if False:",
         Rule.LEDGER,
     ),
     _mutant(
         "answer-a-flush-without-the-own-disk",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "self._volume.syncs.request(barrier.local_done)",
         "barrier.local_done()",
         Rule.LEDGER,
@@ -195,7 +195,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Dirty maps.
     _mutant(
         "forget-recent-writes-when-the-connection-ends",
-        "repl/core/session.py",
+        "repl/core/state/peer.py",
         "dirty.mark(offset, length)",
         "dirty.any_in(offset, length)",
         *_DATA,
@@ -203,14 +203,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "forget-writes-that-an-absent-peer-misses",
-        "repl/core/writes.py",
+        "repl/core/replication/writes.py",
         "session.volume.maps.dirty[session.name].mark(write.offset, write.length)",
         "session.volume.maps.dirty[session.name].any_in(write.offset, write.length)",
         *_DATA,
     ),
     _mutant(
         "clear-a-map-when-the-peer-connects",
-        "repl/core/session.py",
+        "repl/core/state/peer.py",
         "self.move(Phase.GREETING)",
         "self.move(Phase.GREETING); self.volume.maps.dirty[self.name].clear_all()",
         *_DATA,
@@ -218,21 +218,21 @@ MUTANTS: tuple[Mutant, ...] = (
     # Copies and comparisons.
     _mutant(
         "leave-out-the-targets-own-intents",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "volume.intents.mark_suspects_in(remaining)",
         "pass",
         *_DATA,
     ),
     _mutant(
         "leave-out-the-sources-own-intents",
-        "repl/core/source.py",
+        "repl/core/resync/source.py",
         "volume.intents.mark_suspects_in(self._compare)",
         "pass",
         *_DATA,
     ),
     _mutant(
         "send-a-chunk-after-the-write-that-made-it-stale",
-        "repl/core/source.py",
+        "repl/core/resync/source.py",
         "chunk.stale = True",
         "chunk.stale = False",
         *_DATA,
@@ -240,28 +240,28 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "trust-the-cursor-of-a-resync",
-        "repl/core/source.py",
+        "repl/core/resync/source.py",
         "todo.mark(chunk.offset, chunk.length)",
         "self._done(chunk.offset, chunk.length)",
         *_DATA,
     ),
     _mutant(
         "let-overlapping-writes-pass-each-other",
-        "repl/core/spans.py",
+        "repl/core/model/ranges.py",
         "if (index and ends[index - 1] > start) or (index < len(starts) and starts[index] < end):",
         "if False:",
         *_DATA,
     ),
     _mutant(
         "find-no-difference-in-a-comparison",
-        "repl/node/applying.py",
+        "repl/node/worker/datapath/peer_writes.py",
         "if mine != theirs:",
         "if False:",
         *_DATA,
     ),
     _mutant(
         "take-frames-while-one-waits-for-its-commit",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "while self._inbox and not self._held and self._alive:",
         "while self._inbox and self._alive:",
         Rule.ORDER,
@@ -270,7 +270,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "take-a-run-of-writes-while-one-waits-for-its-commit",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "if self._held or self._inbox or not session.receiving:",
         "if not session.receiving:",
         Rule.ORDER,
@@ -280,7 +280,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "judge-membership-once-for-ever",
-        "repl/core/session.py",
+        "repl/core/state/peer.py",
         "if facts is not self._judged[0] or stored is not self._judged[1]:",
         "if self._judged[0] is None:",
         *_DATA,
@@ -306,7 +306,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Generations.
     _mutant(
         "give-a-generation-before-it-is-stored",
-        "repl/core/session.py",
+        "repl/core/state/peer.py",
         "generation = volume.commits.generation_id",
         "generation = volume.facts.generation.id if volume.facts.lineage else 0",
         Rule.ORDER,
@@ -314,14 +314,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "confirm-a-generation-before-it-is-stored",
-        "repl/core/receiver.py",
+        "repl/core/replication/receiver.py",
         "volume.commits.request(lambda: self._generation_stored(entries[0].id))",
         "volume.commits.request(); self._generation_stored(entries[0].id)",
         Rule.ORDER,
     ),
     _mutant(
         "answer-before-the-loss-is-stored",
-        "repl/core/changes.py",
+        "repl/core/cluster/generations.py",
         "volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)",
         "self._lose_stored(absent); volume.commits.request(with_maps=True)",
         Rule.ORDER,
@@ -329,21 +329,21 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "go-on-alone-without-a-sync",
-        "repl/core/changes.py",
+        "repl/core/cluster/generations.py",
         "self._sync(lambda: self._lose_synced(lost, permit, agreed))",
         "self._lose_synced(lost, permit, agreed)",
         Rule.LEDGER,
     ),
     _mutant(
         "promote-without-a-sync",
-        "repl/core/changes.py",
+        "repl/core/cluster/generations.py",
         "self._sync(lambda: self._promote_synced(origin, permit, then, asked))",
         "self._promote_synced(origin, permit, then, asked)",
         Rule.LEDGER,
     ),
     _mutant(
         "join-without-a-sync-at-the-target",
-        "repl/core/changes.py",
+        "repl/core/cluster/generations.py",
         "elif here[0] and session.durable_seq >= wanted:",
         "elif here[0]:",
         Rule.LEDGER,
@@ -352,7 +352,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Roles.
     _mutant(
         "resume-alone-while-a-member-is-out-of-reach",
-        "repl/core/hearing.py",
+        "repl/core/cluster/revalidation.py",
         "return sole_survivor(self._volume) and not (self.went_on or self.has_to_wait())",
         "return not (self.went_on or self.has_to_wait())",
         Rule.TWO_PRIMARIES,
@@ -362,7 +362,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "agree-to-a-promotion-while-primary",
-        "repl/core/roles.py",
+        "repl/core/cluster/roles.py",
         "if volume.is_primary:",
         "if False:",
         Rule.TWO_PRIMARIES,
@@ -372,7 +372,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "keep-a-release-after-contact",
-        "repl/core/contact.py",
+        "repl/core/cluster/identity.py",
         "volume.change_peer(known, holds_release=holds_release)",
         "volume.change_peer(known)",
         Rule.TWO_PRIMARIES,
@@ -382,7 +382,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "promote-an-inconsistent-copy",
-        "repl/core/promotion.py",
+        "repl/core/cluster/promotion.py",
         "if facts.inconsistent:",
         "if False:",
         Rule.INCONSISTENT,
@@ -391,7 +391,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "promote-without-evidence",
-        "repl/core/promotion.py",
+        "repl/core/cluster/promotion.py",
         "if facts.holds_release:",
         "if True:",
         Rule.TWO_PRIMARIES,
@@ -408,7 +408,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "forget-that-the-process-crashed",
-        "repl/core/handshake.py",
+        "repl/core/handshake/decision.py",
         "return not mine.crashed",
         "return mine.crashed",
         Rule.LEDGER,
@@ -423,7 +423,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "give-up-a-copy-before-the-other-one-is-durable",
-        "repl/core/full_compare.py",
+        "repl/core/cluster/full_resync.py",
         "if self._volume.facts.inconsistent:",
         "if True:",
         Rule.LEDGER,
@@ -431,7 +431,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "give-up-a-copy-as-soon-as-the-connection-ends",
-        "repl/core/full_compare.py",
+        "repl/core/cluster/full_resync.py",
         "self._step = _Step.PARTED",
         "self._give_up_claim()",
         Rule.LEDGER,
@@ -440,7 +440,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Who the peer is.
     _mutant(
         "a-blank-peer-is-evidence",
-        "repl/core/replacement.py",
+        "repl/core/cluster/replacement.py",
         "return lost_history and overwrites_peer",
         "return False and overwrites_peer",
         Rule.STALE,
@@ -448,7 +448,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "forget-the-old-token-before-the-peer-has-the-new",
-        "repl/core/token_renewal.py",
+        "repl/core/cluster/token_renewal.py",
         "tokens=(self._offered, *known.tokens)",
         "tokens=(self._offered,)",
         Rule.CONVERGENCE,
@@ -456,7 +456,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # The metadata file.
     _mutant(
         "overwrite-the-newest-superblock",
-        "repl/store/metadata.py",
+        "repl/store/metadata/commit.py",
         "slot = 1 - self._newest_slot",
         "slot = self._newest_slot",
         Rule.METADATA,
@@ -464,7 +464,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "skip-the-sync-of-the-superblock",
-        "repl/store/metadata.py",
+        "repl/store/metadata/commit.py",
         "        self._file.sync()\n        self._newest_slot = slot",
         "        self._newest_slot = slot",
         Rule.METADATA,

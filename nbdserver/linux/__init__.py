@@ -1,0 +1,1 @@
+"""Linux system calls for holes, zeroing and write-back errors."""

@@ -1,0 +1,189 @@
+"""Stepwise zeroing of a file range, by the cheapest method that the file system offers.
+
+This module wraps fallocate(2), which Python does not expose, and falls back to writing zeroes. Each
+step blocks on the disk, so run it in a thread. Other work can run between steps. No byte outside
+the range is changed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import stat
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+from nbdserver.linux.holes import file_system_magic
+from nbdserver.linux.writeback import write_range_out
+
+FALLOC_FL_KEEP_SIZE: Final = 0x01
+FALLOC_FL_PUNCH_HOLE: Final = 0x02
+FALLOC_FL_ZERO_RANGE: Final = 0x10
+
+# The alignment for zeroing a block device without writing. Every sector size divides it.
+DEVICE_GRANULARITY_BYTES: Final = 4096
+#: The most bytes that one step covers: with fallocate, which changes metadata, and with writes.
+FALLOCATE_STEP_BYTES: Final = 1 << 30
+WRITE_STEP_BYTES: Final = 16 << 20
+
+FUSE_MAGIC: Final = 0x65735546
+
+_ZEROES: Final = bytes(1 << 20)
+_NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_NOT_POSSIBLE_HERE: Final = frozenset(
+    (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV, errno.EPERM)
+)
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+_libc.fallocate.restype = ctypes.c_int
+
+
+class Aim(Enum):
+    """The result that a `Zeroing` must achieve."""
+
+    ZEROES = auto()  # zero the range, by writing if necessary
+    FAST_ZEROES = auto()  # zero the range, or change nothing if that is as slow as writing
+    TRIM = auto()  # free as much space as possible; only a hint, so doing nothing is allowed
+
+
+def fallocate(descriptor: int, mode: int, offset: int, length: int) -> None:
+    """Call fallocate(2), retrying on EINTR. Raises OSError."""
+    while _libc.fallocate(descriptor, mode, offset, length):
+        error = ctypes.get_errno()
+        if error != errno.EINTR:
+            raise OSError(error, os.strerror(error))
+
+
+def punching_zeroes(descriptor: int) -> bool:
+    """Return whether a punched hole is guaranteed to read as zeroes in this file or device.
+
+    FUSE gives no such guarantee: nbdfuse, for example, sends a TRIM, which its server may ignore. A
+    loop device passes the request on to its backing file, so that file is checked.
+    """
+    status = os.fstat(descriptor)
+    if not stat.S_ISBLK(status.st_mode):
+        return file_system_magic(descriptor) != FUSE_MAGIC
+    number = f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+    return _device_punches_zeroes(Path("/sys/dev/block", number).resolve())
+
+
+def _device_punches_zeroes(device: Path) -> bool:
+    """Apply `punching_zeroes` to a device's sysfs directory and to all devices below it."""
+    if (device / "partition").exists():
+        device = device.parent
+    if not (device / "loop").exists():
+        return all(_device_punches_zeroes(each.resolve()) for each in device.glob("slaves/*"))
+    try:
+        name = (device / "loop" / "backing_file").read_bytes().removesuffix(b"\n")
+        descriptor = os.open(name, os.O_PATH | os.O_CLOEXEC)
+        try:
+            return punching_zeroes(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return False  # The file is deleted or out of reach, so its filesystem is unknown.
+
+
+class Zeroing:
+    """One operation that zeroes or trims `length` bytes at `offset`.
+
+    Without `may_punch` the range stays allocated.
+
+    On a block device, fallocate is used only for whole multiples of `DEVICE_GRANULARITY_BYTES`. The
+    unaligned edges are written, or left alone for a trim.
+
+    `Aim.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux drops the
+    range's dirty pages before it finds out that the device has no fast method.
+    """
+
+    def __init__(
+        self, descriptor: int, offset: int, length: int, aim: Aim, *, may_punch: bool, device: bool
+    ) -> None:
+        unit = DEVICE_GRANULARITY_BYTES if device else 1
+        end = offset + length
+        self._descriptor = descriptor
+        self._device = device
+        self._aim = aim
+        #: After each step, the range is finished up to this offset.
+        self.position = -(-offset // unit) * unit
+        self._end = end // unit * unit
+        self._edges = [(offset, self.position), (self._end, end)]
+        if self.position >= self._end:
+            self.position = self._end = offset
+            self._edges = [(offset, end)]
+        self._changed = False
+        self._modes = [FALLOC_FL_PUNCH_HOLE] if may_punch else []
+        if aim is not Aim.TRIM:  # ZERO_RANGE frees no space, so a trim gains nothing from it
+            self._modes.append(FALLOC_FL_ZERO_RANGE)
+        if device and aim is Aim.FAST_ZEROES:
+            self._modes = []
+
+    def step(self) -> bool:
+        """Process the next part of the range. Return True when the whole range is finished.
+
+        Raises OSError, after which any part of the range may have been zeroed. The exception is
+        ENOTSUP for `Aim.FAST_ZEROES`, which means that nothing was changed.
+        """
+        if self._aim is Aim.ZEROES:
+            self._write_edges()
+        if self.position < self._end:
+            self._next_part()
+        elif self._aim is Aim.FAST_ZEROES:
+            raise OSError(errno.ENOTSUP, "nothing of it can be zeroed faster than by writing")
+        if self._aim is Aim.FAST_ZEROES:
+            # Write the edges only after the fast method has worked: ENOTSUP must change nothing.
+            self._write_edges()
+        return self.position >= self._end
+
+    def _write_edges(self) -> None:
+        edges, self._edges = self._edges, []
+        for start, end in edges:
+            write_zeroes(self._descriptor, start, end - start)
+
+    def _next_part(self) -> None:
+        while self._modes:
+            length = min(self._end - self.position, FALLOCATE_STEP_BYTES)
+            mode = self._modes[0] | FALLOC_FL_KEEP_SIZE
+            # fallocate first drops the range's cached pages, so write them back beforehand.
+            # Otherwise an error would expose the disk's old data. So would a power loss, even after
+            # a concurrent sync that succeeded because it found no dirty pages.
+            write_range_out(self._descriptor, self.position, length)
+            has_room = False
+            try:
+                if not self._device and self._modes[0] == FALLOC_FL_ZERO_RANGE:
+                    # Allocate first, so that a lack of space shows before any data is changed.
+                    fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, self.position, length)
+                    has_room = True
+                fallocate(self._descriptor, mode, self.position, length)
+            except OSError as error:
+                if has_room and error.errno in _NO_ROOM:
+                    # Only the metadata lacked space. The data blocks are allocated, so fall back to
+                    # writing zeroes into them.
+                    self._changed = True
+                elif error.errno not in _NOT_POSSIBLE_HERE:
+                    raise
+                del self._modes[0]
+            else:
+                self.position += length
+                self._changed = True
+                return
+        if self._aim is Aim.FAST_ZEROES and not self._changed:
+            raise OSError(errno.ENOTSUP, "there is no fast way to zero here")
+        if self._aim is Aim.TRIM:
+            self.position = self._end
+            return
+        length = min(self._end - self.position, WRITE_STEP_BYTES)
+        write_zeroes(self._descriptor, self.position, length)
+        self.position += length
+
+
+def write_zeroes(descriptor: int, offset: int, length: int) -> None:
+    """Write `length` zeroes at `offset`, a mebibyte at a time. Raises OSError."""
+    while length > 0:
+        piece = _ZEROES if length >= len(_ZEROES) else memoryview(_ZEROES)[:length]
+        written = os.pwrite(descriptor, piece, offset)
+        offset += written
+        length -= written

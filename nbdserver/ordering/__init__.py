@@ -1,0 +1,1 @@
+"""Keeps requests of abandoned connections off newer data."""

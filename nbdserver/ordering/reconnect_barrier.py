@@ -1,0 +1,173 @@
+"""The reconnect barrier: a new client waits for the requests of clients that have left.
+
+A client that loses its connection resends its unacknowledged requests on a new one. If a request
+from the old connection took effect after that, it could overwrite newer data. So a new client is
+served only once no client that has left can still change anything.
+
+A client has left if its connection is closed with requests in flight, if it is half-closed with
+replies still due, or if the socket reports a hang-up while input is still unread. If such a client
+does not read its replies, it is closed after `leave_s` so that it cannot block new clients. Its
+requests that have not started are dropped. Requests already in the backend are always waited for.
+
+A TCP client that sent data a moment ago may also have left. Its FIN can be queued behind data in
+transit, or behind unread data that has closed the receive window. Such a client is polled until one
+of these holds:
+
+- It is seen to have left.
+- It has been quiet for `QUIET_S` with the receive window open.
+- It has acknowledged reply data that was sent after polling began. A closed socket would have
+  responded with a reset.
+- It has kept sending for `leave_s` with the window open, without acknowledging a new reply. It is
+  then assumed to be alive.
+
+Reading more of the client's data proves nothing, because that data may have been sent before the
+close. So while the window is closed and no replies are sent, for example because the volume is
+frozen, the wait has no time limit.
+
+A close that the network delays for longer is not detected here. `WriteBarrier` stops the late
+writes of such a connection from overwriting newer data. Everything here runs on the loop's thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from nbdserver.connection import Connection
+from nbdserver.ordering.write_barrier import WriteBarrier
+
+#: The polling interval for a client whose close may be hidden, and the number of consecutive polls
+#: that must find it quiet. By then its FIN has arrived even if it was lost once: Linux retransmits
+#: it after 0.2 s (TCP_RTO_MIN) plus the round-trip time.
+LOOK_S: Final = 0.05
+LOOKS_TO_SHOW: Final = 6
+QUIET_S: Final = LOOK_S * LOOKS_TO_SHOW
+
+
+class _Look:
+    """The polling state for one client whose close may be hidden, since a new client arrived."""
+
+    __slots__ = ("_given_bytes", "_quiet", "_received_bytes", "_with_room")
+
+    def __init__(self, connection: Connection) -> None:
+        begun = connection.tcp_progress()
+        self._given_bytes = begun.given_bytes
+        self._received_bytes = begun.received_bytes
+        self._quiet = self._with_room = 0
+
+    def again(self, connection: Connection, *, late: bool) -> bool:
+        """Poll the client once, and return whether polling can stop.
+
+        It can stop if the client has visibly left, has proved to be alive, or has stayed quiet.
+        `late` means that `leave_s` has passed. An open receive window then suffices, even if the
+        client is still sending.
+        """
+        if connection.client_has_left:
+            return True
+        now = connection.tcp_progress()
+        if now.acknowledged_bytes > self._given_bytes:
+            return True
+        self._with_room = 0 if connection.may_hide_its_end else self._with_room + 1
+        came = now.received_bytes > self._received_bytes
+        self._quiet = 0 if came or not self._with_room else self._quiet + 1
+        self._received_bytes = now.received_bytes
+        return (self._with_room if late else self._quiet) >= LOOKS_TO_SHOW
+
+
+class Succession:
+    """The reconnect barrier for the connections to one export.
+
+    `gone` is called once for each connection, when it is closed and has no request in flight.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        leave_s: float,
+        gone: Callable[[Connection], None],
+    ) -> None:
+        #: The connections that have started or wait to start. Each stays here until it is closed
+        #: and has no request in flight.
+        self.connections: set[Connection] = set()
+        self._loop = loop
+        self._leave_s = leave_s
+        self._gone = gone
+        self._barrier = WriteBarrier(loop, leave_s)
+        self._waiting: list[tuple[set[Connection], Callable[[], None]]] = []
+
+    def begin(self, connection: Connection) -> None:
+        """Start serving `connection` as soon as the clients that have left are finished."""
+        connection.on_idle = self._ended
+        self._barrier.add(connection)
+        self.when_clear(connection.start)
+        self.connections.add(connection)
+
+    def when_clear(self, then: Callable[[], None]) -> None:
+        """Call `then` once the clients that have left by now are finished, possibly at once."""
+        # Wait only for earlier connections. Two connections that waited for each other would never
+        # start.
+        before = set(self.connections)
+        hiding = {
+            each: _Look(each)
+            for each in before
+            if not each.client_has_left and each.is_being_heard(QUIET_S)
+        }
+        if hiding:
+            until_s = self._loop.time() + self._leave_s
+            self._look_later(hiding, until_s, lambda: self._after_those_who_left(before, then))
+        else:
+            self._after_those_who_left(before, then)
+
+    def _look_later(
+        self, hiding: dict[Connection, _Look], until_s: float, then: Callable[[], None]
+    ) -> None:
+        self._loop.call_later(LOOK_S, self._look, hiding, until_s, then)
+
+    def _look(
+        self, hiding: dict[Connection, _Look], until_s: float, then: Callable[[], None]
+    ) -> None:
+        late = self._loop.time() > until_s
+        for each, look in list(hiding.items()):
+            if look.again(each, late=late):
+                del hiding[each]
+        if hiding:
+            self._look_later(hiding, until_s, then)
+        else:
+            then()
+
+    def _after_those_who_left(self, before: set[Connection], then: Callable[[], None]) -> None:
+        leaving = {each for each in before if each.may_still_act and each.client_has_left}
+        if not leaving:
+            then()
+            return
+        self._waiting.append((leaving, then))
+        self._loop.call_later(self._leave_s, self._hurry, leaving)
+
+    async def clear(self) -> None:
+        """Wait until the clients that have left by now are finished."""
+        done = self._loop.create_future()
+        self.when_clear(lambda: None if done.done() else done.set_result(None))
+        await done
+
+    def _hurry(self, leaving: set[Connection]) -> None:
+        """Close the connections that are still unfinished after `leave_s`.
+
+        Only their requests in the backend are waited for after that.
+        """
+        for connection in list(leaving):
+            connection.abandon("it left, and others wait", "leave_s")
+
+    def _ended(self, connection: Connection) -> None:
+        self.connections.discard(connection)
+        self._barrier.remove(connection)
+        ready = []
+        for entry in list(self._waiting):
+            leaving, then = entry
+            leaving.discard(connection)
+            if not leaving:
+                self._waiting.remove(entry)
+                ready.append(then)
+        self._gone(connection)
+        for then in ready:
+            then()

@@ -1,0 +1,1 @@
+"""The processes that encrypt for TLS clients."""

@@ -1,0 +1,312 @@
+"""The queue of one connection's outgoing replies.
+
+The queue encodes replies and sends them in order. It does not decide their outcome. READ data is
+not copied: the queue keeps the backend's buffers until the kernel has taken them, and then releases
+the `Chunk` that was passed with them, if any.
+
+`ReplyQueue` encodes simple replies. `StructuredReplies` and `ExtendedReplies` encode chunked ones.
+
+Spec: proto.md, "Simple reply message".
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Final, cast
+
+from nbdserver.buffers import Chunk
+from nbdserver.errors import LocalError
+from nbdserver.net.sendfile import FileData, FileFailed
+from nbdserver.protocol import (
+    NBD_EINVAL,
+    NBD_EIO,
+    NBD_ENOMEM,
+    NBD_ENOSPC,
+    NBD_ENOTSUP,
+    NBD_EOVERFLOW,
+    NBD_EPERM,
+    NBD_ESHUTDOWN,
+    NBD_SIMPLE_REPLY_MAGIC,
+    PAYLOAD_BYTES_MAX,
+    SIMPLE_REPLY,
+    SIMPLE_REPLY_BYTES,
+)
+from nbdserver.requests import Request
+
+Data = bytes | bytearray | memoryview
+#: An entry in the send queue.
+Piece = Data | FileData
+#: A part of a READ's result: data, or the length of a hole.
+Part = Data | int
+#: (length, status) of consecutive ranges, starting at the offset of a BLOCK_STATUS.
+Extents = Sequence[tuple[int, int]]
+
+IOVECS_MAX: Final = 1024
+
+#: The sendfile errors that come from the socket. Any other error is attributed to the file.
+_SOCKETS_OWN: Final = frozenset(
+    (
+        errno.EAGAIN,
+        errno.EINTR,
+        errno.EPIPE,
+        errno.ECONNRESET,
+        errno.ECONNABORTED,
+        errno.ENOTCONN,
+        errno.ETIMEDOUT,
+        errno.EHOSTUNREACH,
+        errno.ENETUNREACH,
+        errno.ENETDOWN,
+    )
+)
+
+_SUCCESS: Final = SIMPLE_REPLY.pack(NBD_SIMPLE_REPLY_MAGIC, 0, bytes(8))[:8]
+_ZEROES: Final = memoryview(bytes(1 << 20))
+_WIRE_ERRORS: Final = frozenset(
+    (
+        NBD_EPERM,
+        NBD_EIO,
+        NBD_ENOMEM,
+        NBD_EINVAL,
+        NBD_ENOSPC,
+        NBD_EOVERFLOW,
+        NBD_ENOTSUP,
+        NBD_ESHUTDOWN,
+    )
+)
+
+
+def wire_error(error: int) -> int:
+    """Return `error` if the protocol defines it, and EIO otherwise."""
+    return error if error in _WIRE_ERRORS else NBD_EIO
+
+
+class ReplyQueue:
+    """A queue of simple replies. `pieces` holds the unsent data in sending order."""
+
+    __slots__ = (
+        "_early_bytes",
+        "_has_data",
+        "_has_files",
+        "_holds",
+        "_queued_bytes",
+        "pieces",
+        "sent_bytes",
+    )
+
+    def __init__(self) -> None:
+        self.pieces: list[Piece] = []
+        self._has_data = False
+        self._has_files = False
+        #: Bytes of the next reply that were sent before that reply was queued.
+        self._early_bytes = 0
+        # Byte totals over the connection's lifetime. Each entry of `_holds` is (total, chunk): the
+        # chunk is released when `sent_bytes` reaches that total.
+        self._queued_bytes = self.sent_bytes = 0
+        self._holds: deque[tuple[int, Chunk]] = deque()
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of queued bytes that the socket has not accepted yet."""
+        return self._queued_bytes - self.sent_bytes
+
+    def add_success(self, request: Request) -> None:
+        """Queue a successful reply without data."""
+        self.pieces.append(_SUCCESS + request.cookie)
+        self._queued_bytes += SIMPLE_REPLY_BYTES
+
+    def add_error(self, request: Request, error: int, text: str, at: int | None) -> None:
+        """Queue an error reply.
+
+        `text` is the reason and `at` the offset of the offending byte in the export. They are sent
+        only in reply formats that have fields for them.
+        """
+        self.pieces.append(
+            SIMPLE_REPLY.pack(NBD_SIMPLE_REPLY_MAGIC, wire_error(error), request.cookie)
+        )
+        self._queued_bytes += SIMPLE_REPLY_BYTES
+
+    def add_data(
+        self, request: Request, data: Data | Sequence[Data] | None, hold: Chunk | None
+    ) -> None:
+        """Queue a READ reply with its data, given as one buffer or several.
+
+        `hold` is released once the reply is sent. Raises LocalError if the length of the data
+        differs from the request's.
+        """
+        length = request.length
+        if isinstance(data, (bytes, bytearray, memoryview)) and len(data) == length:
+            self.pieces += (_SUCCESS + request.cookie, data)
+            self._has_data = True
+            self._queued_bytes += SIMPLE_REPLY_BYTES + length
+        else:
+            self._add_pieces(_SUCCESS + request.cookie, length, data or ())
+        if hold is not None:
+            self._holds.append((self._queued_bytes, hold))
+
+    def add_file(self, request: Request, data: FileData) -> None:
+        """Queue a READ reply to be sent from the page cache. Call `send_to` in the same turn."""
+        self._add_file(_SUCCESS + request.cookie, request.length, data)
+
+    def _add_file(self, header: bytes, length: int, data: FileData) -> None:
+        if len(data) != length:
+            raise LocalError(f"{len(data)} bytes of a file for a READ of {length}")
+        self.pieces += (header, data)
+        self._has_files = True
+        self._queued_bytes += len(header) + length
+
+    def add_parts(self, request: Request, parts: Sequence[Part], hold: Chunk | None) -> None:
+        """Queue a READ reply made of data and holes. Raises LocalError for a wrong length."""
+        self.add_data(request, with_zeroes(parts), hold)
+
+    def add_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
+        """Queue a BLOCK_STATUS reply. `statuses` maps context ids to extents.
+
+        Simple replies cannot express one, so this base version raises LocalError.
+        """
+        raise LocalError("a BLOCK_STATUS was accepted from a client with simple replies")
+
+    def _add_pieces(self, header: bytes, length: int, data: Data | Sequence[Data]) -> None:
+        """Queue `header` and the data of a READ of `length` bytes, or of a part of one."""
+        pieces = (data,) if isinstance(data, (bytes, bytearray, memoryview)) else data
+        count = sum(map(len, pieces))
+        if count != length:
+            raise LocalError(f"{count} bytes of data for a READ of {length}")
+        self.pieces.append(header)
+        self.pieces += pieces
+        self._has_data = True
+        self._queued_bytes += len(header) + count
+
+    def _magic(self) -> int:
+        """Return the magic number of a reply whose first bytes are sent early."""
+        return NBD_SIMPLE_REPLY_MAGIC
+
+    def send_byte_early(self, sock: socket.socket) -> bool:
+        """Send the next byte of the next reply's magic number. Return whether a byte was sent.
+
+        A request must be in flight, so that a reply is certain to follow. Raises OSError.
+        """
+        byte = self._magic().to_bytes(4, "big")[self._early_bytes : self._early_bytes + 1]
+        if self.pieces or not byte:
+            return False
+        try:
+            sock.send(byte)
+        except (BlockingIOError, InterruptedError):
+            return False
+        self._early_bytes += 1
+        return True
+
+    def send_to(self, sock: socket.socket) -> None:
+        """Send as much as the non-blocking `sock` accepts.
+
+        Buffers go out in a single system call if the socket accepts them all. Raises OSError for a
+        socket error, and FileFailed if a file's data cannot be read.
+        """
+        pieces = self.pieces
+        if self._early_bytes and pieces:
+            _drop_sent(pieces, self._early_bytes)
+            self.sent_bytes += self._early_bytes
+            self._early_bytes = 0
+        while pieces:
+            try:
+                sent = self._send_files(sock) if self._has_files else self._send_some(sock)
+            except (BlockingIOError, InterruptedError):
+                break
+            self.sent_bytes += sent
+            if self.sent_bytes == self._queued_bytes:
+                pieces.clear()
+                self._has_data = self._has_files = False
+            else:
+                _drop_sent(pieces, sent)
+        if self._has_files:
+            # Copy the unsent file data now. Its pages could be evicted before the client reads on,
+            # and sending would then block on the disk.
+            for index, piece in enumerate(pieces):
+                if isinstance(piece, FileData):
+                    pieces[index] = piece.copied()
+                    self._has_data = True
+            self._has_files = False
+        holds = self._holds
+        while holds and holds[0][0] <= self.sent_bytes:
+            holds.popleft()[1].release()
+
+    def _send_some(self, sock: socket.socket) -> int:
+        pieces = cast("list[Data]", self.pieces)
+        if not self._has_data:
+            if len(pieces) > 1:
+                pieces[:] = [b"".join(pieces)]
+            return sock.send(pieces[0])
+        return sock.sendmsg(pieces if len(pieces) <= IOVECS_MAX else pieces[:IOVECS_MAX])
+
+    def _send_files(self, sock: socket.socket) -> int:
+        """Send the first piece if it is `FileData`, or else the buffers before the first one."""
+        buffers: list[Data] = []
+        for piece in self.pieces:
+            if isinstance(piece, FileData):
+                if not buffers:
+                    return self._send_file(piece, sock)
+                # MSG_MORE is safe only because the file's data follows at once. With nothing after
+                # them, TCP would hold these bytes back for 200 ms.
+                return sock.sendmsg(buffers, (), socket.MSG_MORE)
+            if len(buffers) == IOVECS_MAX:
+                break
+            buffers.append(piece)
+        return sock.sendmsg(buffers)
+
+    def _send_file(self, piece: FileData, sock: socket.socket) -> int:
+        try:
+            return piece.send_to(sock)
+        except FileFailed:
+            raise
+        except OSError as error:
+            if error.errno in _SOCKETS_OWN:
+                raise
+        # sendfile does not work for every file or at all times. An ordinary read may still succeed.
+        data = piece.copied()
+        self.pieces[0] = data
+        self._has_data = True
+        return sock.send(data)
+
+    def discard(self) -> None:
+        """Drop all queued replies and release their chunks, because the connection is closed."""
+        self.pieces.clear()
+        self._has_data = self._has_files = False
+        self._queued_bytes = self.sent_bytes
+        for _, chunk in self._holds:
+            chunk.release()
+        self._holds.clear()
+
+
+def with_zeroes(parts: Sequence[Part]) -> list[Data]:
+    """Return `parts` with each hole replaced by views of one shared buffer of zeroes."""
+    pieces: list[Data] = []
+    for part in parts:
+        if isinstance(part, int):
+            if not 0 < part <= PAYLOAD_BYTES_MAX:
+                raise LocalError(f"a hole of {part} bytes in a READ")
+            whole, rest = divmod(part, len(_ZEROES))
+            pieces += [_ZEROES] * whole
+            if rest:
+                pieces.append(_ZEROES[:rest])
+        else:
+            pieces.append(part)
+    return pieces
+
+
+def _drop_sent(pieces: list[Piece], sent_bytes: int) -> None:
+    """Remove the first `sent_bytes` from the queue."""
+    whole = 0
+    for piece in pieces:
+        if len(piece) > sent_bytes:
+            break
+        sent_bytes -= len(piece)
+        whole += 1
+    del pieces[:whole]
+    if sent_bytes:
+        first = pieces[0]
+        if isinstance(first, FileData):
+            first.skip(sent_bytes)
+        else:
+            pieces[0] = memoryview(first)[sent_bytes:]

@@ -1,0 +1,1 @@
+"""The NBD client side of an attachment."""

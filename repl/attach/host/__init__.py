@@ -1,0 +1,1 @@
+"""This machine's programs, mounts, processes and block devices."""

@@ -1,0 +1,67 @@
+"""The kernel's table of mounts, parsed. See proc(5), /proc/pid/mountinfo."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from repl.attach.host import stack
+
+_OCTAL = re.compile(rb"\\([0-7]{3})")
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """One line: `device` is "major:minor" of the filesystem, `source` what it was mounted from."""
+
+    point: str
+    kind: str
+    source: str
+    device: str
+
+
+def parse_mounts(table: bytes) -> list[Mount]:
+    """Return the mounts of a mountinfo table; a line that is none is passed over."""
+    mounts = []
+    for line in table.splitlines():
+        left, separator, right = line.partition(b" - ")
+        fields, more = left.split(b" "), right.split(b" ")
+        if separator and len(fields) >= 6 and len(more) >= 2:
+            mounts.append(
+                Mount(_text(fields[4]), _text(more[0]), _text(more[1]), fields[2].decode())
+            )
+    return mounts
+
+
+def at(mounts: Iterable[Mount], point: str) -> Mount | None:
+    """Return what is mounted on exactly this directory: the last one, which covers the others."""
+    found = [mount for mount in mounts if mount.point == point]
+    return found[-1] if found else None
+
+
+def of_device(mounts: Iterable[Mount], path: str) -> list[Mount]:
+    """Return the mounts of a block device, of its partitions and of the devices stacked on it."""
+    table = list(mounts)
+    layers = stack.layers(path, table)
+    return [mount for mount in table if any(layer.carries(mount) for layer in layers)]
+
+
+def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:
+    """Return the chosen mounts and all that were mounted on or below them, in the table's order."""
+    found: list[Mount] = []
+    for mount in table:
+        if mount in chosen or any(f"{mount.point}/".startswith(f"{on.point}/") for on in found):
+            found.append(mount)
+    return found
+
+
+def parse_swaps(table: bytes) -> list[str]:
+    """Return the paths in /proc/swaps."""
+    return [_text(line.split()[0]) for line in table.splitlines()[1:]]
+
+
+def _text(field: bytes) -> str:
+    """Undo the table's escapes: a space, tab, newline or backslash is a backslash and its octal."""
+    return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))

@@ -1,0 +1,143 @@
+"""The block devices that depend on an attached device: partitions, mapper, RAID and loop devices.
+
+They are read from sysfs, so the result does not depend on udev and needs no I/O on the device.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from repl.attach.drivers.loop_device import filesystem_of_file
+from repl.attach.host.bounded import bounded
+
+if TYPE_CHECKING:
+    from repl.attach.host.mounts import Mount
+
+SYSFS = Path("/sys/class/block")
+
+
+@dataclass(frozen=True, slots=True)
+class Layer:
+    """One block device of a stack."""
+
+    path: str
+    #: "major:minor"; empty if the device does not exist.
+    number: str
+    #: The paths of the layers that hold its data.
+    below: tuple[str, ...] = ()
+    #: Its name in /dev/mapper, for a mapper device.
+    mapper_name: str = ""
+    #: The command that removes it; empty if it goes away with its last user or with its disk.
+    removal: tuple[str, ...] = ()
+
+    @property
+    def shown(self) -> str:
+        """The path under which an operator knows it."""
+        return f"/dev/mapper/{self.mapper_name}" if self.mapper_name else self.path
+
+    def carries(self, mount: Mount) -> bool:
+        """Whether the mount is of this very device. Btrfs is known by its source alone."""
+        return mount.device == self.number or mount.source in (self.path, self.shown)
+
+
+def bottom(device: str) -> Layer:
+    """Return the device itself as a layer."""
+    try:
+        number = os.stat(device).st_rdev
+    except OSError:
+        return Layer(device, "")
+    return Layer(device, f"{os.major(number)}:{os.minor(number)}")
+
+
+def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:
+    """Return the device and all that lives on it alone. Each layer follows those below it.
+
+    A device that also has members elsewhere, such as a RAID 1, is left out: it may work on.
+    table: the mounts in which to look for the files of loop devices.
+    """
+    found = {device: bottom(device)}
+    # The list grows while it is walked.
+    queue = list(found.values())
+    for layer in queue:
+        for above in (*_partitions(layer), *_holders(layer), *_loops(layer, table)):
+            if above.path not in found and all(path in found for path in above.below):
+                found[above.path] = above
+                queue.append(above)
+    return queue
+
+
+def partitions(device: str) -> dict[int, str]:
+    """Return the paths of a disk's partition devices by their numbers."""
+    name = Path(device).name
+    found = {}
+    for entry in _names(SYSFS / name):
+        if entry.startswith(name) and (number := _read(entry, "partition")):
+            found[int(number)] = f"/dev/{entry}"
+    return dict(sorted(found.items()))
+
+
+def _partitions(disk: Layer) -> Iterator[Layer]:
+    for path in partitions(disk.path).values():
+        yield Layer(path, _read(Path(path).name, "dev"), (disk.path,))
+
+
+def _holders(layer: Layer) -> Iterator[Layer]:
+    for name in _names(SYSFS / Path(layer.path).name / "holders"):
+        path, mapper_name = f"/dev/{name}", _read(name, "dm/name")
+        members = tuple(f"/dev/{member}" for member in _names(SYSFS / name / "slaves"))
+        removal: tuple[str, ...] = ()
+        if mapper_name:
+            removal = ("dmsetup", "remove", "--deferred", mapper_name)
+        elif name.startswith("md"):
+            removal = ("mdadm", "--stop", path)
+        yield Layer(path, _read(name, "dev"), members or (layer.path,), mapper_name, removal)
+
+
+def _loops(layer: Layer, table: Sequence[Mount]) -> Iterator[Layer]:
+    """Yield the loop devices on a layer, or on a file of its filesystem."""
+    mounted = [mount for mount in table if layer.carries(mount)]
+    for name in _names(SYSFS):
+        path = f"/dev/{name}"
+        file = _read(name, "loop/backing_file") if name.startswith("loop") else ""
+        if file and (file == layer.path or any(_has_file(on, path, file) for on in mounted)):
+            clears_itself = _read(name, "loop/autoclear") == "1"
+            removal = () if clears_itself else ("losetup", "--detach", path)
+            yield Layer(path, _read(name, "dev"), (layer.path,), removal=removal)
+
+
+def _has_file(mount: Mount, loop: str, file: str) -> bool:
+    """Whether the file of a loop device is in this mount's filesystem."""
+    if not file.startswith(f"{mount.point}/"):
+        return False
+
+    # The path alone proves nothing: it may lead into a mount below, or be of another namespace.
+    def is_inside() -> bool:
+        try:
+            number = filesystem_of_file(loop)
+            if mount.kind == "btrfs":
+                return number == os.stat(mount.point).st_dev
+            return f"{os.major(number)}:{os.minor(number)}" == mount.device
+        except OSError as error:
+            # An XFS that has shut itself down cannot be asked, and has nothing left to lose.
+            return error.errno == errno.EIO
+
+    return bounded(is_inside, late=False, key=f"file of {loop}")
+
+
+def _names(folder: Path) -> list[str]:
+    try:
+        return sorted(os.listdir(folder))
+    except OSError:
+        return []
+
+
+def _read(name: str, attribute: str) -> str:
+    try:
+        return os.fsdecode((SYSFS / name / attribute).read_bytes()).removesuffix("\n")
+    except OSError:
+        return ""

@@ -1,0 +1,1 @@
+"""The process that keeps one attached device connected to the daemon."""

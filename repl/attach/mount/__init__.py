@@ -1,0 +1,1 @@
+"""Mounting and unmounting a volume's filesystem."""

@@ -1,0 +1,135 @@
+"""What a device holds, making a filesystem on it, and what must happen before one is mounted.
+
+It is looked at on the device itself, past every cache of an earlier look (`blkid -p`). Nothing is
+ever made over data: a device counts as blank only if no signature is on it and all of it reads as
+zeroes. Every filesystem is made so that it can be mounted on the other node too, however that one
+attaches the volume: with blocks no smaller than any device's sectors.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+from repl.attach.host.machine import Machine, Ran, tool_missing
+from repl.attach.host.zeroes import Extents, Progress
+from repl.errors import ReplError
+
+#: mkfs programs with their options. The volume is zeroes already where it matters, and discarding
+#: all of it first would mark every extent of it as written to.
+MAKERS: Final[dict[str, tuple[str, ...]]] = {
+    "ext4": ("mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard"),
+    "xfs": ("mkfs.xfs", "-q", "-K", "-s", "size=4096"),
+}
+EXT: Final = ("ext2", "ext3", "ext4")
+_BLKID_NOTHING: Final = 2
+#: e2fsck(8): 0 no errors, 1 errors corrected.
+_E2FSCK_GOOD: Final = (0, 1)
+_USAGE_FILESYSTEM: Final = "filesystem"
+_SUPERBLOCKS_BYTES: Final = 2048
+_EXT_SUPERBLOCK: Final = 1024
+_EXT_64BIT: Final = 0x80
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """What is on a device: a filesystem's type, or something else in words, or nothing."""
+
+    filesystem: str = ""
+    other: str = ""
+    #: The type that blkid gives to `other`, such as "crypto_LUKS".
+    signature: str = ""
+    partitioned: bool = False
+
+    @property
+    def blank(self) -> bool:
+        return not self.filesystem and not self.other
+
+
+def look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
+    """Return what a device holds. Raises ReplError if it cannot be looked at.
+
+    extents: which parts of it may hold data at all; nothing else of it is read.
+    """
+    try:
+        machine.forget_cached(device)
+        return _look_at(machine, device, extents, progress)
+    except OSError as error:
+        raise ReplError(
+            f"{device} cannot be read.",
+            error.strerror or str(error),
+            "see what the daemon says:  replctl status",
+            code="MOUNT_FAILED",
+        ) from error
+
+
+def probe(machine: Machine, device: str) -> Content | None:
+    """Return what the signatures on a device say; None if it has none."""
+    ran = machine.run("blkid", "--probe", "--output", "export", device)
+    if ran.status == _BLKID_NOTHING:
+        return None
+    if ran.status:
+        # 8 of blkid(8): several signatures at once, which is more than nothing in any case.
+        return Content(other=f"signatures that contradict each other ({ran.last_line})")
+    fields = dict(line.split("=", 1) for line in ran.lines if "=" in line)
+    kind, table = fields.get("TYPE", ""), fields.get("PTTYPE", "")
+    if kind and fields.get("USAGE") == _USAGE_FILESYSTEM:
+        return Content(filesystem=kind)
+    if table and not kind:
+        return Content(other=f"a {table} partition table", partitioned=True)
+    return Content(other=kind or "a signature", signature=kind)
+
+
+def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
+    found = probe(machine, device)
+    if found is not None:
+        return found
+    first = machine.first_data(device, extents, progress)
+    if first is None:
+        return Content()
+    return Content(other=f"data of no known kind, the first of it at byte {first}")
+
+
+def check_maker(machine: Machine, kind: str) -> None:
+    """Raise Refused (TOOL_MISSING) if filesystems of that kind cannot be made here."""
+    program = MAKERS[kind][0]
+    if not machine.has(program):
+        raise tool_missing(program)
+
+
+def make(machine: Machine, device: str, kind: str) -> Ran | None:
+    """Make a filesystem on a device that was seen to be blank. Return mkfs's run if it failed."""
+    ran = machine.run_writing(*MAKERS[kind], device)
+    return ran if ran.status else None
+
+
+def check(machine: Machine, device: str, kind: str) -> Ran | None:
+    """Do what a filesystem needs after a crash. Return the checker's run if it failed.
+
+    The ext family: `e2fsck -p` replays the journal, and repairs what is safe to repair in a
+    filesystem that is marked as damaged. Others replay their log when they are mounted.
+    """
+    if kind not in EXT or not machine.has("e2fsck"):
+        return None
+    ran = machine.run("e2fsck", "-p", device)
+    return None if ran.status in _E2FSCK_GOOD else ran
+
+
+def sizes(machine: Machine, device: str, kind: str) -> tuple[int, int]:
+    """Return the bytes that the superblock claims and that the device has; 0 where unknown."""
+    try:
+        start, device_bytes = machine.read_start(device, _SUPERBLOCKS_BYTES)
+        if kind == "xfs":
+            block_bytes, blocks = struct.unpack_from(">IQ", start, 4)
+            return block_bytes * blocks, device_bytes
+        if kind in EXT:
+            low, shift, features, high = (
+                struct.unpack_from("<I", start, _EXT_SUPERBLOCK + offset)[0]
+                for offset in (0x4, 0x18, 0x60, 0x150)
+            )
+            blocks = low | (high << 32 if features & _EXT_64BIT else 0)
+            return blocks * (1024 << min(shift, 6)), device_bytes
+    except (OSError, struct.error):
+        return 0, 0
+    return 0, device_bytes

@@ -1,0 +1,248 @@
+"""`umount`: from a mounted filesystem back to a secondary.
+
+What can be known before the first step is checked before it. What `mount` has attached is detached,
+and what a dead guardian has left is cleared away.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import dataclass
+from functools import partial
+
+from repl.attach.attachments import Attachment, Attachments, frozen_refusal
+from repl.attach.host import mounts, shell
+from repl.attach.host.machine import Machine
+from repl.attach.host.usage import listed, usage_of
+from repl.attach.mount.daemon import Volumes
+from repl.attach.mount.directories import real_path
+from repl.attach.registry import still_unmounting
+from repl.errors import Refused, ReplError
+from repl.sanitize import one_line
+
+UNCLAIMED_TIMEOUT_S = 3.0
+POLL_PAUSE_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Unmounted:
+    """What `umount` did."""
+
+    volume: str
+    directory: str
+    detached: bool
+    demoted: bool
+    #: Why what was not written yet is lost; empty when all was written.
+    lost: str = ""
+
+
+class Unmounting:
+    """`umount` on one node."""
+
+    def __init__(self, attachments: Attachments, volumes: Volumes, machine: Machine) -> None:
+        self._attachments = attachments
+        self._volumes = volumes
+        self._machine = machine
+
+    def umount(self, given: str, *, demote: bool = False, force: bool = False) -> Unmounted:
+        """Unmount a volume's filesystem; detach what `mount` has attached. Raises ReplError."""
+        self._attachments.check_allowed()
+        directory = real_path(given)
+        attachment = self._at(directory) or self._being_unmounted(directory, force)
+        if attachment is None:
+            return self._umount_leftover(given, directory, demote=demote, force=force)
+        volume = attachment.volume
+        with self._attachments.locked(volume, force=force):
+            usage = usage_of(self._machine, attachment.device)
+            is_shared = bool(usage.devices) or len(usage.mounted) > 1
+            if demote:
+                # By force, everything on the device is cut off with it.
+                if is_shared and not force:
+                    raise Refused(
+                        f"{volume} cannot be demoted: it is {usage.words}.",
+                        "a secondary serves no device",
+                        usage.demoting(volume),
+                        code="DEVICE_IN_USE",
+                    )
+                self._check_demotion(given, attachment)
+            if force:
+                lost = "it was cut off" + (f": {attachment.frozen}" if attachment.frozen else "")
+                self._attachments.detach(volume, force=True)
+                detached = True
+            else:
+                if attachment.frozen:
+                    command = f"{_command(given, demote)} --force"
+                    raise frozen_refusal(volume, attachment.frozen, command)
+                self._unmount(volume, directory, attachment.device, demote)
+                # A directory can have several mounts of the device on top of each other.
+                is_shared = bool(usage_of(self._machine, attachment.device).steps)
+                if not is_shared:
+                    self._await_unclaimed(attachment.device)
+                keep = not demote and (is_shared or attachment.made_by != "mount")
+                detached, lost = self._detach_unless_kept(volume, keep)
+            if demote:
+                self._demote(volume, directory)
+        return Unmounted(volume, directory, detached, demote, lost)
+
+    def _detach_unless_kept(self, volume: str, keep: bool) -> tuple[bool, str]:
+        """Return whether the volume is detached now, and why data was lost."""
+        found = self._attachments.find(volume)
+        if found is None or not found.served:
+            return True, "its device was cut off while it was unmounted"
+        if keep:
+            return False, ""
+        try:
+            self._attachments.detach(volume)
+        except ReplError as error:
+            if error.code != "WRITES_LOST":
+                raise
+            return True, error.why
+        return True, ""
+
+    def _being_unmounted(self, directory: str, force: bool) -> Attachment | None:
+        """Return what another umount has taken from the directory and not written out yet.
+
+        Raises Refused (ATTACH_BUSY) unless it is to be cut off.
+        """
+        for attachment in self._attachments.all():
+            unmount = self._attachments.unmount_of(attachment.volume)
+            if unmount is not None and unmount.directory == directory:
+                if not force:
+                    raise still_unmounting(attachment.volume, unmount)
+                return attachment
+        return None
+
+    def _umount_leftover(
+        self, given: str, directory: str, *, demote: bool, force: bool
+    ) -> Unmounted:
+        """Unmount what a dead guardian has left; raises Refused (NOT_MOUNTED) for anything else."""
+        found = mounts.at(self._machine.mounts(), directory)
+        left = self._attachments.left_with(found) if found is not None else None
+        if found is None or left is None:
+            raise self._not_ours(given, directory, demote)
+        volume = left.volume
+        with self._attachments.locked(volume):
+            if demote:
+                dead = Attachment(volume, found.source, "", "mount")
+                self._check_demotion(given, dead)
+            if left.works and not force:
+                self._unmount(volume, directory, found.source, demote)
+                self._await_unclaimed(found.source)
+            self._attachments.clear_leftovers(volume, force=force)
+            if demote:
+                self._demote(volume, directory)
+        lost = "" if left.works and not force else "the guardian of its device was dead"
+        return Unmounted(volume, directory, True, demote, lost)
+
+    def _at(self, directory: str) -> Attachment | None:
+        table = self._machine.mounts()
+        found = mounts.at(table, directory)
+        if found is None:
+            return None
+        for attachment in self._attachments.all():
+            if found in mounts.of_device(table, attachment.device):
+                return attachment
+        return None
+
+    def _not_ours(self, given: str, directory: str, demote: bool) -> Refused:
+        mounted = mounts.at(self._machine.mounts(), directory)
+        if mounted is None:
+            return Refused(
+                f"Nothing is mounted on {given}.",
+                "it was not mounted, or unmounted already, or cut off from its device: because "
+                "the daemon was gone, or another node became primary",
+                self._what_to_unmount(demote),
+                code="NOT_MOUNTED",
+            )
+        return Refused(
+            f"What is mounted on {given} is not an attached volume.",
+            one_line(f"it is {mounted.source} ({mounted.kind})"),
+            self._what_to_unmount(demote),
+            code="NOT_MOUNTED",
+        )
+
+    def _what_to_unmount(self, demote: bool) -> str:
+        """Return the commands that undo what there is on this node, for a person to choose."""
+        commands, attached = [], set()
+        for attachment in self._attachments.all():
+            volume = attachment.volume
+            attached.add(volume)
+            usage = usage_of(self._machine, attachment.device)
+            if demote:
+                commands.append(usage.demoting(volume))
+            else:
+                commands.append(usage.freeing() or f"replctl detach {volume}")
+        if demote:
+            # Of a volume that is unmounted and detached already only this is left.
+            with contextlib.suppress(ReplError):
+                left = [name for name in self._volumes.primaries() if name not in attached]
+                commands += [f"replctl demote {name}" for name in left]
+        if not commands:
+            return "nothing is attached on this node; see its volumes:  replctl status"
+        found = "primary or attached" if demote else "attached"
+        return f"what is {found} on this node:  " + "   or   ".join(commands[:8])
+
+    def _check_demotion(self, given: str, attachment: Attachment) -> None:
+        """Refuse a demotion that would be refused, before anything is unmounted for its sake."""
+        volume = attachment.volume
+        self._volumes.role(volume)
+        pid = attachment.guardian_pid
+        clients = self._volumes.other_clients(volume, pid, attachment.clients)
+        if clients:
+            umount = _command(given, demote=False)
+            detach = f"replctl detach {volume} && " if attachment.made_by == "attach" else ""
+            raise Refused(
+                f"{volume} cannot be demoted: others use its export too.",
+                f"attached: {', '.join(clients[:8])}; it is still mounted",
+                f"detach them, then:  {umount} --demote   (or cut them off:  "
+                f"{umount} && {detach}replctl demote {volume} --drop-clients)",
+                code="DEMOTE_CLIENTS",
+            )
+
+    def _demote(self, volume: str, directory: str) -> None:
+        try:
+            self._volumes.demote(volume)
+        except ReplError as error:
+            raise type(error)(
+                error.what,
+                f"{error.why}; {directory} is unmounted and {volume} is detached already",
+                f"{error.next_step}   (what is left to do:  replctl demote {volume})",
+                code=error.code,
+            ) from error
+
+    def _await_unclaimed(self, device: str) -> None:
+        """Wait a moment for a filesystem that was just unmounted to be gone in other namespaces."""
+        deadline_s = time.monotonic() + UNCLAIMED_TIMEOUT_S
+        while self._machine.is_claimed(device) and time.monotonic() < deadline_s:
+            time.sleep(POLL_PAUSE_S)
+
+    def _unmount(self, volume: str, directory: str, device: str, demote: bool) -> None:
+        note = partial(self._attachments.note_unmount, volume, directory)
+        ran = self._machine.run("umount", "--", directory, started=note)
+        if not ran.status:
+            return
+        usage = usage_of(self._machine, device, below=directory)
+        points = [mount.point for mount in usage.mounted]
+        below = [point for point in points if point.startswith(f"{directory}/")]
+        images = [point for point in points if point not in below]
+        holders = self._machine.holders([directory])
+        users = [*holders, *usage.devices]
+        reasons = [f"mounted below it: {listed(below)}"] if below else []
+        reasons += [f"a file in it is mounted on {listed(images)}"] if images else []
+        reasons += [f"in use by {listed(users)}"] if users else []
+        again = _command(directory, demote)
+        advice = shell.chain(*usage.steps, again)
+        if holders or not usage.steps:
+            force = f"or give up what is not written yet:  {again} --force"
+            advice = f"end what uses it, then:  {advice}   ({force})"
+        raise Refused(
+            f"{volume} could not be unmounted from {one_line(directory)}.",
+            "; ".join(reasons) or ran.last_line,
+            advice,
+            code="MOUNT_BUSY",
+        )
+
+
+def _command(directory: str, demote: bool) -> str:
+    return shell.command("replctl", "umount", directory, *(["--demote"] if demote else []))

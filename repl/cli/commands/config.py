@@ -1,0 +1,108 @@
+"""`replctl config check FILE`: would a daemon serve its volumes with this file? It needs no daemon.
+
+Beyond the rules of `load_config` it looks at this machine's backings. `repld` starts despite a
+wrong backing, and refuses only that volume.
+"""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import dataclass, field
+from shlex import quote
+
+import click
+
+from repl.backing_layers import Layer, layers_of, overlap
+from repl.cli.output import Session, pass_session
+from repl.config import backing_checks
+from repl.config.backing_identities import LOOK_S, look_at_each
+from repl.config.settings import Config, VolumeSettings, load_config
+from repl.errors import ConfigInvalid
+from repl.sanitize import one_line
+
+
+@click.group(no_args_is_help=False)
+def config() -> None:
+    """Work with configuration files."""
+
+
+@config.command()
+@click.argument("file", metavar="FILE", type=click.Path(readable=False))
+@pass_session
+def check(session: Session, file: str) -> None:
+    """Check FILE, conf.d/*.toml beside it, and the backings; name every mistake at once."""
+    found = load_config(file)
+    problems, warnings = _check_storage(found)
+    for warning in warnings:
+        session.say(f"Warning: {one_line(warning)}")
+    if problems:
+        counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
+        raise ConfigInvalid(
+            f"Cannot use the configuration {file} on this machine: {counted}.",
+            "\n".join(problems),
+            f"correct it, then:  replctl config check {quote(file)}",
+        )
+    if session.as_json:
+        session.object(
+            {
+                "file": file,
+                "valid": True,
+                "node": found.node.name,
+                "peers": list(found.peers),
+                "volumes": [
+                    {"name": volume.name, "size_bytes": volume.size_bytes, "peers": volume.peers}
+                    for volume in found.volumes.values()
+                ],
+                "warnings": warnings,
+            }
+        )
+        return
+    volumes = ", ".join(found.volumes) or "none"
+    peers = ", ".join(found.peers) or "none"
+    session.data(f"{file} is valid: node {found.node.name}; volumes {volumes}; peers {peers}.")
+
+
+@dataclass(slots=True)
+class _Findings:
+    """What is known about one backing. An empty string is no finding."""
+
+    problem: str = ""
+    warnings: list[str] = field(default_factory=list)
+    layers: list[Layer] = field(default_factory=list)
+
+
+def _check_storage(found: Config) -> tuple[list[str], list[str]]:
+    """Return the problems and the warnings about the backings and the state directory."""
+    state_dir = found.node.state_dir
+    in_ram = look_at_each([state_dir], lambda path: backing_checks.ram_warning("state_dir", path))
+    warnings = [warning for warning in in_ram.values() if warning]
+    problems = []
+    backings = look_at_each(found.volumes, lambda name: _check_backing(found.volumes[name]))
+    for name, volume in found.volumes.items():
+        silent = _Findings(f"the filesystem of {volume.backing} did not answer in {LOOK_S:g} s")
+        findings = backings.setdefault(name, silent)
+        if findings.problem:
+            problems.append(f"volumes.{name}.backing: {findings.problem}")
+        warnings += [f"volume {name}: {warning}" for warning in findings.warnings if warning]
+    for first, second in itertools.combinations(found.volumes, 2):
+        if overlap(backings[first].layers, backings[second].layers):
+            problems.append(
+                f"volumes.{second}.backing: {found.volumes[second].backing} overlaps "
+                f"{found.volumes[first].backing}, the backing of volume {first}"
+            )
+    return problems, warnings
+
+
+def _check_backing(volume: VolumeSettings) -> _Findings:
+    path = volume.backing
+    try:
+        problem = backing_checks.path_problem(path)
+    except PermissionError:
+        return _Findings(warnings=[f"{path} was not checked: this user may not look at it"])
+    if problem is not None:
+        return _Findings(f"{problem.cause}. {problem.advice}".rstrip())
+    size_bytes = backing_checks.size_of(path)
+    if size_bytes is not None and size_bytes < volume.size_bytes:
+        return _Findings(f"{path} has {size_bytes} bytes; the volume needs {volume.size_bytes}")
+    warnings = [backing_checks.ram_warning("the backing", path), backing_checks.udev_warning(path)]
+    return _Findings(warnings=warnings, layers=layers_of(path))

@@ -1,0 +1,1 @@
+"""Turns the status into text for a terminal."""

@@ -1,0 +1,1 @@
+"""The node's configuration: its files, its settings and the checks on them."""

@@ -1,0 +1,1 @@
+"""Which node is primary and which replicas are in sync."""

@@ -1,0 +1,174 @@
+"""A report for operators on how two replicas in split-brain differ.
+
+While a connection is in split-brain, each node sends its list of clients (FORK) and its dirty
+bitmap (MAP), and sends updates when they change. No decision depends on this data. The byte counts
+are upper bounds, because a block that both nodes wrote may hold the same bytes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from repl.core.handshake.decision import base_covers
+from repl.core.model import lineage
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.lineage import Generation, Lineage
+from repl.core.wire import Fields, PeerError, Type
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+
+#: Interval between updates to the peer.
+TELL_INTERVAL_S = 2.0
+#: Limits of a FORK frame: the number of client names, and the length of each.
+CLIENTS_TOLD = 32
+CLIENT_NAME_MAX = 120
+#: Most generations shown for each node: the first one after the fork, plus the newest ones.
+GENERATIONS_SHOWN = 24
+
+
+class Divergence:
+    """The split-brain details sent to the peer and received from it on one connection."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._volume = session.volume
+        self._told_at_s = 0.0
+        #: Hashes of the bitmap pages as last sent, by page number. `_told` is the last FORK body.
+        self._pages_told: dict[int, int] = {}
+        self._told: dict[str, Any] | None = None
+        mine = session.volume.maps.remaining
+        self._their_map = BlockMap(mine.size_bytes, mine.block_shift, mine.page_bytes)
+        #: The peer's last FORK body, or None before the first. The peer sends its whole bitmap
+        #: before the first FORK.
+        self._heard: dict[str, Any] | None = None
+
+    # Exchange with the peer.
+
+    def tick(self, kept: bool, agreed: bool) -> None:
+        """Send an update if `TELL_INTERVAL_S` has passed since the last one."""
+        if self._volume.now - self._told_at_s >= TELL_INTERVAL_S:
+            self.tell(kept, agreed)
+
+    def tell(self, kept: bool, agreed: bool) -> None:
+        """Send the changed pages of the dirty bitmap, then FORK if anything changed."""
+        volume, session = self._volume, self._session
+        self._told_at_s = volume.now
+        changed = volume.maps.dirty[session.name]
+        news = False
+        for page_no in changed.set_pages():
+            bits = changed.page(page_no)
+            if self._pages_told.get(page_no) != hash(bits):
+                self._pages_told[page_no] = hash(bits)
+                session.send(Type.MAP, offset=page_no, source=bits)
+                news = True
+        names = [name[:CLIENT_NAME_MAX] for name in volume.client_names[:CLIENTS_TOLD]]
+        body = {
+            "clients": len(volume.client_names),
+            "client_names": names,
+            "kept": kept,
+            "agreed": agreed,
+        }
+        if news or body != self._told:
+            self._told = body
+            session.send_control(Type.FORK, body)
+
+    def map_page(self, page_no: int, bits: bytes) -> None:
+        """Merge a page of the peer's dirty bitmap. Raises `PeerError` if it does not fit."""
+        known = self._their_map
+        if page_no >= known.page_count or len(bits) != known.page_bytes:
+            raise PeerError("MAP: the page does not fit the volume")
+        known.load_page(page_no, bits)
+
+    def on_fork(self, fields: Fields) -> None:
+        """Store the peer's clients and its progress in resolving the split-brain."""
+        self._heard = {
+            "clients": fields.number("clients"),
+            "client_names": list(fields.texts("client_names", CLIENTS_TOLD, CLIENT_NAME_MAX)),
+            "kept": fields.flag("kept"),
+            "agreed": fields.flag("agreed"),
+        }
+        self._volume.outbox.changed = True
+
+    # The report for operators.
+
+    def picture(self, kept: bool, agreed: bool) -> dict[str, Any]:
+        """Return the fork point, each node's history since then, and how many bytes may differ."""
+        volume, session = self._volume, self._session
+        mine, theirs = session.my_hello, session.their_hello
+        assert mine is not None and theirs is not None
+        ancestor = lineage.common_ancestor(volume.facts.lineage, theirs.lineage)
+        assert ancestor is not None
+        here = {
+            "node": volume.node,
+            "role": volume.role_text,
+            "disk_state": volume.disk_state_text,
+            "clients": len(volume.client_names),
+            "client_names": list(volume.client_names[:CLIENTS_TOLD]),
+            "kept": kept,
+            "agreed": agreed,
+            "changed_bytes_at_most": None,
+            **self._told_of(volume.facts.lineage, ancestor),
+        }
+        status, heard = session.peer_status, self._heard or {}
+        there = {
+            "node": session.name,
+            "role": status.get("role", "unknown"),
+            "disk_state": status.get("disk_state", "unknown"),
+            "clients": heard.get("clients"),
+            "client_names": heard.get("client_names", []),
+            "kept": heard.get("kept", False),
+            "agreed": heard.get("agreed", False),
+            "changed_bytes_at_most": None,
+            **self._told_of(theirs.lineage, ancestor),
+        }
+        changed = volume.maps.dirty[session.name]
+        if base_covers(mine, theirs, ancestor.id):
+            here["changed_bytes_at_most"] = changed.set_bytes
+        if base_covers(theirs, mine, ancestor.id) and self._heard is not None:
+            there["changed_bytes_at_most"] = self._their_map.set_bytes
+        known = None not in (here["changed_bytes_at_most"], there["changed_bytes_at_most"])
+        differing = volume.size_bytes
+        if known:
+            union = changed.copy()
+            union.merge(self._their_map)
+            differing = union.set_bytes
+        # Only the node that was primary has the generation's `answered` mark, so check both.
+        twin = next(entry for entry in theirs.lineage if entry.id == ancestor.id)
+        fork = replace(ancestor, answered=ancestor.answered or twin.answered)
+        return {
+            "fork": self._generation(fork),
+            "sides": sorted((here, there), key=lambda side: str(side["node"])),
+            "differing_bytes_at_most": differing,
+            "differing_known_from_maps": known,
+        }
+
+    def _told_of(self, entries: Lineage, ancestor: Generation) -> dict[str, Any]:
+        """Describe one node's generations since the fork, newest first, and count those omitted."""
+        since = lineage.since(entries, ancestor.id)
+        shown = since
+        if len(since) > GENERATIONS_SHOWN:
+            shown = (*since[: GENERATIONS_SHOWN - 1], since[-1])
+        return {
+            "generations": [self._generation(entry) for entry in shown],
+            "generations_left_out": len(since) - len(shown),
+        }
+
+    def _generation(self, entry: Generation) -> dict[str, Any]:
+        return {
+            "counter": entry.counter,
+            "id": f"{entry.id:016x}",
+            "origin": entry.origin.value,
+            "made_at_s": entry.made_at_s,
+            "permit": entry.permit,
+            "answered": entry.answered,
+            "primary": self._name_of(entry.primary) if entry.primary else "",
+            "members": [self._name_of(member) for member in entry.members],
+        }
+
+    def _name_of(self, node_id: int) -> str:
+        mine, theirs = self._session.my_hello, self._session.their_hello
+        assert mine is not None and theirs is not None
+        names = {mine.node_id: self._volume.node, theirs.node_id: self._session.name}
+        return names.get(node_id, f"{node_id:016x}")

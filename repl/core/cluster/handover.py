@@ -1,0 +1,83 @@
+"""The receiving side of a handover: the peer stops, or steps aside for a full comparison.
+
+Before it sends LEAVE, the peer stores that it will not be promoted without contact. If this node is
+secondary, it takes the promotion grant. If it is primary, it continues degraded. Either way it
+syncs first, so the peer leaves only when every write that it may hold is durable here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from repl.core.model.record import Facts
+from repl.core.model.states import Phase, Task
+from repl.core.wire import Fields, PeerError, Type
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+    from repl.core.volume import Volume
+
+
+class Departure:
+    """The handler of the peer's LEAVE frame."""
+
+    def __init__(self, volume: Volume) -> None:
+        self._volume = volume
+        self._held: Callable[[], None] | None = None
+
+    def on_leave(self, session: Session, fields: Fields) -> None:
+        """Handle LEAVE. Raises `PeerError` unless the connection is established."""
+        # Older versions omit `outdated`. Assume that such a peer is outdated, so that it cannot be
+        # promoted with `--peer-dead`.
+        outdated = fields.flag("outdated") if fields.has("outdated") else True
+        compares = fields.has("compares") and fields.flag("compares")
+        if session.phase is not Phase.ESTABLISHED:
+            raise PeerError("LEAVE: the copies are not established")
+        leaves = session.on_this_connection(lambda: self._leaves(session, outdated, compares))
+        if self._volume.roles.task is Task.PROMOTING:
+            # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
+            # and a sync done now would miss the writes that this node then acknowledges as primary.
+            self._held = leaves
+        else:
+            leaves()
+
+    def poll(self) -> None:
+        """Handle a LEAVE that was deferred until this node's promotion ended."""
+        volume = self._volume
+        if self._held is not None and volume.roles.task is None and not volume.changes.busy:
+            leaves, self._held = self._held, None
+            leaves()
+
+    def _leaves(self, session: Session, outdated: bool, compares: bool) -> None:
+        if not self._volume.is_primary:
+            self._take_over(session)
+        elif not self._volume.changes.busy:
+            # Closing the connection serves as the reply, since the peer has already stored its
+            # part. A peer that did not yet know that we are primary has not marked itself outdated,
+            # and can still be promoted with `--peer-dead`. In that case our new generation must be
+            # discardable until it acknowledges a write, so it is not marked `answered` in advance.
+            why = "is to be compared as a whole" if compares else "left cleanly"
+            self._volume.changes.lose([session], f"{session.name} {why}", agreed=outdated)
+
+    def _take_over(self, session: Session) -> None:
+        volume, facts = self._volume, self._volume.facts
+        if not facts.released or release_winner(facts, session.node_id) == facts.node_id:
+            volume.change_facts(holds_release=True)
+        stored = session.on_this_connection(lambda: session.send(Type.LEAVE_STORED))
+        volume.commits.request(lambda: volume.syncs.request(stored))
+        if volume.roles.task is Task.COMPARING:
+            # Full comparisons may have been started on both nodes at once. Cancel ours, so that the
+            # two replicas do not both become inconsistent.
+            volume.roles.fail_task(f"{session.name} is leaving, or was told the same at once")
+            session.drop("both nodes stand back for each other")
+
+
+def release_winner(facts: Facts, peer_id: int) -> int:
+    """Return the id of the one node that gets the promotion grant when both leave at once.
+
+    That is the last primary if it is one of the two, and otherwise the lower node id.
+    """
+    both = (facts.node_id, peer_id)
+    last_primary = facts.generation.primary
+    return last_primary if last_primary in both else min(both)

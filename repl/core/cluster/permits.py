@@ -1,0 +1,233 @@
+"""Permits to continue degraded, which a primary needs to acknowledge writes without its peer.
+
+The primary calls `Provider.ask` repeatedly until it returns a permit. Until then the volume is
+frozen. The permit is a text that says who allowed this and why. It is stored in the new generation,
+which also records the time, and `status` shows it until the peer is in sync again.
+
+No provider is asked if the peer itself supplies the evidence: it left cleanly, its replica was
+replaced, or it has stored that its replica is inconsistent. Nor is one asked if no client request
+is waiting for the peer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from repl.core.model.lineage import Origin
+from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.state.barrier import Waiter
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+    from repl.core.volume import Volume
+
+FREEZE = "no leave to go on alone"
+#: The most permits that `status` shows. A node that has run degraded for years can have many.
+SHOWN_MAX = 8
+#: Origins of the generations whose permits `status` shows.
+_TOLD_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A request to continue without `peer`, valid for one generation only."""
+
+    peer: str
+    generation_id: int
+    counter: int
+
+
+class Provider(Protocol):
+    """A source of permits to continue degraded."""
+
+    #: The advice that `status` shows while the volume waits for a permit. A format string with the
+    #: fields `peer` and `volume`.
+    next_step: str
+
+    def ask(self, question: Question) -> str:
+        """Return the text of the permit, or "" if there is none yet."""
+
+    def withdraw(self) -> None:
+        """Close the request and void any permit for it: the peer is back or was dropped."""
+
+
+class Manual:
+    """The default provider: the primary continues degraded at once.
+
+    This is safe because a disconnected secondary is not promoted without an operator.
+    """
+
+    next_step = ""
+
+    def ask(self, question: Question) -> str:
+        """Grant the permit, since the configuration allows it in advance."""
+        return f"manual: {question.peer} did not answer"
+
+    def withdraw(self) -> None:
+        """Do nothing, since this provider keeps no state."""
+
+
+class AskOperator:
+    """The provider for `alone = "ask"`: an operator must permit each generation separately."""
+
+    next_step = "bring {peer} back; or go on without it:  replctl continue {volume}"
+
+    def __init__(self) -> None:
+        self._given: tuple[Question, str] | None = None
+
+    def ask(self, question: Question) -> str:
+        """Return the permit if an operator gave one for exactly this request."""
+        if self._given is None or self._given[0] != question:
+            return ""
+        return self._given[1]
+
+    def withdraw(self) -> None:
+        """Forget the permit, so that it does not apply to the peer's next outage."""
+        self._given = None
+
+    def give(self, question: Question, by: str) -> None:
+        """Record an operator's permit for this request."""
+        words = f"{operator(by)} continued without {question.peer}, which did not answer"
+        self._given = (question, words)
+
+
+class Alone:
+    """The open request for a permit, if any, and the freeze that lasts while it is open."""
+
+    def __init__(self, volume: Volume, provider: Provider) -> None:
+        self._volume = volume
+        self.provider = provider
+        self.question: Question | None = None
+        #: When the freeze began: on the volume's clock, and on the wall clock for display.
+        self.since_s = 0.0
+        self.since_wall_s = 0
+        self._frozen_before_s = 0.0
+        #: The number of the `continue` command that waits for its permit to take effect, or 0.
+        self._number = 0
+
+    @property
+    def frozen_s_total(self) -> float:
+        """Total seconds spent frozen waiting for permits since the process started."""
+        now = self._volume.now - self.since_s if self.question is not None else 0.0
+        return self._frozen_before_s + now
+
+    def permit(self, session: Session) -> str:
+        """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
+        if not session.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+            return f"{session.name} did not answer, and nobody is answered by this"
+        if session.source is not None and session.source.target_is_incomplete:
+            return f"{session.name} has stored that its copy is incomplete"
+        volume = self._volume
+        generation = volume.facts.generation
+        question = Question(session.name, generation.id, generation.counter)
+        permit = self.provider.ask(question)
+        if not permit:
+            if self.question is None:
+                self._begin(question)
+            self.question = question
+        return permit
+
+    def _begin(self, question: Question) -> None:
+        volume = self._volume
+        self.question = question
+        self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
+        volume.freeze(FREEZE)
+        volume.tell(
+            "FROZEN",
+            f"{volume.name} is frozen: {question.peer} did not answer, and nobody has permitted "
+            f"{volume.node} to go on without it",
+            peer=question.peer,
+            generation=question.counter,
+        )
+        volume.outbox.changed = True
+
+    def poll(self) -> None:
+        """End the freeze once no request waits for an absent member. Called once a turn."""
+        if self.question is None:
+            return
+        volume = self._volume
+        waiting = volume.is_primary and not volume.failed
+        if waiting and (
+            volume.changes.busy
+            or any(s.needed_since_s is not None for s in volume.sessions.values())
+        ):
+            return
+        question, self.question = self.question, None
+        self.provider.withdraw()
+        passed_s = volume.now - self.since_s
+        self._frozen_before_s += passed_s
+        back = volume.sessions[question.peer].is_member
+        why = f"{question.peer} is back" if back else f"it goes on without {question.peer}"
+        if not waiting:
+            why = f"{volume.node} is not primary any more"
+        volume.tell(
+            "THAWED",
+            f"{volume.name} was frozen for {passed_s:.1f} s: {why}",
+            frozen_s=round(passed_s, 1),
+        )
+        number, self._number = self._number, 0
+        if number:
+            verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
+            volume.answer(number, verdict)
+        volume.thaw(FREEZE)
+        volume.outbox.changed = True
+
+    def give(self, number: int, by: str) -> None:
+        """Handle `replctl continue`. The command completes when the permit has taken effect."""
+        volume, provider = self._volume, self.provider
+        refusal = self._refusal()
+        if refusal is not None:
+            volume.answer(number, refusal)
+            return
+        assert self.question is not None and isinstance(provider, AskOperator)
+        provider.give(self.question, by)
+        volume.tell(
+            "ALONE_PERMITTED",
+            f"{operator(by)} lets {volume.node} go on without {self.question.peer}",
+            by=by,
+            peer=self.question.peer,
+            generation=self.question.counter,
+        )
+        self._number = number
+        volume.upkeep.look_for_losses()
+
+    def _refusal(self) -> Verdict | None:
+        volume = self._volume
+        if self.question is None:
+            asks = isinstance(self.provider, AskOperator)
+            why = (
+                "it does not wait for a permit: nothing that was written waits for a peer"
+                if asks or not volume.is_primary
+                else 'it goes on without its peer by itself: its configuration has no alone = "ask"'
+            )
+            return refused("CONTINUE_NOT_NEEDED", why, f"replctl status {volume.name}")
+        if self._number:
+            return refused(
+                "VOLUME_BUSY", "another permit is taking effect", "try again in a moment"
+            )
+        return None
+
+
+def standing(volume: Volume) -> list[dict[str, Any]]:
+    """Return the permits that are still relevant, newest first, at most `SHOWN_MAX`.
+
+    A permit is relevant until all configured peers have been in the in-sync set again.
+    """
+    facts = volume.facts
+    peers = {record.node_id for record in facts.peers if record.name in volume.sessions}
+    found: list[dict[str, Any]] = []
+    for entry in facts.lineage:
+        if len(found) == SHOWN_MAX or (peers and peers <= set(entry.members)):
+            break
+        if entry.origin in _TOLD_ORIGINS:
+            found.append(
+                {
+                    "generation": entry.counter,
+                    "kind": entry.origin.value,
+                    "at_s": entry.made_at_s,
+                    "permit": entry.permit,
+                    "answered": entry.answered,
+                }
+            )
+    return found

@@ -1,0 +1,367 @@
+"""The checks that decide whether this node may become primary. They have no side effects.
+
+`Roles.promote` acts on the result, and `status` shows it as `promotable`. A positive verdict may be
+conditional: if `Evidence.ask` is set, that peer must still agree.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from repl.core.cluster import identity, replacement
+from repl.core.cluster.revalidation import sole_survivor
+from repl.core.handshake.decision import Decision
+from repl.core.model.states import Phase
+from repl.core.model.verdict import Verdict, granted, refused
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+    from repl.core.volume import Volume
+
+
+#: Handshake rules which mean that both replicas hold data but have no common history.
+_NO_RELATION = frozenset({"other-volume", "unrelated"})
+#: Phases that last until an operator acts.
+_STUCK = frozenset({Phase.REFUSED, Phase.SPLIT_BRAIN, Phase.IDLE})
+#: Refusal codes that a handshake with the peer can resolve.
+_LIFTED_BY_PEER = frozenset(
+    {"PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED", "PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST"}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PromoteRequest:
+    """The options of a promote command. `peer_dead` names the node confirmed down, or is empty."""
+
+    peer_dead: str = ""
+    lose_data: bool = False
+    accept_half_copied: bool = False
+    #: The operator who ran the command, such as "uid 0". It is recorded with the promotion.
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The verdict on a promotion, and the peer that must still agree to it, if any."""
+
+    verdict: Verdict
+    ask: Session | None = None
+
+
+def judge(volume: Volume, request: PromoteRequest) -> Evidence:
+    """Decide whether this replica may be served and no other primary can be active."""
+    evidence = _judge(volume, request)
+    code = evidence.verdict.code
+    for session in volume.sessions.values():
+        if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(session):
+            # The usual advice is to start the peer, but this peer is already running.
+            return Evidence(refused(code, *replacement.why_and_next(session)))
+    return evidence
+
+
+def _judge(volume: Volume, request: PromoteRequest) -> Evidence:
+    bar = _barred(volume)
+    if bar is None:
+        bar = _lost_data_bar(volume, request) if request.lose_data else _copy_bar(volume)
+    if bar is not None:
+        return Evidence(bar)
+    if request.lose_data:
+        half = ", of a half copied volume even" if request.accept_half_copied else ""
+        accepted = f"an operator accepted the loss of data by name{half}"
+        return Evidence(granted(accepted + _giver(request)))
+    if request.peer_dead:
+        return Evidence(_vouched(volume, request))
+    return _evidence(volume)
+
+
+def next_after_refusal(volume: Volume) -> str:
+    """Return the command to suggest after the peer did not agree to a promotion."""
+    for session in volume.sessions.values():
+        if session.peer_status.get("role") == "primary":
+            return f"on {session.name}: replctl demote {volume.name}"
+    verdict = judge(volume, PromoteRequest()).verdict
+    return verdict.next_step or f"replctl promote {volume.name}"
+
+
+def awaits_handshake(volume: Volume, code: str) -> bool:
+    """Whether a handshake that is due may lift the refusal with this code.
+
+    That holds for a new volume until its first contact, and for any volume just after its start.
+    """
+    sessions = volume.sessions.values()
+    if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in sessions):
+        return False
+    if code == "PROMOTE_FRESH":
+        return volume.facts.known_zeroes
+    return code in _LIFTED_BY_PEER and bool(sessions) and volume.hearing.expects_contact
+
+
+def _barred(volume: Volume) -> Verdict | None:
+    name = volume.name
+    if volume.failed:
+        return refused(
+            "DISK_FAILED",
+            f"the local copy failed: {volume.failed}",
+            after_failure(volume),
+        )
+    if volume.facts.fresh:
+        for session in volume.sessions.values():
+            if session.refusal_code == replacement.REFUSAL_CODE:
+                return refused("PROMOTE_FRESH", *identity.refusal_and_mend(session))
+        return refused(
+            "PROMOTE_FRESH",
+            "the volume is new on this node and holds no data yet",
+            f"wait for the peer:  replctl wait {name} --for in-sync   (or, if no other node has "
+            f"the data, make this copy the one:  {last_resort(volume)})",
+        )
+    if volume.changes.busy or volume.roles.busy:
+        return refused(
+            "VOLUME_BUSY", "another change of this volume is in progress", "try again in a moment"
+        )
+    if volume.writes.disk_owes:
+        return refused(
+            "VOLUME_BUSY",
+            "the local disk still works on writes that were let go when this node was demoted",
+            "try again in a moment",
+        )
+    return None
+
+
+def after_failure(volume: Volume) -> str:
+    """Return advice for the operator of a replica whose disk failed."""
+    name, peers = volume.name, ", ".join(volume.sessions)
+    if not volume.facts.alone:
+        return (
+            "let the peer serve; then mend or replace the disk (or free its space) and restart "
+            f"repld; a disk that is new: replctl volume adopt {name} --discard"
+        )
+    why = f"{peers} lacks what was acknowledged here since" if peers else "there is no other copy"
+    return (
+        f"{why}: save what can be read of the backing, mend the disk (or free its space), restart "
+        f"repld, then: {last_resort(volume)}"
+    )
+
+
+def last_resort(volume: Volume) -> str:
+    """Return the command that makes this replica authoritative if no better one is left.
+
+    Returns "" if the replica is not known to lack any data.
+    """
+    facts, name = volume.facts, volume.name
+    adopt, promote = f"replctl volume adopt {name}", f"replctl promote {name} --lose-data {name}"
+    if facts.fresh:
+        return f"{adopt} --discard, then: {adopt}" if facts.inconsistent else adopt
+    if facts.inconsistent:
+        return f"{promote} --accept-half-copied"
+    return promote if facts.outdated or (facts.cache_lost and not facts.alone) else ""
+
+
+def _lost_data_bar(volume: Volume, request: PromoteRequest) -> Verdict | None:
+    if volume.facts.inconsistent and not request.accept_half_copied:
+        return refused(
+            "PROMOTE_INCONSISTENT",
+            "the copy is half copied: files on it may be damaged",
+            f"to accept even that: {last_resort(volume)}",
+        )
+    return None
+
+
+def vouching_helps(volume: Volume) -> bool:
+    """Whether `--peer-dead` would succeed where a plain promotion fails, with the peer away."""
+    bar = _barred(volume) or _facts_bar(volume)
+    return bar is None and not _evidence(volume).verdict.ok
+
+
+def vouching(volume: Volume, peers: str) -> str:
+    """Return advice that gives the `--peer-dead` command and the conditions for using it.
+
+    A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
+    operator must also ensure that the peer is not promoted.
+    """
+    lasting = ""
+    if volume.facts.released:
+        lasting = ", and will not be promoted before the two have met again"
+    return (
+        f"if {peers} is stopped and acknowledged nothing after contact was lost{lasting}: "
+        f"replctl promote {volume.name} --peer-dead {peers}"
+    )
+
+
+def _copy_bar(volume: Volume) -> Verdict | None:
+    return _session_bar(volume) or _facts_bar(volume)
+
+
+def _may_not_be(volume: Volume, decision: Decision) -> bool:
+    """Whether the refused peer's replica may be the authoritative one instead of ours."""
+    went_on = identity.taken_back(decision) and volume.hearing.went_on
+    return went_on or decision.rule in _NO_RELATION
+
+
+def _session_bar(volume: Volume) -> Verdict | None:
+    """Return a refusal if the state of any connection forbids a promotion."""
+    name = volume.name
+    wait = f"replctl wait {name} --for promotable"
+    for session in volume.sessions.values():
+        if session.phase in (Phase.TARGET, Phase.TARGET_STARTING):
+            return refused(
+                "PROMOTE_SETTLING", f"this copy is being brought up to {session.name}'s", wait
+            )
+        if session.phase is Phase.GREETING or identity.gives_way(session):
+            return refused("PROMOTE_HANDSHAKE", f"the handshake with {session.name} goes on", wait)
+        if session.phase is Phase.SPLIT_BRAIN:
+            return refused(
+                "SPLIT_BRAIN",
+                f"this copy and {session.name}'s were both written without the other",
+                f"choose the copy to keep:  replctl splitbrain show {name}",
+            )
+        decision = session.decision
+        if session.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
+            # One replica was declared authoritative, perhaps by mistake. Only an operator knows
+            # which one is right.
+            return refused(
+                "PROMOTE_PEER_REFUSED",
+                f"{session.name} has data under this name, too, and may be serving it: "
+                f"{decision.sentence}",
+                f"{decision.next_step}   (or, to go on without {session.name}:  "
+                f"replctl disconnect {name})",
+            )
+        # A peer that has stored that its replica is inconsistent does not block the promotion. It
+        # is left out of the in-sync set, however long its resync takes.
+        incomplete = session.source is not None and session.source.target_is_incomplete
+        settling = session.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
+        if (settling and session.is_member) or session.phase is Phase.JOINING:
+            return refused("PROMOTE_SETTLING", f"{session.name} is being settled from here", wait)
+    return None
+
+
+def _facts_bar(volume: Volume) -> Verdict | None:
+    """Return a refusal if the volume record shows that this replica may lack writes."""
+    facts, name = volume.facts, volume.name
+    wait = f"replctl wait {name} --for promotable"
+    if facts.inconsistent:
+        return refused(
+            "PROMOTE_INCONSISTENT",
+            "this copy is incomplete: half copied, or its disk failed",
+            f"connect the node with the complete copy, then: {wait}   (if none is left:  "
+            f"{last_resort(volume)})",
+        )
+    if facts.outdated:
+        return refused(
+            "PROMOTE_OUTDATED",
+            "this copy is outdated: its node agreed to be left behind, when it was stopped or when "
+            "a split-brain was resolved, or its disks were taken back to an earlier time",
+            f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
+        )
+    if facts.cache_lost and not facts.alone:
+        return refused(
+            "PROMOTE_CACHE_LOST",
+            "this node lost power: writes that its peer still has may be missing here",
+            f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
+        )
+    return None
+
+
+def join_bar(volume: Volume) -> Verdict | None:
+    """Return a refusal if this node must not add a member to its set while no node is primary.
+
+    After the join, both replicas would appear fully in sync. That would hide any writes that other
+    nodes acknowledged without this one.
+    """
+    if removed := [known.name for known in identity.removed_members(volume)]:
+        return _removed_bar(volume, removed)
+    return _facts_bar(volume)
+
+
+def _giver(request: PromoteRequest) -> str:
+    return f" ({request.by})" if request.by else ""
+
+
+def _vouched(volume: Volume, request: PromoteRequest) -> Verdict:
+    peer = request.peer_dead
+    session = volume.sessions.get(peer)
+    removed = [known.name for known in identity.removed_members(volume)]
+    if session is None and peer not in removed:
+        return refused(
+            "NO_SUCH_PEER",
+            f"the volume has no peer {peer}",
+            f"name one of: {', '.join([*volume.sessions, *removed])}",
+        )
+    if removed and peer not in removed:
+        return _removed_bar(volume, removed)
+    if session is not None and session.connected:
+        return refused(
+            "PEER_IS_CONNECTED",
+            f"{peer} is connected: it is not dead",
+            f"replctl promote {volume.name}",
+        )
+    return granted(f"an operator vouched that {peer} is stopped{_giver(request)}")
+
+
+def _removed_bar(volume: Volume, removed: list[str]) -> Verdict:
+    names = ", ".join(removed)
+    return refused(
+        "PROMOTE_NO_EVIDENCE",
+        f"{names} had every write when this node was last in contact with it, is no peer of "
+        f"{volume.name} in the configuration any more, and may be primary or hold newer writes",
+        f"put {names} back into the configuration; or {vouching(volume, removed[0])}",
+    )
+
+
+def _refuses_alive(session: Session) -> bool:
+    """Whether the peer refused the last connection for a reason other than its disk.
+
+    A refusal for a failed or full disk is excluded, because it states whether the peer had
+    continued without this node.
+    """
+    return bool(session.refusal) and session.refusal_code not in ("DISK_FAILED", "DISK_FULL")
+
+
+def _evidence(volume: Volume) -> Evidence:
+    facts = volume.facts
+    removed = [known.name for known in identity.removed_members(volume)]
+    if removed:
+        return Evidence(_removed_bar(volume, removed))
+    for session in volume.sessions.values():
+        if session.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
+            return Evidence(granted(f"{session.name} is connected and agreed"), session)
+    peers = ", ".join(volume.sessions)
+    survives = sole_survivor(volume) and not volume.hearing.went_on
+    if (survives or facts.holds_release) and volume.hearing.has_to_wait():
+        return Evidence(
+            refused(
+                "PROMOTE_HANDSHAKE",
+                f"this node has just started, or stood still, and {peers} may say yet that it went "
+                "on meanwhile",
+                "try again in a moment",
+            )
+        )
+    if survives:
+        return Evidence(granted("this node was the last one to acknowledge writes, alone"))
+    alive = next((s for s in volume.sessions.values() if _refuses_alive(s)), None)
+    if facts.holds_release and alive is not None:
+        return Evidence(
+            refused(
+                "PROMOTE_PEER_REFUSED",
+                f"{alive.name} runs, refuses the connection ({alive.refusal}), and may have gone "
+                "on since it released the volume",
+                f"let {alive.name} connect; or {vouching(volume, alive.name)}",
+            )
+        )
+    if facts.holds_release:
+        return Evidence(granted("the last primary released the volume to this node"))
+    if facts.released:
+        return Evidence(
+            refused(
+                "PROMOTE_RELEASED",
+                f"this node gave its right to be promoted to {peers} when it was stopped",
+                f"start {peers}, or promote there; {vouching(volume, peers)}",
+            )
+        )
+    return Evidence(
+        refused(
+            "PROMOTE_NO_EVIDENCE",
+            f"{peers} is not connected and may be primary, or may hold newer writes",
+            f"connect {peers}; or {vouching(volume, peers)}",
+        )
+    )

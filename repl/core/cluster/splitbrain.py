@@ -1,0 +1,491 @@
+"""Split-brain resolution: one replica is kept, and the other discards its diverged writes.
+
+An operator names the replica to keep, on either node. Each step is durable before the next begins:
+
+1. The node to be discarded agrees, and stores that it is outdated. From then on only `--lose-data`,
+   which creates a new generation, can promote it.
+2. The kept node stores the id of the other's generation as discarded. From then on it refuses to be
+   discarded in favour of that generation.
+3. The kept node sends DISCARD. Only then does the other node roll back, in a single commit: its
+   generation becomes the common ancestor, it is inconsistent, and its resync bitmap holds every
+   block that it may have changed since.
+
+The nodes then handshake again. One generation is now an ancestor of the other, so an ordinary
+resync copies the differences. After an interruption between steps 2 and 3, the kept node repeats
+DISCARD on every new connection.
+
+No data is copied or changed before step 3 is durable. The two replicas are never both discarded,
+and a primary is never discarded. In identifiers, "give up" means discard, and an "order" is the
+operator's command.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import TYPE_CHECKING, Any
+
+from repl.core.cluster import identity
+from repl.core.cluster.divergence import Divergence
+from repl.core.cluster.rollback import take_back
+from repl.core.model.states import Phase
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.wire import Fields, PeerError, Type
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+    from repl.core.volume import Volume
+
+#: How many discarded generations the kept node remembers. A replica that held an older one has long
+#: since been resynced from ours.
+DISCARDED_KEPT = 16
+#: The first protocol version that has the frames for split-brain resolution.
+RESOLVE_PROTOCOL = 2
+#: Error codes accepted in the peer's refusal. Any other becomes RESOLVE_PEER_REFUSED.
+_PEER_CODES = frozenset({"RESOLVE_PRIMARY", "RESOLVE_DECIDED", "RESOLVE_RACED", "VOLUME_BUSY"})
+
+
+class Step(enum.Enum):
+    """The progress of a resolution on this connection, as this node sees it."""
+
+    NONE = "none"
+    #: An operator on this node chose the peer's replica. The command was forwarded to the peer.
+    FORWARDED = "forwarded"
+    #: This node is to be kept, and has asked the peer to agree to being discarded.
+    ASKING = "asking"
+    #: The peer agreed. This node is storing the choice.
+    KEEPING = "keeping"
+    #: This node has stored the choice and sent DISCARD.
+    TELLING = "telling"
+    #: This node agreed to be discarded, and waits for DISCARD.
+    AGREED = "agreed"
+    #: This node is storing, or has stored, its rollback to the common ancestor.
+    GIVING_UP = "giving-up"
+
+
+STEPS: dict[Step, frozenset[Step]] = {
+    Step.NONE: frozenset({Step.FORWARDED, Step.ASKING, Step.AGREED, Step.TELLING, Step.GIVING_UP}),
+    Step.FORWARDED: frozenset({Step.NONE, Step.ASKING, Step.AGREED, Step.GIVING_UP}),
+    Step.ASKING: frozenset({Step.NONE, Step.KEEPING, Step.AGREED, Step.GIVING_UP}),
+    Step.KEEPING: frozenset({Step.TELLING}),
+    Step.TELLING: frozenset({Step.NONE}),
+    Step.AGREED: frozenset({Step.AGREED, Step.GIVING_UP}),
+    Step.GIVING_UP: frozenset(),
+}
+
+
+#: By `keep_me`: the steps in which that same choice is already being carried out. A command for it
+#: then waits for the result instead of being refused as busy.
+_SAME_ORDER = {
+    True: frozenset({Step.ASKING, Step.KEEPING, Step.TELLING}),
+    False: frozenset({Step.FORWARDED, Step.AGREED}),
+}
+
+
+class SplitBrain:
+    """The split-brain exchange on one connection, and the command to resolve it, if any.
+
+    The object ends with the connection. State that must outlive it is in the volume record.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._volume = session.volume
+        self.divergence = Divergence(session)
+        self.step = Step.NONE
+        #: The peer's reason for refusing a DISCARD, if it did.
+        self.disobeyed: Verdict | None = None
+        self._number = 0
+        self._asks = 0
+
+    # Queries for the rest of the core.
+
+    @property
+    def speaks(self) -> bool:
+        """Whether the peer's protocol version supports split-brain resolution."""
+        hello = self._session.their_hello
+        return hello is not None and hello.protocol >= RESOLVE_PROTOCOL
+
+    @property
+    def kept(self) -> bool:
+        """Whether this node has stored, or is storing, that the peer's generation is discarded."""
+        return self._their_generation in self._volume.facts.discarded
+
+    @property
+    def agreed(self) -> bool:
+        """Whether this node has agreed to be discarded, on this connection or an earlier one."""
+        return self._volume.facts.outdated
+
+    @property
+    def _their_generation(self) -> int:
+        hello = self._session.their_hello
+        assert hello is not None
+        return hello.lineage[0].id
+
+    def why_and_next(self) -> tuple[str, str]:
+        """Return the explanation and the next step for the volume's status."""
+        volume, peer = self._volume, self._session.name
+        decision = self._session.decision
+        assert decision is not None
+        show = f"replctl splitbrain show {volume.name}"
+        if self.disobeyed is not None:
+            why = f"{volume.node} is kept, but {peer} does not give up its copy: "
+            return why + self.disobeyed.reason, self.disobeyed.next_step
+        if self.kept:
+            return f"{volume.node} is kept; {peer} is giving up what only it has", "nothing to do"
+        if self.agreed:
+            why = f"{volume.node} agreed to be given up for {peer}, which has not stored its choice"
+            return why, f"replctl splitbrain resolve {volume.name} --keep {peer}"
+        both = volume.is_primary and self._session.peer_status.get("role") == "primary"
+        more = " Both are primary: their clients see different data." if both else ""
+        return decision.sentence + more, show
+
+    # Connection life cycle.
+
+    def begin(self) -> None:
+        """Start the exchange after the handshake. Repeat DISCARD if this node is already kept."""
+        self._volume.send_status()
+        if not self.speaks:
+            return
+        self.divergence.tell(self.kept, self.agreed)
+        if self.kept:
+            self._tell()
+
+    def tick(self) -> None:
+        """Send the peer any change in this node's divergence report. Called on each timer tick."""
+        if self.speaks and self._session.phase is Phase.SPLIT_BRAIN:
+            self.divergence.tick(self.kept, self.agreed)
+
+    def ended(self) -> None:
+        """Send a waiting command its result, because the connection has ended."""
+        volume, peer = self._volume, self._session.name
+        again = f"replctl splitbrain show {volume.name}"
+        if self.step is Step.TELLING:
+            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+        elif self.step in (Step.FORWARDED, Step.AGREED):
+            why = f"the connection to {peer} broke; if {peer} has stored the choice, it goes on"
+            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+        elif self.step is Step.ASKING:
+            why = f"the connection to {peer} broke before the choice was stored"
+            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+
+    def _go(self, step: Step) -> None:
+        assert step in STEPS[self.step], f"illegal step {self.step.value} → {step.value}"
+        self.step = step
+        self._volume.outbox.changed = True
+
+    @property
+    def _alive(self) -> bool:
+        return self._session.split is self
+
+    def _answer(self, verdict: Verdict) -> None:
+        """Send the result to the command that waits on this node, if there is one."""
+        number, self._number = self._number, 0
+        if number:
+            self._volume.answer(number, verdict)
+
+    # An operator's command.
+
+    def order(self, number: int, keep_me: bool) -> None:
+        """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
+        volume, peer = self._volume, self._session.name
+        if not self._number and self.step in _SAME_ORDER[keep_me]:
+            # The same choice is already in progress, started on the peer or resumed after an
+            # interruption. Wait for its result.
+            self._number = number
+            return
+        bar: Verdict | None = None
+        if not self.speaks:
+            bar = refused(
+                "RESOLVE_PEER_REFUSED",
+                f"{peer} runs a version that cannot resolve a split-brain",
+                f"upgrade repld on {peer}",
+            )
+        elif self.step is not Step.NONE or volume.changes.busy or volume.roles.busy:
+            bar = refused("VOLUME_BUSY", "another change of this volume is in progress")
+        elif not keep_me:
+            bar = self._bar_to_giving_up()
+        if bar is not None:
+            volume.answer(number, bar)
+            return
+        self._number = number
+        if keep_me:
+            self._ask()
+        else:
+            self._go(Step.FORWARDED)
+            self._send_ask(keep_me=False, generation=volume.commits.stored.generation.id)
+
+    def _send_ask(self, *, keep_me: bool, generation: int) -> None:
+        self._asks += 1
+        body = {"number": self._asks, "keep_me": keep_me, "generation": generation}
+        self._session.send_control(Type.RESOLVE_ASK, body)
+
+    def _ask(self) -> None:
+        """Ask the peer to agree to being discarded, so that this replica is kept."""
+        self._go(Step.ASKING)
+        self._session.live.unagreed_since_s = self._volume.now
+        self._send_ask(keep_me=True, generation=self._their_generation)
+
+    # Requests from the peer.
+
+    def on_ask(self, fields: Fields) -> None:
+        """Handle RESOLVE_ASK: the peer asks to be kept, or forwards a command to keep this node."""
+        number, keep_it = fields.number("number"), fields.flag("keep_me")
+        given_up = fields.number("generation")
+        mine = self._volume.commits.stored.generation.id
+        if given_up != (mine if keep_it else self._their_generation):
+            # One node has created a generation since the handshake. Reconnect to compare again.
+            self._session.drop("a copy changed its generation while it was being chosen")
+            return
+        bar = self._bar_to_giving_up() if keep_it else self._bar_to_keeping()
+        if bar is not None:
+            self._send_answer(number, bar)
+            if keep_it and self.step is Step.FORWARDED:
+                self._go(Step.NONE)
+                self._answer(bar)
+            return
+        if keep_it:
+            self._agree(number)
+        elif self.step in (Step.NONE, Step.FORWARDED):
+            self._lose_race()
+            self._ask()
+
+    def _send_answer(self, number: int, verdict: Verdict) -> None:
+        body: dict[str, Any] = {"number": number, "agree": verdict.ok, "code": verdict.code}
+        body |= {"reason": verdict.reason, "next": verdict.next_step}
+        self._session.send_control(Type.RESOLVE_ANSWER, body)
+
+    def _bar_to_giving_up(self) -> Verdict | None:
+        """Return why this replica cannot be discarded, or None if it can."""
+        volume, peer, name = self._volume, self._session.name, self._volume.name
+        if self.kept:
+            return refused(
+                "RESOLVE_DECIDED",
+                f"{volume.node} was chosen to be kept already, and {peer} to be given up",
+                f"replctl splitbrain resolve {name} --keep {volume.node}",
+            )
+        if volume.is_primary:
+            clients = len(volume.client_names)
+            held = f" and {clients} client{'s hold' if clients > 1 else ' holds'} it"
+            return refused(
+                "RESOLVE_PRIMARY",
+                f"{name} is primary on {volume.node}{held if clients else ''}; "
+                "a copy in use is not given up",
+                f"on {volume.node}: replctl demote {name} --drop-clients   "
+                f"(then again: replctl splitbrain resolve {name} --keep {peer})",
+            )
+        if volume.changes.busy or volume.roles.busy or self.step is Step.GIVING_UP:
+            return refused("VOLUME_BUSY", f"another change of {name} is in progress")
+        if self.step is Step.ASKING and volume.facts.node_id < self._session.node_id:
+            return self._raced(volume.node)
+        return None
+
+    def _bar_to_keeping(self) -> Verdict | None:
+        """Return why a forwarded command to keep this replica must be refused, or None."""
+        if self.step in (Step.AGREED, Step.GIVING_UP):
+            return refused("VOLUME_BUSY", f"{self._volume.node} is being given up already")
+        if self.step is Step.FORWARDED and self._volume.facts.node_id < self._session.node_id:
+            return self._raced(self._volume.node)
+        return None
+
+    def _raced(self, winner: str) -> Verdict:
+        return refused(
+            "RESOLVE_RACED",
+            f"the opposite was ordered on {winner} at the same time, and that order is carried out",
+            f"replctl splitbrain show {self._volume.name}",
+        )
+
+    def _lose_race(self) -> None:
+        """Fail the local command: the peer got the opposite one and has the lower node id."""
+        self._answer(self._raced(self._session.name))
+
+    # The discarded node.
+
+    def _agree(self, number: int) -> None:
+        """Store that this replica is outdated, then send the agreement (step 1).
+
+        From then on only `--lose-data`, which creates a new generation, can promote it.
+        """
+        volume, session = self._volume, self._session
+        if self.step is Step.ASKING:
+            self._lose_race()
+        self._go(Step.AGREED)
+        volume.roles.resume_pending = False
+        volume.change_facts(outdated=True, is_primary=False)
+
+        def agree() -> None:
+            self._send_answer(number, granted(f"{volume.node} agrees to be given up"))
+            volume.send_status()
+
+        volume.commits.when_stored(volume.facts, session.on_this_connection(agree))
+
+    def on_discard(self, generation_id: int) -> None:
+        """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
+        volume, peer = self._volume, self._session.name
+        bar: Verdict | None = None
+        if generation_id != volume.facts.generation.id or volume.changes.busy:
+            bar = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
+        elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
+            # A replica discards its writes only if its own stored record shows that it agreed. A
+            # replica restored from a backup may have no such record.
+            bar = self._bar_to_giving_up() or refused(
+                "RESOLVE_PEER_REFUSED",
+                f"{volume.node} does not remember that it agreed to be given up",
+                f"replctl splitbrain resolve {volume.name} --keep {peer}",
+            )
+        if bar is not None:
+            self._send_answer(0, bar)
+            return
+        if self.step is Step.ASKING:
+            self._answer(self._raced(peer))
+        self._go(Step.GIVING_UP)
+        text = f"{peer} is kept: what only {volume.node} has is given up"
+        volume.tell("COPY_GIVEN_UP", text, peer=peer)
+        take_back(self._session)
+        volume.commits.request(lambda: self._given_up(generation_id), with_maps=True)
+
+    def _given_up(self, generation_id: int) -> None:
+        peer = self._session.name
+        self._answer(
+            granted(
+                f"{peer} is kept; what only {self._volume.node} has is given up, and the blocks "
+                f"that differ are copied from {peer}"
+            )
+        )
+        if self._alive:
+            # The kept node then disconnects. The next handshake finds this replica an ancestor.
+            self._session.send(Type.DISCARDED, generation_id)
+            self._volume.send_status()
+
+    # The kept node.
+
+    def on_answer(self, fields: Fields) -> None:
+        """Handle RESOLVE_ANSWER: the peer's agreement to be discarded, or its refusal."""
+        number, agree = fields.number("number"), fields.flag("agree")
+        code, reason, next_step = (
+            fields.text("code", 40),
+            fields.text("reason"),
+            fields.text("next"),
+        )
+        if number > self._asks:
+            raise PeerError("RESOLVE_ANSWER: nothing was asked")
+        if number == self._asks:
+            self._session.live.unagreed_since_s = None
+        refusal = refused(
+            code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", reason, next_step
+        )
+        if number == 0 and self.step is Step.TELLING and not agree:
+            self._go(Step.NONE)
+            self.disobeyed = refusal
+            self._volume.note("warning", f"{self._session.name} is not given up: {reason}")
+            self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
+        elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
+            if agree and self.step is Step.ASKING:
+                self._keep()
+            elif not agree:
+                self._go(Step.NONE)
+                self._answer(refusal)
+        # Any other reply belongs to a request that was withdrawn in favour of the peer's.
+
+    def _keep(self) -> None:
+        """Store the peer's generation as discarded (step 2).
+
+        From then on this node refuses to be discarded in favour of that generation.
+        """
+        volume, given_up = self._volume, self._their_generation
+        self._go(Step.KEEPING)
+        older = [known for known in volume.facts.discarded if known != given_up]
+        volume.change_facts(
+            discarded=(given_up, *older)[:DISCARDED_KEPT],
+            # Cancel any agreement to an earlier, opposite command that the peer never stored.
+            outdated=False,
+        )
+        volume.commits.request(self._stored)
+
+    def _stored(self) -> None:
+        volume, peer = self._volume, self._session.name
+        text = f"{volume.node} is kept; {peer} is to give up what only it has"
+        volume.tell("COPY_KEPT", text, peer=peer)
+        if self._alive and not volume.failed:
+            self._tell()
+            volume.send_status()
+        else:
+            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+
+    def _tell(self) -> None:
+        assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
+        self._go(Step.TELLING)
+        self._session.send(Type.DISCARD, self._their_generation)
+
+    def _kept_sentence(self, more: str) -> str:
+        node, peer = self._volume.node, self._session.name
+        return f"{node} is kept; {peer} is to give up what only it has ({more})"
+
+    def on_discarded(self, generation_id: int) -> None:
+        """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
+        if self.step is not Step.TELLING or generation_id != self._their_generation:
+            raise PeerError("DISCARDED: nothing was told")
+        node, peer = self._volume.node, self._session.name
+        self._answer(
+            granted(
+                f"{node} is kept; {peer} has given up what only it had, and the blocks that differ "
+                f"are copied to it"
+            )
+        )
+        # The command has its result. Reset the step so that `ended` reports nothing more.
+        self.step = Step.NONE
+        self._session.drop(f"{peer} gave up its own writes and shakes hands again")
+
+
+def order(volume: Volume, number: int, keep: str) -> None:
+    """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`."""
+    if keep != volume.node and keep not in volume.sessions:
+        known = ", ".join((volume.node, *volume.sessions))
+        volume.answer(
+            number,
+            refused("NO_SUCH_PEER", f"the volume has no copy on {keep}", f"name one of: {known}"),
+        )
+        return
+    sessions = [s for s in volume.sessions.values() if keep in (volume.node, s.name)]
+    for session in sessions:
+        if session.split is not None:
+            session.split.order(number, keep == volume.node)
+            return
+    volume.answer(number, not_split(volume, sessions))
+
+
+def not_split(volume: Volume, sessions: list[Session], cut_by: str = "") -> Verdict:
+    """Return the refusal that explains why there is no split-brain to resolve with these peers.
+
+    `cut_by` describes the operator who disconnected this node, or is empty.
+    """
+    name = volume.name
+    if not sessions:
+        return refused("NOT_SPLIT", f"{name} has no peer", f"replctl status {name}")
+    session = sessions[0]
+    peer, decision = session.name, session.decision
+    if session.phase is Phase.GREETING:
+        return refused("VOLUME_BUSY", f"the handshake with {peer} goes on", "try again in a moment")
+    if session.phase is Phase.DOWN:
+        away = f"{cut_by} disconnected {name} from {peer}" if cut_by else f"{peer} is not connected"
+        mend = (
+            f"replctl connect {name}" if cut_by else f"start repld on {peer} or look at the network"
+        )
+        if session.refusal and not cut_by:
+            away, mend = identity.refusal_and_mend(session)
+        return refused(
+            "NOT_SPLIT",
+            f"{away.rstrip('.')}: whether the copies went apart shows at contact, and both sides "
+            "take part in choosing",
+            f"{mend}, then: replctl status {name}",
+        )
+    if session.phase is Phase.ESTABLISHED:
+        return refused(
+            "NOT_SPLIT", f"both copies hold the same writes ({peer})", f"replctl status {name}"
+        )
+    if session.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
+        return refused("NOT_SPLIT", decision.sentence.rstrip("."), decision.next_step)
+    return refused(
+        "NOT_SPLIT",
+        f"the copies here and on {peer} are being made equal already",
+        f"replctl wait {name} --for in-sync",
+    )

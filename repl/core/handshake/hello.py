@@ -1,0 +1,206 @@
+"""The hello: everything that the handshake needs to know about one node.
+
+Each node sends one, and both run `handshake.decide` on the same pair. A hello is built only from a
+durable volume record, because the sync-first rule forbids showing a generation before it is stored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from repl.core.model.lineage import Generation, Lineage, Origin
+from repl.core.model.record import Facts
+from repl.core.wire import Fields, PeerError
+
+#: Version of the hello and of the frames that may follow it. PROTOCOL.md lists what each version
+#: added. A node refuses a peer whose version differs by more than one.
+PROTOCOL_VERSION = 2
+#: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
+LINEAGE_MAX = 256
+COUNTER_MAX = 1 << 48
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """One node's state. `base_*` and `tokens` come from its record of the other node."""
+
+    protocol: int
+    node: str
+    volume: str
+    node_id: int
+    volume_id: int
+    size_bytes: int
+    block_shift: int
+    lineage: Lineage
+    is_primary: bool
+    cache_lost: bool
+    #: None if the sender is an older version, which also ignores this field in our hello.
+    crashed: bool | None
+    inconsistent: bool
+    everything_suspect: bool
+    outdated: bool
+    known_zeroes: bool
+    #: The sender's bitmaps or suspect write intents mark blocks that may differ.
+    has_dirt: bool
+    #: The node id that the sender has recorded for the other node, or 0. The next three fields
+    #: apply to that id.
+    known_peer_id: int
+    tokens: tuple[int, ...]
+    base_from: int
+    base_to: int
+    #: This replica is fresh because an operator discarded it in favour of the connected peer's.
+    defers: bool = False
+
+    @property
+    def fresh(self) -> bool:
+        """Whether the sender's replica has no generation yet."""
+        return not self.lineage
+
+
+def build(
+    *,
+    node: str,
+    volume: str,
+    peer: str,
+    facts: Facts,
+    block_shift: int,
+    primary: bool,
+    has_dirt: bool,
+    defers: bool = False,
+) -> Hello:
+    """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
+    record = facts.peer(peer)
+    return Hello(
+        protocol=PROTOCOL_VERSION,
+        node=node,
+        volume=volume,
+        node_id=facts.node_id,
+        volume_id=facts.volume_id,
+        size_bytes=facts.size_bytes,
+        block_shift=block_shift,
+        lineage=facts.lineage,
+        is_primary=primary,
+        cache_lost=facts.cache_lost,
+        crashed=facts.crashed,
+        inconsistent=facts.inconsistent,
+        everything_suspect=facts.everything_suspect,
+        outdated=facts.outdated,
+        known_zeroes=facts.known_zeroes,
+        has_dirt=has_dirt,
+        known_peer_id=record.node_id,
+        tokens=record.tokens,
+        base_from=record.base_from,
+        base_to=record.base_to,
+        defers=defers and facts.fresh,
+    )
+
+
+def generation_to_json(generation: Generation) -> dict[str, Any]:
+    """Return a generation as the object that HELLO and GENERATION frames carry."""
+    return {
+        "counter": generation.counter,
+        "id": generation.id,
+        "primary": generation.primary,
+        "members": list(generation.members),
+        "answered": generation.answered,
+        "origin": generation.origin.value,
+        "made_at_s": generation.made_at_s,
+        "permit": generation.permit,
+    }
+
+
+def generation_from_fields(fields: Fields) -> Generation:
+    """Parse a generation that a peer sent. Raises `PeerError` if it is invalid."""
+    origin = fields.text("origin", 40)
+    if origin not in {known.value for known in Origin}:
+        raise PeerError(f"a generation has the unknown origin {origin!r}")
+    members = fields.numbers("members", 32)
+    counter, identifier = fields.number("counter"), fields.number("id")
+    if counter > COUNTER_MAX:
+        raise PeerError("a generation's counter is beyond all that can be reached")
+    if not members or list(members) != sorted(set(members)) or not counter or not identifier:
+        raise PeerError("a generation has no members, an unordered set, or a zero id")
+    return Generation(
+        counter=counter,
+        id=identifier,
+        primary=fields.number("primary"),
+        members=members,
+        answered=fields.flag("answered"),
+        origin=Origin(origin),
+        made_at_s=fields.number("made_at_s"),
+        permit=fields.text("permit", 400),
+    )
+
+
+def lineage_from_fields(fields: Fields) -> Lineage:
+    """Parse a lineage. Raises `PeerError` unless its counters descend and its ids are distinct."""
+    entries = tuple(generation_from_fields(item) for item in fields.objects("lineage", LINEAGE_MAX))
+    for newer, older in pairwise(entries):
+        if newer.counter <= older.counter:
+            raise PeerError("a lineage's counters do not descend")
+    if len({entry.id for entry in entries}) != len(entries):
+        raise PeerError("a lineage names a generation twice")
+    return entries
+
+
+def to_json(hello: Hello) -> dict[str, Any]:
+    """Return the body of a HELLO frame."""
+    body = {
+        "protocol": hello.protocol,
+        "node": hello.node,
+        "volume": hello.volume,
+        "node_id": hello.node_id,
+        "volume_id": hello.volume_id,
+        "size_bytes": hello.size_bytes,
+        "block_shift": hello.block_shift,
+        "lineage": [generation_to_json(entry) for entry in hello.lineage],
+        "is_primary": hello.is_primary,
+        "cache_lost": hello.cache_lost,
+        "inconsistent": hello.inconsistent,
+        "everything_suspect": hello.everything_suspect,
+        "outdated": hello.outdated,
+        "known_zeroes": hello.known_zeroes,
+        "has_dirt": hello.has_dirt,
+        "known_peer_id": hello.known_peer_id,
+        "tokens": list(hello.tokens),
+        "base_from": hello.base_from,
+        "base_to": hello.base_to,
+    }
+    if hello.defers:
+        body["defers"] = True
+    return body if hello.crashed is None else body | {"crashed": hello.crashed}
+
+
+def from_json(body: dict[str, Any]) -> Hello:
+    """Parse the body of a HELLO frame; raise `PeerError` on a missing or impossible field."""
+    fields = Fields("HELLO", body)
+    hello = Hello(
+        protocol=fields.number("protocol"),
+        node=fields.text("node", 64),
+        volume=fields.text("volume", 64),
+        node_id=fields.number("node_id"),
+        volume_id=fields.number("volume_id"),
+        size_bytes=fields.number("size_bytes"),
+        block_shift=fields.number("block_shift"),
+        lineage=lineage_from_fields(fields),
+        is_primary=fields.flag("is_primary"),
+        cache_lost=fields.flag("cache_lost"),
+        crashed=fields.flag("crashed") if fields.has("crashed") else None,
+        inconsistent=fields.flag("inconsistent"),
+        everything_suspect=fields.flag("everything_suspect"),
+        outdated=fields.flag("outdated"),
+        known_zeroes=fields.flag("known_zeroes"),
+        has_dirt=fields.flag("has_dirt"),
+        known_peer_id=fields.number("known_peer_id"),
+        tokens=fields.numbers("tokens", 2),
+        base_from=fields.number("base_from"),
+        base_to=fields.number("base_to"),
+        defers=fields.has("defers") and fields.flag("defers"),
+    )
+    if not hello.node_id:
+        raise PeerError("HELLO: a node id is never 0")
+    if bool(hello.volume_id) != bool(hello.lineage):
+        raise PeerError("HELLO: a volume id comes with the first generation, not before or after")
+    return hello

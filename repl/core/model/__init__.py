@@ -1,0 +1,1 @@
+"""Values and pure functions: the volume record, generations, bitmaps and states."""

@@ -1,0 +1,166 @@
+"""Timing of a connected peer's outstanding requests: pings, writes, syncs and confirmations.
+
+Each connection has one `Liveness`. It only measures; `Upkeep` decides when to drop the peer. Times
+are in seconds on the volume's clock unless they are named as wall-clock times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from repl.core.wire import PeerError
+
+if TYPE_CHECKING:
+    from repl.core.model.timeouts import Timeouts
+
+#: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
+SYNC_PATIENCE = 6
+#: A peer is shown as slow once a request has used this fraction of its timeout.
+SLOW_PART = 0.4
+#: A slow peer is reported as recovered after it has not been slow for this long.
+PROMPT_S = 2.0
+
+
+class Debt(NamedTuple):
+    """An outstanding request: its description, age, timeout, and the fraction of that used."""
+
+    what: str
+    for_s: float
+    limit_s: float
+    part: float
+
+
+class Liveness:
+    """The start times of the requests outstanding on one connection."""
+
+    def __init__(self, now_s: float, wall_s: int = 0) -> None:
+        self.received_s = now_s
+        self.pinged_s = now_s
+        #: Wall-clock send time of the last ping that the peer answered. Only a reply proves when
+        #: the peer still relied on this connection; any other frame may have been sent long ago.
+        self.answered_wall_s = wall_s
+        #: Start of the wait for the peer to apply the oldest numbered frame, to finish the oldest
+        #: SYNC, and to confirm an announced generation. None if nothing is outstanding.
+        self.unapplied_since_s: float | None = None
+        self.unsynced_since_s: float | None = None
+        self.unconfirmed_since_s: float | None = None
+        #: When the peer was asked to agree to our promotion, or to discard its diverged writes.
+        self.unagreed_since_s: float | None = None
+        self._pings = 0
+        self._pongs = 0
+        #: Send times of the unanswered pings, as (volume clock, wall clock). The first is None if
+        #: this process was paused since, which makes the round-trip time meaningless.
+        self._asked_s: deque[tuple[float | None, int]] = deque()
+        #: Round-trip time of the last ping; None before the first reply.
+        self.round_trip_s: float | None = None
+        #: Whether the peer is currently reported as slow. `_slow_s` is when it was last slow.
+        self.said_slow = False
+        self._slow_s = now_s
+
+    def pinged(self) -> int:
+        """Count an outgoing ping and return its number."""
+        self._pings += 1
+        return self._pings
+
+    def ponged(self) -> int:
+        """Count a PONG and return the number of its ping. Raises `PeerError` if none is due."""
+        if self._pongs == self._pings:
+            raise PeerError("PONG: nobody pinged")
+        self._pongs += 1
+        return self._pongs
+
+    def ping_sent(self, now_s: float, wall_s: int = 0) -> None:
+        """Record the send time of a ping."""
+        self.pinged_s = now_s
+        self._asked_s.append((now_s, wall_s))
+
+    def pong_came(self, now_s: float) -> None:
+        """Update the round-trip time and `answered_wall_s` from the oldest unanswered ping."""
+        if self._asked_s:
+            sent_s, self.answered_wall_s = self._asked_s.popleft()
+            if sent_s is not None:
+                self.round_trip_s = now_s - sent_s
+
+    @property
+    def answers(self) -> bool:
+        """Whether the peer has answered any ping on this connection.
+
+        The connection alone proves nothing, because a hung node's kernel still accepts TCP.
+        """
+        return self._pongs > 0
+
+    def has_answered(self, ping: int) -> bool:
+        """Whether the ping with this number was answered."""
+        return self._pongs >= ping
+
+    def excuse(self, away_s: float) -> None:
+        """Exclude a pause of this process from the time that the peer has taken."""
+        self.received_s += away_s
+        if self.unapplied_since_s is not None:
+            self.unapplied_since_s += away_s
+        if self.unsynced_since_s is not None:
+            self.unsynced_since_s += away_s
+        if self.unconfirmed_since_s is not None:
+            self.unconfirmed_since_s += away_s
+        if self.unagreed_since_s is not None:
+            self.unagreed_since_s += away_s
+        self._asked_s = deque((None, wall_s) for _, wall_s in self._asked_s)
+
+    def used_up(self, now_s: float, timeouts: Timeouts) -> tuple[float, float]:
+        """Return the `worst` request's age in seconds and the fraction of its timeout used."""
+        debt = self.worst(now_s, timeouts)
+        return debt.for_s, debt.part
+
+    def worst(self, now_s: float, timeouts: Timeouts) -> Debt:
+        """Return the outstanding request that has used the largest fraction of its timeout."""
+        timeout_s = timeouts.peer_timeout_s
+        patience_s = SYNC_PATIENCE * timeout_s
+        silent_s = now_s - self.received_s
+        unapplied_s = _since(self.unapplied_since_s, now_s)
+        unsynced_s = _since(self.unsynced_since_s, now_s)
+        unconfirmed_s = _since(self.unconfirmed_since_s, now_s)
+        unagreed_s = _since(self.unagreed_since_s, now_s)
+        writes, syncs = "a write waits to be applied there", "its disk has not finished a sync"
+        generations = "it has not stored a new generation"
+        agreements = "it has not stored what it was asked to agree to"
+        return max(
+            Debt(writes, unapplied_s, timeout_s, unapplied_s / timeout_s),
+            Debt(syncs, unsynced_s, patience_s, unsynced_s / patience_s),
+            Debt(generations, unconfirmed_s, patience_s, unconfirmed_s / patience_s),
+            Debt(agreements, unagreed_s, patience_s, unagreed_s / patience_s),
+            Debt("it has said nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)),
+            key=lambda debt: debt.part,
+        )
+
+    def slowness_changed(self, now_s: float, debt: Debt) -> bool:
+        """Update whether the peer counts as slow, and return whether that changed."""
+        if debt.part >= SLOW_PART:
+            self._slow_s = now_s
+            news, self.said_slow = not self.said_slow, True
+            return news
+        if self.said_slow and now_s - self._slow_s >= PROMPT_S:
+            self.said_slow = False
+            return True
+        return False
+
+    def slow_s(self, now_s: float, timeouts: Timeouts) -> float | None:
+        """Return the age of the `worst` request if it makes the peer slow, else None."""
+        debt_s, used_up = self.used_up(now_s, timeouts)
+        return debt_s if used_up >= SLOW_PART else None
+
+
+def _silence_part(silent_s: float, timeouts: Timeouts) -> float:
+    """Return the fraction of the timeout that the peer's silence has used.
+
+    The first ping interval does not count, because an idle peer has nothing to send until it is
+    pinged.
+    """
+    limit_s, ping_s = timeouts.peer_timeout_s, timeouts.ping_interval_s
+    if silent_s > limit_s or limit_s <= ping_s:
+        return silent_s / limit_s
+    return max(0.0, silent_s - ping_s) / (limit_s - ping_s)
+
+
+def _since(begun_s: float | None, now_s: float) -> float:
+    return 0.0 if begun_s is None else now_s - begun_s

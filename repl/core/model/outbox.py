@@ -1,0 +1,158 @@
+"""The effects that one turn of the core asks its engine to carry out.
+
+The ordering law is *commit → disk ∥ send → reply*: metadata is durable first, then the local write
+and the send to the peer run in parallel, and the client's reply comes last. The core keeps this
+order by not emitting an effect until the commit that it depends on is durable. For example, a write
+to a cold extent appears under `disk` and `send` only after `metadata_done`.
+
+The engine can therefore carry out the fields in the order of `Outbox.__init__`, run the commit in a
+thread, and start the next turn meanwhile. At most one commit runs at a time.
+
+The core handles only offsets and lengths. Payloads stay in the engine's buffers, keyed by `Op`.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Hashable, MutableSequence
+from dataclasses import dataclass, field
+
+from repl.core.model.record import Facts
+from repl.core.model.verdict import Verdict
+from repl.core.wire import Type
+from repl.events import Note
+
+#: Identifies a client request or a received frame while it is in flight. Opaque to the core.
+Op = Hashable
+
+
+class MapName(enum.Enum):
+    """The bitmap that a page belongs to. `REMAINING` is the resync bitmap.
+
+    There is one `DIRTY` bitmap for each peer, so its pages also carry the peer's name.
+    """
+
+    INTENTS = "intents"
+    REMAINING = "remaining"
+    DIRTY = "dirty"
+
+
+@dataclass(frozen=True, slots=True)
+class MapPage:
+    """The contents of one bitmap page at the time the commit was built."""
+
+    map: MapName
+    peer: str  # "" unless map is DIRTY
+    page_no: int
+    bits: bytes
+
+
+@dataclass(slots=True)
+class Commit:
+    """One metadata transaction, in three steps that become durable in order (see FORMAT.md).
+
+    1. The `pages` of the dirty bitmaps and the resync bitmap.
+    2. The superblock, if `facts` is given, with a new epoch for every bitmap in `emptied`.
+    3. The `pages` of the intent bitmap.
+
+    A step with nothing to write is skipped, so a commit that only sets intents costs one sync.
+    """
+
+    number: int
+    facts: Facts | None = None
+    pages: list[MapPage] = field(default_factory=list)
+    #: (bitmap, peer) for each bitmap whose earlier pages must read as zero after this commit.
+    emptied: list[tuple[MapName, str]] = field(default_factory=list)
+
+
+#: (op, kind, offset, length): a client's write or zeroing for the local disk. The engine reports
+#: completion with `disk_done(op)`.
+DiskJob = tuple[Op, "WriteKind", int, int]
+#: (peer, type, seq, offset, length, flags, payload): a received frame, to be applied in list order.
+#: The engine reports `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
+ApplyJob = tuple[str, Type, int, int, int, int, object]
+#: (chunk, offset, length, digest, peer): blocks to read for a resync. The engine reports
+#: `chunk_read(...)`. A process never reuses a chunk number, so a late result cannot be mistaken for
+#: that of another chunk.
+CopyJob = tuple[int, int, int, bool, str]
+#: (type, seq, offset, length, generation, flags, source): a frame for a peer. `source` is the
+#: payload's bytes, None, or the `Op` (or chunk number) whose bytes at `offset` are the payload.
+SendJob = tuple[Type, int, int, int, int, int, object]
+
+
+class WriteKind(enum.IntEnum):
+    """What a client write does. Trimmed and zeroed ranges both read as zeroes on every node."""
+
+    WRITE = 0
+    ZERO = 1
+    TRIM = 2
+
+
+class Outbox:
+    """The effects of one turn. An empty field requests nothing.
+
+    This is not a dataclass: one may be created on every turn, and a generated `__init__` is not
+    compiled in the compiled build.
+    """
+
+    __slots__ = (
+        "abandon_clients",
+        "answers",
+        "apply",
+        "changed",
+        "commit",
+        "copies",
+        "disk",
+        "drop",
+        "forget",
+        "notes",
+        "reads",
+        "replies",
+        "send",
+        "sync",
+    )
+
+    def __init__(self) -> None:
+        self.commit: Commit | None = None
+        self.send: dict[str, list[SendJob]] = {}
+        #: Replies go out before any disk work, which could block or fail. The type is wider than
+        #: `list` so that a test checker can substitute its own sequence, even in a compiled build.
+        self.replies: MutableSequence[Op] = []
+        self.reads: list[Op] = []
+        self.disk: list[DiskJob] = []
+        self.apply: list[ApplyJob] = []
+        self.copies: list[CopyJob] = []
+        #: Number of a sync of the backing to start after all of the above; 0 for none.
+        self.sync = 0
+        #: Requests of disconnected clients that were never carried out. Release their payloads.
+        self.forget: list[Op] = []
+        #: Close every client connection without replying, so that the clients resend elsewhere.
+        self.abandon_clients = False
+        #: Connections to close: (peer, reason).
+        self.drop: list[tuple[str, str]] = []
+        #: Results of operators' commands: (command number, verdict).
+        self.answers: list[tuple[int, Verdict]] = []
+        #: Events and log messages.
+        self.notes: list[Note] = []
+        #: Whether the volume's status has changed.
+        self.changed = False
+
+    @property
+    def empty(self) -> bool:
+        """Whether the outbox requests nothing."""
+        return not (
+            self.send
+            or self.disk
+            or self.apply
+            or self.reads
+            or self.copies
+            or self.replies
+            or self.commit
+            or self.sync
+            or self.forget
+            or self.abandon_clients
+            or self.drop
+            or self.answers
+            or self.notes
+            or self.changed
+        )

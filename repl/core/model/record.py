@@ -1,0 +1,157 @@
+"""The volume record: the durable state of one volume, as kept in the metadata superblock.
+
+`Facts` is immutable. Each change creates a new record, which a `Commit` makes durable before
+anything that depends on it happens. `Maps` holds the bitmaps that go with the record. FORMAT.md
+defines the on-disk format, and this module defines what each field means.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, BlockMap
+from repl.core.model.lineage import Generation, Lineage
+
+#: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
+DIRTY_MAP_BYTES_MAX = 32 << 20
+BLOCK_SHIFT_MIN = 12
+#: Write-intent extents are 1 MiB for volumes up to this size, and 4 MiB for larger ones.
+LARGE_VOLUME_BYTES = 1 << 40
+TOKENS_KEPT = 2
+
+
+@dataclass(frozen=True, slots=True)
+class PeerRecord:
+    """The durable state kept for one configured peer."""
+
+    name: str
+    #: The peer's node id at the last accepted handshake; 0 before the first.
+    node_id: int = 0
+    #: Contact tokens, newest first, at most two. The handshake compares them to detect a node that
+    #: was restored from a backup, a snapshot or a clone.
+    tokens: tuple[int, ...] = ()
+    #: The base of the peer's dirty bitmap (the bitmap-base rule): the ids of the last generation
+    #: that the peer confirmed storing and of the last one offered to it. The bitmap is valid if the
+    #: peer's current generation lies in that interval. Both are 0 if there is no valid base.
+    base_from: int = 0
+    base_to: int = 0
+    #: Wall-clock time at which the last contact ended. It is 0 during contact, and stays 0 if this
+    #: node went down during contact. For display only; never compared.
+    contact_lost_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """The durable record of one volume on one node."""
+
+    node_id: int
+    size_bytes: int
+    #: Created with the first generation; 0 while the replica is fresh.
+    volume_id: int = 0
+    #: Current generation first; empty while fresh.
+    lineage: Lineage = ()
+    is_primary: bool = False
+    #: Writes that were applied but not synced may have been lost in a power failure. Set at open if
+    #: the last close was not clean and the boot id has changed or is unknown.
+    cache_lost: bool = False
+    #: The process ended without a clean stop since the replicas were last known to be identical. A
+    #: sync may have failed in that process without the failure being stored.
+    crashed: bool = False
+    #: The replica is the target of an unfinished resync, or its disk failed.
+    inconsistent: bool = False
+    #: With `inconsistent`: no block can be trusted (a disk error, or an ordered full comparison).
+    everything_suspect: bool = False
+    #: With `inconsistent`: the id of the generation being resynced from; 0 after a disk error.
+    source_generation: int = 0
+    outdated: bool = False
+    #: `repld` created the backing file, and it has never been written.
+    known_zeroes: bool = False
+    #: This node gave its peer a promotion grant when it stopped. Cleared at the next contact.
+    released: bool = False
+    #: This node holds a promotion grant from its peer. The grant is void after the next contact
+    #: with a replica that holds data, and with the next generation.
+    holds_release: bool = False
+    #: Ids of the peer's generations that were discarded when this node was kept in a split-brain.
+    discarded: tuple[int, ...] = ()
+    #: The last close was a clean one; false while the volume is open.
+    clean: bool = True
+    #: The kernel's boot id at the last open; empty when unknown.
+    boot_id: str = ""
+    peers: tuple[PeerRecord, ...] = ()
+
+    @property
+    def fresh(self) -> bool:
+        """Whether this replica has no generation yet."""
+        return not self.lineage
+
+    @property
+    def generation(self) -> Generation:
+        """The current generation of a volume that is not fresh."""
+        return self.lineage[0]
+
+    @property
+    def alone(self) -> bool:
+        """Whether the in-sync set is this node only."""
+        return bool(self.lineage) and self.lineage[0].members == (self.node_id,)
+
+    @property
+    def lacking(self) -> int:
+        """The number of newest generations from which this replica may lack acknowledged writes.
+
+        Losing unsynced writes affects at most the current generation. Every member had all older
+        writes on stable storage before it stored that generation. The sync-first rule, the join
+        rule, a demotion's flush and the crash-recovery resync ensure this.
+
+        An unfinished resync adds nothing to the count. The missing writes belong to the source's
+        generations, which are not in this lineage.
+        """
+        if self.everything_suspect:
+            return len(self.lineage)
+        if not self.cache_lost or self.fresh or self.alone:
+            return 0
+        # Only the primary's record has the `answered` mark. A secondary must assume that any
+        # generation with a primary acknowledged writes.
+        primary = self.generation.primary
+        return int(self.generation.answered if primary == self.node_id else primary != 0)
+
+    def peer(self, name: str) -> PeerRecord:
+        """Return the record of a configured peer. Passing an unknown name is a bug."""
+        return next(record for record in self.peers if record.name == name)
+
+
+def block_shift_for(size_bytes: int) -> int:
+    """Return log2 of the dirty bitmap's block size, chosen to keep the bitmap within 32 MiB."""
+    shift = BLOCK_SHIFT_MIN
+    while (size_bytes >> shift) > DIRTY_MAP_BYTES_MAX * 8:
+        shift += 1
+    return shift
+
+
+def extent_shift_for(size_bytes: int) -> int:
+    """Return log2 of the write-intent extent size."""
+    return 22 if size_bytes > LARGE_VOLUME_BYTES else 20
+
+
+@dataclass(slots=True)
+class Maps:
+    """The in-memory bitmaps of one volume, which are authoritative between commits."""
+
+    intents: BlockMap
+    #: The resync bitmap: blocks of this replica that an unfinished resync may still have to copy.
+    remaining: BlockMap
+    #: The dirty bitmaps, by peer name: blocks that the peer may lack.
+    dirty: dict[str, BlockMap] = field(default_factory=dict)
+
+    @classmethod
+    def empty(cls, size_bytes: int, peers: tuple[str, ...]) -> Maps:
+        """Return empty bitmaps with the right granularity for a volume of this size."""
+        block_shift = block_shift_for(size_bytes)
+
+        def blank() -> BlockMap:
+            return BlockMap(size_bytes, block_shift, DIRTY_PAGE_BYTES)
+
+        return cls(
+            intents=BlockMap(size_bytes, extent_shift_for(size_bytes), INTENT_PAGE_BYTES),
+            remaining=blank(),
+            dirty={name: blank() for name in peers},
+        )

@@ -1,0 +1,127 @@
+"""The resync throttle: an operator's pause and rate limit.
+
+Either node can throttle a resync. The target's settings reach the source in STATUS frames, and the
+stricter setting applies. The throttle covers bitmap resyncs and full comparisons. It never covers a
+crash-recovery resync, which is short and which client writes wait for. Replication of client writes
+is not throttled either.
+
+The settings outlive a connection. `repl.node` passes them on to the next worker process.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from repl.core.model.verdict import granted, operator
+from repl.core.wire import Fields, PeerError
+
+if TYPE_CHECKING:
+    from repl.core.volume import Volume
+
+#: A rate-limited resync may save up at most this many seconds of unused budget.
+BURST_S = 0.25
+#: The largest rate limit accepted. A larger one in a peer's STATUS is a protocol error.
+RATE_BYTES_PER_S_MAX = 1 << 60
+
+
+@dataclass(frozen=True, slots=True)
+class Wish:
+    """One node's throttle settings. A rate of 0 means no limit, and `by` names the operator."""
+
+    paused: bool = False
+    rate_bytes_per_s: int = 0
+    by: str = ""
+    #: Wall-clock time at which the resync was paused, for display.
+    since_s: int = 0
+
+
+class Pacing:
+    """This node's throttle settings for a volume, and the byte budget of its outgoing resyncs."""
+
+    def __init__(self, wish: Wish, now_s: float) -> None:
+        self.own = wish
+        self._budget_bytes = 0.0
+        self._filled_s = now_s
+
+    def limit(self, theirs: Wish) -> int:
+        """Return the stricter of both nodes' limits in bytes per second, or 0 for no limit."""
+        return min(
+            (w.rate_bytes_per_s for w in (self.own, theirs) if w.rate_bytes_per_s), default=0
+        )
+
+    def may_read(self, theirs: Wish, now_s: float) -> bool:
+        """Refill the budget, and return whether the next resync chunk may be read now."""
+        if self.own.paused or theirs.paused:
+            return False
+        limit = self.limit(theirs)
+        if not limit:
+            # Bytes read without a limit must not count against a limit that is set later.
+            self._budget_bytes, self._filled_s = 0.0, now_s
+            return True
+        passed_s, self._filled_s = now_s - self._filled_s, now_s
+        most = limit * BURST_S
+        self._budget_bytes = min(most, self._budget_bytes + limit * passed_s)
+        # A chunk may exceed the burst size. The budget then goes negative and delays the next one.
+        return self._budget_bytes > 0
+
+    def spent(self, count_bytes: int) -> None:
+        """Charge a chunk to the budget. A negative count refunds a chunk that was a hole."""
+        self._budget_bytes -= count_bytes
+
+
+def wish_to_json(wish: Wish) -> dict[str, Any]:
+    """Return the throttle settings as the fields of a STATUS frame."""
+    return {
+        "paused": wish.paused,
+        "rate_bytes_per_s": wish.rate_bytes_per_s,
+        "paused_by": wish.by,
+        "paused_since_s": wish.since_s,
+    }
+
+
+def wish_from(fields: Fields) -> Wish:
+    """Parse the peer's throttle settings from STATUS. An older version sends none.
+
+    Raises `PeerError` if the rate exceeds `RATE_BYTES_PER_S_MAX`.
+    """
+    if not fields.has("paused"):
+        return Wish()
+    rate = fields.number("rate_bytes_per_s")
+    if rate > RATE_BYTES_PER_S_MAX:
+        raise PeerError("STATUS: the rate limit is beyond all rates")
+    return Wish(
+        fields.flag("paused"), rate, fields.text("paused_by", 200), fields.number("paused_since_s")
+    )
+
+
+def order(volume: Volume, number: int, wish: Wish) -> None:
+    """Apply an operator's new throttle settings and send them to the connected peers."""
+    before, volume.pacing.own = volume.pacing.own, wish
+    name, who = volume.name, operator(wish.by)
+    if wish.paused != before.paused:
+        code = "RESYNC_PAUSED" if wish.paused else "RESYNC_RESUMED"
+        text = f"{who} {'paused' if wish.paused else 'resumed'} the copies of {name}"
+        volume.tell(code, text, by=wish.by)
+    elif wish.rate_bytes_per_s != before.rate_bytes_per_s:
+        limit = f"{wish.rate_bytes_per_s} bytes/s" if wish.rate_bytes_per_s else "no limit"
+        text = f"{who} set the rate limit of the copies of {name}: {limit}"
+        volume.tell("RESYNC_LIMITED", text, by=wish.by, rate_bytes_per_s=wish.rate_bytes_per_s)
+    else:
+        text = "nothing changes: that was ordered before"
+    volume.outbox.changed = True
+    volume.send_status()
+    volume.answer(number, granted(text + _stricter(volume)))
+
+
+def _stricter(volume: Volume) -> str:
+    """Describe the peers' settings that are stricter than ours, for the command's result."""
+    own, said = volume.pacing.own, ""
+    for session in volume.sessions.values():
+        theirs = session.their_wish
+        if theirs.paused and not own.paused:
+            said += f"; {session.name} still pauses them"
+        limit = volume.pacing.limit(theirs)
+        if limit != own.rate_bytes_per_s:
+            said += f"; {session.name} limits them to {limit} bytes/s"
+    return said

@@ -1,0 +1,1 @@
+"""A write from its acceptance to its reply, and the stream that a secondary applies."""

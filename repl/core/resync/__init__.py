@@ -1,0 +1,1 @@
+"""Bringing a replica up to date from its peer."""

@@ -1,0 +1,476 @@
+"""The source side of a resync: by dirty bitmap, full, or for crash recovery ("settle").
+
+Blocks known to differ are copied. Blocks that may differ are first compared by digest, as long as
+enough of them turn out equal. Holes are sent as holes. The work proceeds in ascending runs within a
+window of bytes, while client writes continue to be mirrored.
+
+Three rules keep this safe:
+
+- A chunk is read only where no write is in flight. It is discarded if an overlapping write starts
+  before the chunk is queued for sending.
+- A dirty bit is cleared only when the target's durable watermark has passed the frame with the
+  block's data or its matching digest.
+- The dirty bitmap is checked again before the end. No cursor is trusted.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from repl.core.cluster import identity
+from repl.core.handshake.decision import Action
+from repl.core.model.bitmap import BlockMap, runs_of
+from repl.core.model.outbox import MapName
+from repl.core.model.states import Phase
+from repl.core.replication.writes import END_NOT_TOLD, Reservation, send_zeroes
+from repl.core.state import events, invariants
+from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, Fields, PeerError, Type
+
+if TYPE_CHECKING:
+    from repl.core.state.peer import Session
+
+#: Bytes that may be read or sent and not yet acknowledged.
+WINDOW_BYTES = 4 << 20
+CHUNK_BYTES = PAYLOAD_BYTES_MAX
+#: Client writes queue behind resync data and compete with it for the CPU. While clients write, the
+#: window and the maximum chunk size are divided by these factors. The resync never stops entirely.
+BESIDE_WINDOW_PART = 4
+BESIDE_CHUNK_PART = 2
+#: Clients count as writing for this long after their last write.
+BESIDE_S = 0.1
+#: If more than this share of the recently compared blocks differs, comparing costs more than it
+#: saves. Chunks are then copied outright. One in `COMPARE_ONE_IN` is still compared, to detect when
+#: the share drops again.
+DIFFERING_SHARE_MAX = 0.5
+COMPARE_ONE_IN = 16
+#: Bytes between two commits that store the resync's progress.
+PERSIST_BYTES = 256 << 20
+
+
+@dataclass(slots=True)
+class _Chunk:
+    """A range of blocks that is being read.
+
+    `reach` is the end of the contiguous work that follows the chunk. A write into the chunk makes
+    it stale. A write between the chunk's end and `reach` only shortens `reach`, so that a hole
+    found in the chunk is not extended over that write.
+    """
+
+    offset: int
+    length: int
+    reach: int
+    compare: bool
+    stale: bool = False
+    #: Keeps writes out during the read. Used for a block that was overwritten at every attempt.
+    reservation: Reservation | None = None
+
+
+class Source:
+    """One resync to one peer, on one connection."""
+
+    def __init__(self, session: Session, action: Action) -> None:
+        self._session = session
+        self._volume = session.volume
+        self.action = action
+        blank = self._volume.maps.remaining
+        self._copy = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._compare = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._dirty = self._volume.maps.dirty[session.name]
+        self._chunks: dict[int, _Chunk] = {}
+        #: Reservations that were requested and not yet released, whether granted or not.
+        self._reserved: list[Reservation] = []
+        #: DIGEST frames that await a reply: sequence number → (offset, length).
+        self._asked: dict[int, tuple[int, int]] = {}
+        #: Ranges as (seq, offset, length) that are in sync once the target is durable up to seq.
+        self._equal: deque[tuple[int, int, int]] = deque()
+        self._cleared_durable = 0
+        #: Blocks whose intents were cleared early (`keep_marked`). They must stay in the dirty
+        #: bitmap until the target is durable up to `_kept_seq`.
+        self._kept = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._kept_seq = 0
+        #: Unacknowledged frames: (sequence number, bytes of the window that the frame takes).
+        self._window: deque[tuple[int, int]] = deque()
+        self._window_bytes = 0
+        #: The current chunk size. It shrinks, down to one block, while writes make chunks stale.
+        self._chunk_bytes = CHUNK_BYTES
+        #: When a client wrote last.
+        self._written_s = -BESIDE_S
+        #: Moving average of the share of differing blocks per chunk. The newest has weight 1/4.
+        self._differing_share = 0.0
+        self._not_compared = 0
+        self._persist_bytes = 0
+        self._answered = False
+        self._working = False
+        self._finishing = False
+        self._here_durable = False
+        #: The sequence number up to which the target must be durable before the resync can end.
+        self._target_durable = 0
+        self.total_bytes = 0
+
+    # Start.
+
+    def start(self) -> None:
+        """Send START. For a resync by dirty bitmap, first send the bitmap's pages."""
+        session, volume = self._session, self._volume
+        their_hello = session.their_hello
+        assert their_hello is not None
+        half_copied = self.action is not Action.SETTLE_SOURCE
+        if session.is_member and (their_hello.cache_lost or half_copied):
+            volume.writes.sync_first[session.name] = END_NOT_TOLD
+        if self.action is Action.RESYNC_SOURCE:
+            invariants.map_covers(volume.facts, session.name, their_hello)
+            for page_no in self._dirty.set_pages():
+                session.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
+        facts = volume.facts
+        session.send_control(
+            Type.START,
+            {
+                "settle": self.action is Action.SETTLE_SOURCE,
+                "whole": self.action is Action.FULL_SOURCE,
+                "generation": facts.generation.id if facts.lineage else 0,
+            },
+        )
+
+    def map_page(self, page_no: int, bits: bytes) -> None:
+        """Load a page of the target's resync bitmap. Its blocks will be compared by digest."""
+        if self._answered or page_no >= self._compare.page_count:
+            raise PeerError("MAP: no map is expected now")
+        if len(bits) != self._compare.page_bytes:
+            raise PeerError("MAP: the page does not fit the volume")
+        self._compare.load_page(page_no, bits)
+
+    def ready(self, fields: Fields) -> None:
+        """Handle READY: the target has stored its state. Begin once our record is stored too."""
+        session, volume = self._session, self._volume
+        if session.phase is not Phase.SOURCE_STARTING or self._answered:
+            raise PeerError("READY: not expected now")
+        if fields.flag("whole") != (self.action is Action.FULL_SOURCE):
+            raise PeerError("READY: it does not answer what was started")
+        self._answered = True
+        identity.trust_newest_only(session)
+        volume.commits.when_stored(volume.facts, session.on_this_connection(self._begin))
+
+    def _begin(self) -> None:
+        session, volume = self._session, self._volume
+        their_hello = session.their_hello
+        assert their_hello is not None
+        volume.intents.mark_suspects_in(self._compare)
+        if self.action is Action.FULL_SOURCE:
+            everything = self._copy if their_hello.known_zeroes else self._compare
+            everything.mark_all()
+        elif self.action is Action.SETTLE_SOURCE:
+            self._compare.merge(self._dirty)
+        else:
+            self._copy.merge(self._dirty)
+            for first, last in self._compare.runs():
+                self._copy.clear_blocks(first, last)
+        self._dirty.merge(self._compare)
+        self._dirty.merge(self._copy)
+        self.total_bytes = self._dirty.set_bytes
+        self._working = True
+        session.progress.begin(volume.now)
+        session.move(Phase.SOURCE)
+        volume.send_status()
+        if self.total_bytes:
+            events.copy_started(session, self.total_bytes, source=True)
+        self.advance()
+        volume.roles.try_resume(session)
+
+    # Work.
+
+    def advance(self) -> None:
+        """Request as many reads as fit in the window, or start finishing if no work is left."""
+        if not self._working or self._finishing:
+            return
+        window_bytes = WINDOW_BYTES
+        if self.target_is_incomplete and self._volume.now - self._written_s < BESIDE_S:
+            window_bytes //= BESIDE_WINDOW_PART
+            longest = max(CHUNK_BYTES // BESIDE_CHUNK_PART, 1 << self._copy.block_shift)
+            self._chunk_bytes = min(self._chunk_bytes, longest)
+        while self._window_bytes < window_bytes and self._may_read():
+            chunk = self._next_chunk(self._copy, False)
+            if chunk is None:
+                chunk = self._next_chunk(self._compare, self._comparing_pays())
+            if chunk is None:
+                break
+            self._read(chunk)
+        if not (
+            self._copy.count or self._compare.count or self._chunks or self._asked or self._reserved
+        ):
+            self._finish()
+
+    @property
+    def target_is_incomplete(self) -> bool:
+        """Whether the target marked itself inconsistent, durably, before any data was sent.
+
+        Only such a resync obeys an operator's pause or rate limit. A crash-recovery resync does
+        not, because client writes wait for it.
+        """
+        working = self._session.phase is Phase.SOURCE
+        return working and self.action in (Action.RESYNC_SOURCE, Action.FULL_SOURCE)
+
+    def _may_read(self) -> bool:
+        if not self.target_is_incomplete:
+            return True
+        return self._volume.pacing.may_read(self._session.their_wish, self._volume.now)
+
+    def _comparing_pays(self) -> bool:
+        if self._differing_share <= DIFFERING_SHARE_MAX:
+            return True
+        self._not_compared = (self._not_compared + 1) % COMPARE_ONE_IN
+        return not self._not_compared
+
+    def _read(self, chunk: _Chunk) -> None:
+        number = self._volume.next_chunk()
+        self._chunks[number] = chunk
+        self._window_bytes += chunk.length
+        if self.target_is_incomplete:
+            self._volume.pacing.spent(chunk.length)
+        self._volume.outbox.copies.append(
+            (number, chunk.offset, chunk.length, chunk.compare, self._session.name)
+        )
+
+    def _next_chunk(self, todo: BlockMap, compare: bool) -> _Chunk | None:
+        shift = todo.block_shift
+        position = 0
+        while (run := todo.next_run(position)) is not None:
+            first, last = run
+            start = first << shift
+            reach = min(last << shift, todo.size_bytes)
+            end = min(start + self._chunk_bytes, reach)
+            if self._volume.writes.applying(start, end):
+                # A client write is in flight here. Skip the range; a later call picks it up.
+                position = (end + (1 << shift) - 1) >> shift
+                continue
+            todo.clear(start, end - start)
+            reach = self._volume.writes.applying_from(end, reach)
+            return _Chunk(start, end - start, reach, compare)
+        return None
+
+    def write_launched(self, offset: int, length: int) -> None:
+        """Invalidate the chunks being read that a newly launched client write overlaps."""
+        self._written_s = self._volume.now
+        end = offset + length
+        for chunk in self._chunks.values():
+            if chunk.offset < end and offset < chunk.offset + chunk.length:
+                chunk.stale = True
+            elif chunk.offset < end and offset < chunk.reach:
+                chunk.reach = chunk.offset + chunk.length
+
+    def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
+        """Send a chunk that the data path has read, or retry it if it is stale.
+
+        If `hole_end` is not 0, the chunk lies in a hole that ends there. Otherwise the data path
+        holds the data ready, or passes its `digests` for a comparison.
+        """
+        chunk = self._chunks.pop(number, None)
+        if chunk is None:
+            return  # requested on an earlier connection
+        if chunk.reservation is not None:
+            self._reserved.remove(chunk.reservation)
+        if chunk.stale:
+            self._window_bytes -= chunk.length
+            self._again(chunk)
+        elif hole_end:
+            self._send_hole(chunk, min(hole_end, chunk.reach))
+        elif chunk.compare:
+            assert digests is not None
+            seq = self._session.send_numbered(Type.DIGEST, chunk.offset, chunk.length, 0, digests)
+            self._sent(seq, chunk.length, len(digests))
+            self._asked[seq] = (chunk.offset, chunk.length)
+        else:
+            seq = self._session.send_numbered(
+                Type.RESYNC_WRITE, chunk.offset, chunk.length, 0, number
+            )
+            self._sent(seq, chunk.length, chunk.length)
+            self._equal.append((seq, chunk.offset, chunk.length))
+        if chunk.reservation is not None:
+            self._volume.writes.release(chunk.reservation)
+        elif not chunk.stale:
+            self._chunk_bytes = min(CHUNK_BYTES, self._chunk_bytes * 2)
+        self.advance()
+
+    def _again(self, chunk: _Chunk) -> None:
+        """Retry a stale chunk at a smaller size. For a single block, reserve its range first."""
+        block_bytes = 1 << self._copy.block_shift
+        todo = self._compare if chunk.compare else self._copy
+        # A write that waits for this peer holds its range until the resync ends. A reservation
+        # queued behind it would deadlock, so make none while such writes exist.
+        if chunk.length > block_bytes or self._session.orphans:
+            self._chunk_bytes = max(block_bytes, chunk.length // 4 // block_bytes * block_bytes)
+            todo.mark(chunk.offset, chunk.length)
+            return
+        retry = _Chunk(chunk.offset, chunk.length, chunk.offset + chunk.length, chunk.compare)
+        retry.reservation = Reservation(chunk.offset, chunk.length, lambda: self._read(retry))
+        self._reserved.append(retry.reservation)
+        self._volume.writes.reserve(retry.reservation)
+
+    def ended(self) -> None:
+        """Release all reservations, because the connection has ended."""
+        reserved, self._reserved = self._reserved, []
+        for reservation in reserved:
+            self._volume.writes.release(reservation)
+
+    def _send_hole(self, chunk: _Chunk, end: int) -> None:
+        length = max(chunk.length, end - chunk.offset)
+        for other in self._chunks.values():
+            if other.offset < chunk.offset + length and chunk.offset < other.reach:
+                # The other chunk was requested before this hole was known, and would send part of
+                # it again. Reads complete in any order.
+                other.reach = max(other.offset + other.length, min(other.reach, chunk.offset))
+        for todo in (self._copy, self._compare):
+            todo.clear(chunk.offset, length)
+        if self.target_is_incomplete:
+            # Refund the chunk. The rate limit protects the disks and the link, and a hole loads
+            # neither.
+            self._volume.pacing.spent(-chunk.length)
+        hello = self._session.their_hello
+        assert hello is not None
+        if self.action is Action.FULL_SOURCE and hello.known_zeroes:
+            # The target's backing is new and reads as zeroes there already.
+            self._window_bytes -= chunk.length
+            self._done(chunk.offset, length)
+            self._dirty.merge(self._kept)
+            return
+        seq = send_zeroes(self._session, Type.RESYNC_ZERO, chunk.offset, length, FLAG_PUNCH)
+        self._sent(seq, chunk.length, 0)
+        self._equal.append((seq, chunk.offset, length))
+
+    def _sent(self, seq: int, window_bytes: int, payload_bytes: int) -> None:
+        self._window.append((seq, window_bytes))
+        self._session.resync_sent_bytes += payload_bytes
+        self._persist_bytes += window_bytes
+
+    def different(self, seq: int, bits: bytes) -> None:
+        """Handle DIFFERENT, the reply to a digest: bit n is set if the chunk's block n differs."""
+        asked = self._asked.pop(seq, None)
+        if asked is None:
+            raise PeerError("DIFFERENT: it answers no digest")
+        offset, length = asked
+        shift = self._copy.block_shift
+        blocks = (length + (1 << shift) - 1) >> shift
+        if len(bits) != (blocks + 7) >> 3:
+            raise PeerError("DIFFERENT: it does not fit the chunk")
+        end, differing = offset + length, 0
+        for differs, first, last in runs_of(bits, blocks):
+            start = offset + (first << shift)
+            size = min(end, offset + (last << shift)) - start
+            if differs:
+                self._copy.mark(start, size)
+                differing += last - first
+            else:
+                self._equal.append((seq, start, size))
+        self._differing_share += (differing / blocks - self._differing_share) / 4
+        self.advance()
+
+    def acked(self, applied: int, durable: int) -> None:
+        """Handle the target's new watermarks: free window space and clear durable dirty bits."""
+        window = self._window
+        while window and window[0][0] <= applied:
+            self._window_bytes -= window.popleft()[1]
+            self._session.progress.moved(self._volume.now)
+        if self._kept.count and durable >= self._kept_seq:
+            self._kept.clear_all()
+        # Replies to digests interleave with copied chunks, so `_equal` is not sorted. Scan it all.
+        if self._equal and durable > self._cleared_durable:
+            self._cleared_durable = durable
+            left: deque[tuple[int, int, int]] = deque()
+            for seq, offset, length in self._equal:
+                if seq <= durable:
+                    self._done(offset, length)
+                else:
+                    left.append((seq, offset, length))
+            self._equal = left
+            self._dirty.merge(self._kept)
+        if self._persist_bytes >= PERSIST_BYTES:
+            self._persist_bytes = 0
+            self._volume.commits.request(with_maps=True)
+        self.advance()
+
+    def keep_marked(self) -> None:
+        """Mark as dirty the mirrored writes that are not yet durable on the target.
+
+        Call this before clearing intents without waiting for the target's sync, since the target
+        could still lose those writes. The blocks are compared before the resync ends.
+        """
+        for _seq, offset, length in self._session.recent:
+            self._kept.mark(offset, length)
+        self._kept_seq = self._session.sent_seq
+        self._dirty.merge(self._kept)
+
+    def _done(self, offset: int, length: int) -> None:
+        before_bytes = self._dirty.set_bytes
+        self._dirty.clear(offset, length)
+        self._session.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
+
+    # Wait states that `why_stalled` cannot see from the session.
+
+    @property
+    def reading(self) -> bool:
+        """Whether a chunk is being read from this node's disk."""
+        return bool(self._chunks)
+
+    @property
+    def waits_for_writes(self) -> bool:
+        """Whether a block is reserved for reading, which waits for overlapping writes to finish."""
+        return bool(self._reserved)
+
+    @property
+    def waits_for_own_sync(self) -> bool:
+        """Whether everything has been sent and the final local sync is still outstanding."""
+        return self._finishing and not self._here_durable
+
+    # End.
+
+    def _finish(self) -> None:
+        """Request a sync on both nodes, now that no work is left. `try_end` does the rest."""
+        self._finishing = True
+        session = self._session
+        self._target_durable = session.sent_seq
+        self._here_durable = False
+        if session.durable_seq < session.sent_seq:
+            session.ask_sync()
+        self._volume.syncs.request(self._synced_here)
+
+    def _synced_here(self) -> None:
+        self._here_durable = True
+
+    def try_end(self) -> None:
+        """End the resync if both nodes have synced and no dirty bit is left. Called every turn."""
+        session = self._session
+        if not self._finishing or not self._here_durable or session.phase is not Phase.SOURCE:
+            return
+        if session.durable_seq < self._target_durable:
+            return
+        if self._dirty.count:
+            # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
+            self._finishing = False
+            self._compare.merge(self._dirty)
+            self.advance()
+            return
+        if self.action is Action.SETTLE_SOURCE:
+            self._end_settle()
+        elif session.probation.over(self._volume.now) or session.is_member:
+            self._volume.changes.join(session)
+
+    def _end_settle(self) -> None:
+        session, volume = self._session, self._volume
+        volume.change_facts(cache_lost=False, crashed=False, outdated=False)
+        volume.intents.clear_suspects()
+        volume.commits.empty(MapName.DIRTY, session.name)
+        volume.commits.empty(MapName.REMAINING)
+        volume.set_base(session.name, volume.facts.generation.id)
+        session.move(Phase.JOINING)
+        volume.commits.request(self._settle_stored)
+
+    def _settle_stored(self) -> None:
+        session, sync_first = self._session, self._volume.writes.sync_first
+        if session.source is self and session.phase is Phase.JOINING:
+            session.send(Type.SETTLED)
+            if session.name in sync_first:
+                # The peer has not stored the end yet, but will before it applies any later frame.
+                sync_first[session.name] = session.sent_seq
+            session.established()
+            session.clear_intents_there(self._target_durable)

@@ -1,0 +1,1 @@
+"""The running state of a volume: its peers, commits, syncs and invariants."""

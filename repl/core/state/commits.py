@@ -1,0 +1,175 @@
+"""Group commit of metadata, and group sync of the backing store.
+
+Changes to the volume record and the bitmaps take effect in memory at once. A caller that needs them
+durable registers a callback here. At most one commit and one sync run at a time, and all requests
+made meanwhile share the next one. A callback runs only after a commit or sync that began *after*
+its request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.record import Facts, Maps
+from repl.core.state.invariants import record_may_follow
+from repl.core.state.unsynced import Unsynced
+
+Then = Callable[[], None]
+
+
+class Commits:
+    """The queue that batches requests for durable metadata into numbered commits."""
+
+    def __init__(
+        self, stored: Facts, maps: Maps, tell: Callable[[Facts, Facts], None] = lambda *_: None
+    ) -> None:
+        #: The volume record as of the last durable commit. Only this may be shown to peers (the
+        #: sync-first rule).
+        self.stored = stored
+        #: The id of the stored current generation, which every frame carries; 0 while fresh.
+        self.generation_id = _generation_id(stored)
+        #: Called with the old and the new record after a commit, before the waiting callbacks.
+        self._tell = tell
+        self._maps = maps
+        self._number = 0
+        self._in_flight: Commit | None = None
+        self._carried: list[Then] = []
+        self._waiting: list[Then] = []
+        self._wanted = False
+        self._with_maps = False
+        self._emptied: list[tuple[MapName, str]] = []
+
+    @property
+    def idle(self) -> bool:
+        """Whether no commit is running or requested."""
+        return self._in_flight is None and not self._wanted
+
+    def request(self, then: Then | None = None, *, with_maps: bool = False) -> None:
+        """Request a commit of the state in memory, and call `then` when it is durable.
+
+        The dirty bitmaps and the resync bitmap are included if `with_maps` is set.
+        """
+        self._wanted = True
+        self._with_maps |= with_maps
+        if then is not None:
+            self._waiting.append(then)
+
+    def when_stored(self, facts: Facts, then: Then) -> None:
+        """Call `then` once `facts` is durable: at once if it is, and no commit is requested."""
+        if facts is self.stored and not self._wanted:
+            then()
+        else:
+            self.request(then)
+
+    def empty(self, name: MapName, peer: str = "") -> None:
+        """Clear a whole bitmap: in memory now, and on disk with the next commit.
+
+        On disk this takes a single superblock write (see FORMAT.md).
+        """
+        bitmap = self._bitmap(name, peer)
+        bitmap.clear_all()
+        if (name, peer) not in self._emptied:
+            self._emptied.append((name, peer))
+        self._wanted = True
+
+    def take(self, facts: Facts) -> Commit | None:
+        """Build the next commit if one is requested and none is running."""
+        if not self._wanted or self._in_flight is not None:
+            return None
+        self._number += 1
+        commit = Commit(self._number)
+        if facts is not self.stored or self._emptied:
+            record_may_follow(self.stored, facts)
+            commit.facts = facts
+        commit.emptied = self._emptied
+        if self._with_maps or self._emptied:
+            self._take_pages(commit, MapName.REMAINING, "")
+            for peer in self._maps.dirty:
+                self._take_pages(commit, MapName.DIRTY, peer)
+        self._take_pages(commit, MapName.INTENTS, "")
+        self._in_flight = commit
+        self._carried, self._waiting = self._waiting, []
+        self._emptied = []
+        self._wanted = self._with_maps = False
+        return commit
+
+    def done(self, number: int) -> None:
+        """Record that commit `number` is durable, and run the callbacks that waited for it."""
+        commit = self._in_flight
+        assert commit is not None and commit.number == number, "commits end in their order"
+        self._in_flight = None
+        if commit.facts is not None:
+            before, self.stored = self.stored, commit.facts
+            self.generation_id = _generation_id(self.stored)
+            self._tell(before, self.stored)
+        carried, self._carried = self._carried, []
+        for then in carried:
+            then()
+
+    def _take_pages(self, commit: Commit, name: MapName, peer: str) -> None:
+        bitmap = self._bitmap(name, peer)
+        changed = bitmap.take_changed()
+        if (name, peer) in commit.emptied:
+            occupied = set(bitmap.set_pages())
+            changed = [page_no for page_no in changed if page_no in occupied]
+        commit.pages += [MapPage(name, peer, page_no, bitmap.page(page_no)) for page_no in changed]
+
+    def _bitmap(self, name: MapName, peer: str) -> BlockMap:
+        if name is MapName.INTENTS:
+            return self._maps.intents
+        return self._maps.remaining if name is MapName.REMAINING else self._maps.dirty[peer]
+
+
+def _generation_id(facts: Facts) -> int:
+    return facts.generation.id if facts.lineage else 0
+
+
+class Syncs:
+    """The queue that batches requests for a durable backing store into numbered syncs."""
+
+    def __init__(self) -> None:
+        self._number = 0
+        self._running = False
+        #: The number of syncs that have succeeded.
+        self.ended = 0
+        self._carried: list[Then] = []
+        self._waiting: list[Then] = []
+        #: The data written since the last sync began.
+        self.unsynced = Unsynced()
+
+    def request(self, then: Then) -> None:
+        """Call `then` when everything written to the backing before now is durable."""
+        self._waiting.append(then)
+
+    def request_for_nobody(self) -> None:
+        """Request a background sync, without a callback, to limit the amount of unsynced data."""
+        if not self._waiting:
+            self._waiting.append(_nobody_waits)
+
+    def take(self) -> int:
+        """Return the number of a sync to start now, or 0."""
+        if self._running or not self._waiting:
+            return 0
+        self._running = True
+        self._number += 1
+        self._carried, self._waiting = self._waiting, []
+        self.unsynced.clear()
+        return self._number
+
+    def done(self, number: int) -> None:
+        """Record that sync `number` succeeded, and run the callbacks that waited for it.
+
+        A failed sync must not be reported here. It marks the replica as failed instead.
+        """
+        assert self._running and number == self._number, "syncs end in their order"
+        self._running = False
+        self.ended += 1
+        carried, self._carried = self._carried, []
+        for then in carried:
+            then()
+
+
+def _nobody_waits() -> None:
+    """Do nothing after a background sync. A lambda here would be allocated on every turn."""

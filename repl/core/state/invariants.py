@@ -1,0 +1,45 @@
+"""Assertions of the replication rules that can be checked outside the code that keeps them.
+
+Each runs just before the disk, a client or a peer comes to depend on the rule. They stay enabled in
+production: a violation ends the worker before it does harm, and the next worker starts from the
+stored state. They have no side effects.
+
+The sync-first, peer-loss, join and promotion-set rules depend on a procedure's own state, so
+`Changes` asserts those. All rules are defined in `docs/internals/replication.md`.
+"""
+
+from __future__ import annotations
+
+from repl.core.handshake.hello import Hello
+from repl.core.model.lineage import within
+from repl.core.model.outbox import Outbox
+from repl.core.model.record import Facts
+
+
+def record_may_follow(stored: Facts, next_record: Facts) -> None:
+    """Assert that the next record keeps the stored generation's members and primary."""
+    if not stored.lineage:
+        return
+    old = stored.generation
+    for entry in next_record.lineage:
+        if entry.id == old.id:
+            same = entry.members == old.members and entry.primary == old.primary
+            assert same, f"G1: generation {old.id:x} changed its set or its primary"
+
+
+def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
+    """Assert that the peer's dirty bitmap covers all that it lacks (the bitmap-base rule)."""
+    shown, known = theirs.lineage[0].id, facts.peer(peer)
+    covered = known.node_id == theirs.node_id and within(
+        facts.lineage, shown, known.base_from, known.base_to
+    )
+    assert covered or shown == facts.generation.id, f"G7: {peer}'s map does not reach back so far"
+
+
+def replies_may_leave(box: Outbox, stored: Facts) -> None:
+    """Assert that clients get replies only if the stored record shows a consistent primary."""
+    if not box.replies:
+        return
+    serves = stored.is_primary and stored.lineage[0].primary == stored.node_id
+    assert serves, "the ordering law: an answer before the role is stored"
+    assert not stored.inconsistent, "the ordering law: an answer from half a copy"

@@ -1,0 +1,237 @@
+"""The NBD listener: grants, holds or refuses each client, then passes its socket to the worker.
+
+`nbdserver` runs the negotiation. This module decides the replies to GO, INFO, EXPORT_NAME and LIST.
+It must never grant an export unless the worker reports that it is serving.
+
+It must also never turn a restart into an error for the client. A client is refused only for a cause
+that an operator must change, such as the volume being secondary. Otherwise it is held until the
+worker has decided, or is disconnected so that it reconnects.
+
+| The volume | GO |
+|---|---|
+| is served | granted |
+| waits to resume its role after a restart | held |
+| has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
+| is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import dataclasses
+import socket
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from nbdserver import terms
+from nbdserver.admission import Credentials, TlsMode, refusal
+from nbdserver.export import ExportInfo, Refusal
+from nbdserver.handshake import Agreed
+from nbdserver.limits import Limits
+from nbdserver.protocol import Option, Reply
+from nbdserver.server import Server
+from nbdserver.tls import TlsServerFiles
+from repl.node.block_status import contexts_of
+from repl.node.logs import logger
+from repl.node.supervisor.volume_status import VolumeObject
+from repl.node.supervisor.waiting_clients import Refusals
+from repl.node.supervisor.worker_process import WorkerProcess
+
+#: How long a client is held for a restarting or hung worker before it is disconnected.
+WORKER_WAIT_S: Final = 10.0
+#: A held client is re-evaluated this often, even without a status update from the worker.
+HOLD_LOOK_S: Final = 5.0
+#: The most bytes that a client may send before negotiation ends. They are passed to the worker as
+#: base64 and must fit in one channel message.
+LEFTOVER_BYTES_MAX: Final = 64 << 10
+
+
+class NbdFront:
+    """The NBD listener. It negotiates with clients on each socket passed to `serve`."""
+
+    def __init__(
+        self,
+        node_name: str,
+        workers: Mapping[str, WorkerProcess],
+        *,
+        hold_secondary: bool,
+        limits: Limits | None = None,
+        tls: TlsMode = TlsMode.OFF,
+        tls_files: TlsServerFiles | None = None,
+        clients: Mapping[str, Sequence[str]] | None = None,
+        proxy_lost: Callable[[str], None] | None = None,
+    ) -> None:
+        """Set up the listener without accepting clients yet.
+
+        `clients` maps a volume to the certificate names that may use it; no names means any client.
+        `proxy_lost` is called with a message when a TLS proxy process ends unexpectedly.
+        """
+        self._clients = clients or {}
+        self._node_name = node_name
+        self._workers = workers
+        self._hold_secondary = hold_secondary
+        self._limits = limits or Limits()
+        waiting_bytes = min(self._limits.waiting_bytes, LEFTOVER_BYTES_MAX)
+        self._server = Server(
+            self,
+            self._agreed,
+            dataclasses.replace(self._limits, waiting_bytes=waiting_bytes),
+            tls,
+            tls_files,
+            proxy_lost,
+        )
+        self._log = logger("nbd")
+        #: Both are keyed by volume name.
+        self._held: Counter[str] = Counter()
+        self._refusals: defaultdict[str, Refusals] = defaultdict(Refusals)
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept clients on a listening socket until cancelled, then close it."""
+        try:
+            await self._server.adopt(listening)
+        finally:
+            if listening in self._server.sockets:
+                self._server.sockets.remove(listening)
+            listening.close()
+
+    async def close(self) -> None:
+        """Stop accepting and disconnect clients in negotiation. Workers keep their clients."""
+        await self._server.stop()
+
+    async def end_tls(self) -> None:
+        """Stop the TLS proxies. Call it after the workers have disconnected their clients."""
+        await self._server.end_tls()
+
+    def totals(self) -> dict[str, Any]:
+        """Return the negotiation counters, and current handshake, held-client and proxy counts."""
+        return dataclasses.asdict(self._server.counters) | {
+            "handshakes": self._server.handshakes,
+            "held": self._server.held,
+            "tls_proxies": len(self._server.tls_proxy_pids),
+        }
+
+    def held(self, volume: str) -> int:
+        """Return how many clients are held until the volume is served."""
+        return self._held[volume]
+
+    def is_retried(self, volume: VolumeObject) -> bool:
+        """Return whether a client keeps requesting the volume and would still be refused."""
+        refuses = not volume["serving"] or volume["clients"] >= self._limits.clients
+        return refuses and self._refusals[volume["name"]].is_retrying
+
+    # The `nbdserver.server.Lookup` interface.
+
+    async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
+        """Return the export or a refusal, holding the client until that is decided.
+
+        Raises TimeoutError if the worker does not respond for `WORKER_WAIT_S`.
+        """
+        worker = self._worker(name)
+        if worker is None:
+            return Refusal(
+                Reply.ERR_UNKNOWN, f"{self._node_name} has no volume {name or 'as its default'}"
+            )
+        refused = refusal(client, self._clients.get(worker.name, ()))
+        if refused is not None:
+            return refused
+        begins = option in (Option.GO, Option.EXPORT_NAME)
+        self._held[worker.name] += 1
+        try:
+            answer = await self._await_answer(worker, begins=begins)
+        finally:
+            self._held[worker.name] -= 1
+        if begins and isinstance(answer, Refusal):
+            self._refusals[worker.name].add()
+        elif begins:
+            self._refusals[worker.name].clear()
+        return answer
+
+    async def _await_answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal:
+        waits_left_s = WORKER_WAIT_S
+        while True:
+            if worker.answers:
+                waits_left_s = WORKER_WAIT_S
+                answer = self._answer(worker, begins=begins)
+                if answer is not None:
+                    return answer
+                await worker.changed(HOLD_LOOK_S)
+            else:
+                if waits_left_s <= 0:
+                    raise TimeoutError(f"the worker of {worker.name} is not up")
+                waits_left_s -= await worker.changed(waits_left_s)
+
+    async def list(self, client: Credentials) -> Sequence[tuple[str, str]]:
+        """Return the name and description of each volume that this client may use."""
+        return [
+            (name, self._description(worker.last_volume()))
+            for name, worker in self._workers.items()
+            if refusal(client, self._clients.get(name, ())) is None
+        ]
+
+    def _worker(self, name: str) -> WorkerProcess | None:
+        if not name and len(self._workers) == 1:
+            return next(iter(self._workers.values()))
+        return self._workers.get(name)
+
+    def _answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal | None:
+        """Return the reply that the worker's last status calls for, or None to hold the client."""
+        volume = worker.last_volume()
+        export = volume["export"]
+        if begins and export["serving"] and volume["clients"] >= self._limits.clients:
+            self._server.counters.turned_away("clients")
+            message = f"{volume['clients']} clients are attached to {worker.name}, the limit"
+            return Refusal(Reply.ERR_POLICY, message)
+        if export["serving"]:
+            return ExportInfo(
+                name=worker.name,
+                size_bytes=volume["size_bytes"],
+                read_only=bool(export.get("read_only", False)),
+                can_multi_conn=bool(export.get("can_multi_conn", False)),
+                description=self._description(volume),
+                can_fast_zero=True,
+                contexts=contexts_of(peer["name"] for peer in volume["peers"]),
+            )
+        if export.get("pending") or self._hold_secondary:
+            return None
+        return Refusal(Reply.ERR_POLICY, self._description(volume))
+
+    def _description(self, volume: VolumeObject) -> str:
+        """Describe in one line the volume's state on this node, and name its primary if known."""
+        name, export, problem = volume["name"], volume["export"], volume["problem"]
+        if problem is not None:
+            return f"{name} is not available on {self._node_name}: {problem['what']}"
+        if export["serving"]:
+            return f"{name} is primary on {self._node_name}"
+        if export.get("pending"):
+            return f"{name} is about to resume its role on {self._node_name}: {export['reason']}"
+        primary = export["primary"]
+        here = f"{name} is {volume['role']} on {self._node_name}"
+        if primary is None or primary == self._node_name:
+            reason = export["reason"]
+            return f"{here}; {'no node is known to be primary' if reason == here else reason}"
+        return f"{here}; its primary is {primary}"
+
+    # After negotiation.
+
+    def _agreed(
+        self, sock: socket.socket, agreed: Agreed, client: str, wire: socket.socket | None
+    ) -> None:
+        # From here on the worker counts and limits its clients.
+        self._server.client_gone()
+        message = {
+            "kind": "client",
+            "peer_name": client,
+            "leftover": base64.b64encode(agreed.leftover).decode(),
+            "agreed": terms.to_json(agreed.export, agreed.terms),
+        }
+        name = agreed.export.name
+        with sock, wire or contextlib.nullcontext():
+            sockets = [sock] if wire is None else [sock, wire]
+            if not self._workers[name].pass_socket(message, *sockets):
+                self._log.warning(
+                    "Disconnected a client: the worker takes none at the moment.",
+                    volume=name,
+                    client=client,
+                )

@@ -1,0 +1,225 @@
+"""The peer listener: reads each connection's preamble and passes the socket to the right worker.
+
+It owns an accepted connection until the 256-byte preamble (`repl.link.preamble`) is verified. It
+must never read past the preamble of a connection that it passes on, let one connection delay
+another, or reply to bytes that are not a preamble. If it refuses a well-formed preamble, it sends
+one frame with the reason and logs one line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Any, Final
+
+from repl.background import spawn
+from repl.config.addresses import Address
+from repl.link import preamble
+from repl.link.preamble import Preamble, PreambleError
+from repl.node.logs import RepeatLimit, logger
+from repl.node.supervisor.worker_process import WorkerProcess
+
+#: The time allowed from accept until the worker has the socket, including a worker restart.
+PREAMBLE_TIMEOUT_S: Final = 5.0
+#: The most connections without a verified preamble. Beyond this, the oldest is closed. A real peer
+#: sends its preamble at once, so a flood of silent connections cannot lock it out.
+UNVERIFIED_CONNECTIONS_MAX: Final = 64
+#: After a refusal, read and discard up to this much. Closing a socket with unread data resets the
+#: connection, which could destroy the refusal before the dialer reads it.
+DRAIN_BYTES_MAX: Final = 64 << 10
+DRAIN_TIMEOUT_S: Final = 1.0
+#: The delay after `accept` fails, as it does when descriptors or memory run out.
+ACCEPT_PAUSE_S: Final = 0.5
+#: How long status shows a configuration mismatch after the last refusal. A refused peer redials
+#: every few seconds, so the note stays until the mismatch is fixed and then soon disappears.
+MISFIT_SHOWN_S: Final = 15.0
+#: The refusal code after `replctl disconnect`. It is the only one that is not a mismatch.
+CUT_OFF: Final = "disconnected"
+
+
+class PeerFront:
+    """The peer listener. It accepts connections on each socket passed to `serve`."""
+
+    def __init__(
+        self,
+        node_name: str,
+        insecure: bool,
+        tls: bool,
+        peers_of: Mapping[str, Collection[str]],
+        workers: Mapping[str, WorkerProcess],
+    ) -> None:
+        """`peers_of` maps each volume of this node to the names of its peers."""
+        self._node_name = node_name
+        self._insecure = insecure
+        self._tls = tls
+        self._peers_of = peers_of
+        self._workers = workers
+        #: The tasks of unverified connections, as an ordered set, oldest first.
+        self._unverified: dict[asyncio.Task[None], None] = {}
+        self._log = logger("peers")
+        self._limit = RepeatLimit()
+        #: Volume name → the last mismatch between the nodes' configurations, and when it was seen.
+        self._misfits: dict[str, tuple[str, float]] = {}
+
+    def with_misfit(self, volume: dict[str, Any]) -> dict[str, Any]:
+        """Return `volume`, with the reason added if this node recently refused its peer.
+
+        The worker never sees a refused connection, and would only report the peer as unreachable.
+        """
+        sentence, seen_s = self._misfits.get(volume["name"], ("", 0.0))
+        apart = any(peer["connection_state"] == "disconnected" for peer in volume["peers"])
+        if not sentence or not apart or time.monotonic() - seen_s > MISFIT_SHOWN_S:
+            return volume
+        # Keep the worker's own text, which may report a disk problem or a needed operator action.
+        before, otherwise = volume["why"], volume["next"]
+        why = f"a connection was refused on this node: {sentence.rstrip('.')}"
+        mend = "make the configurations of both nodes fit: names, addresses, volumes, [tls]"
+        return volume | {
+            "why": f"{before}; {why}" if before else why,
+            "next": f"{mend}; otherwise: {otherwise}" if otherwise else mend,
+        }
+
+    async def close(self) -> None:
+        """Drop the connections that are not verified. Cancel `serve` first."""
+        tasks = [*self._unverified]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept peers on a listening socket until cancelled."""
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                sock, remote = await loop.sock_accept(listening)
+            except OSError as error:
+                self._limit.write(
+                    self._log.error, "accept", f"Cannot accept a peer: {error.strerror}."
+                )
+                await asyncio.sleep(ACCEPT_PAUSE_S)
+                continue
+            sock.setblocking(False)
+            task = spawn(loop, self._admit(sock, remote), "peer preamble")
+            self._unverified[task] = None
+            task.add_done_callback(partial(self._ended, sock=sock))
+            if len(self._unverified) > UNVERIFIED_CONNECTIONS_MAX:
+                oldest = next(iter(self._unverified))
+                del self._unverified[oldest]
+                oldest.cancel()
+
+    def _ended(self, task: asyncio.Task[None], sock: socket.socket) -> None:
+        # A task that is cancelled before it first runs never closes its socket.
+        sock.close()
+        self._unverified.pop(task, None)
+
+    async def _admit(self, sock: socket.socket, remote: Any) -> None:
+        host, port = str(remote[0]), int(remote[1])
+        with sock:
+            try:
+                async with asyncio.timeout(PREAMBLE_TIMEOUT_S):
+                    await self._route(sock, host, port)
+            except TimeoutError:
+                self._drop(host, "it did not send a whole preamble, or its worker was not up")
+            except PreambleError as error:
+                self._drop(host, str(error))
+            except OSError as error:
+                self._drop(host, str(error.strerror))
+
+    async def _route(self, sock: socket.socket, host: str, port: int) -> None:
+        asked = preamble.decode(await _read_exactly(sock, preamble.PREAMBLE_BYTES))
+        refusal = self._refusal(asked, host)
+        if refusal is not None:
+            code, sentence = refusal
+            if code != CUT_OFF and asked.volume in self._peers_of:
+                self._misfits[asked.volume] = sentence, time.monotonic()
+            self._limit.write(
+                self._log.warning,
+                f"{host} {code} {asked.volume}",
+                f"Refused a peer's connection: {sentence}",
+                code=code,
+                address=host,
+            )
+            worker = self._workers.get(asked.volume)
+            primary = worker is not None and worker.last_volume().get("role") == "primary"
+            await _send_refusal(sock, preamble.encode_refusal(code, sentence, primary=primary))
+            return
+        worker = self._workers[asked.volume]
+        while not worker.answers:
+            await worker.changed(PREAMBLE_TIMEOUT_S)
+        message = {"kind": "peer", "from": asked.sender, "address": str(Address(host, port))}
+        if not worker.pass_socket(message, sock):
+            self._drop(host, f"the worker of {asked.volume} takes no connection at the moment")
+
+    def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
+        """Return the code and message of a refusal, or None if the connection is acceptable."""
+        me = self._node_name
+        if asked.sender == me:
+            return "own-address", (
+                f"{me} reached a node that is named {me} as well: the address of "
+                f"{asked.expected} in its configuration is its own, or two nodes share a name."
+            )
+        if asked.expected != me:
+            return "wrong-node", (
+                f"{asked.sender} expects {asked.expected} at this address, but this is {me}."
+            )
+        if asked.volume not in self._peers_of:
+            return "unknown-volume", f"{me} has no volume {asked.volume}."
+        if asked.sender not in self._peers_of[asked.volume]:
+            return "unknown-sender", (
+                f"{asked.sender} is no peer of the volume {asked.volume} on {me}."
+            )
+        if self._tls and not asked.tls:
+            return "tls-required", (
+                f"{me} takes encrypted connections only: {asked.sender} needs a [tls] table too."
+            )
+        if asked.tls and not self._tls:
+            return "tls-unknown", (
+                f"{asked.sender} wants an encrypted connection, but {me} has no [tls] table."
+            )
+        if not self._tls and not self._insecure and not is_loopback(host):
+            return "plaintext", (
+                f"{me} takes plaintext connections from its own machine only, as long as its "
+                "configuration has no [tls] table and does not say [node] insecure = true."
+            )
+        if by := self._workers[asked.volume].cut_by:
+            return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
+        return None
+
+    def _drop(self, host: str, why: str) -> None:
+        self._limit.write(
+            self._log.warning, f"{host} {why}", f"Dropped a connection: {why}.", address=host
+        )
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a numeric address is a loopback address, including IPv4-mapped ones."""
+    return Address(host.partition("%")[0], 0).is_loopback
+
+
+async def _read_exactly(sock: socket.socket, size_bytes: int) -> bytes:
+    loop = asyncio.get_running_loop()
+    received = bytearray()
+    while len(received) < size_bytes:
+        part = await loop.sock_recv(sock, size_bytes - len(received))
+        if not part:
+            raise PreambleError(f"it closed after {len(received)} bytes of its preamble")
+        received += part
+    return bytes(received)
+
+
+async def _send_refusal(sock: socket.socket, frame: bytes) -> None:
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError, TimeoutError):
+        async with asyncio.timeout(DRAIN_TIMEOUT_S):
+            await loop.sock_sendall(sock, frame)
+            sock.shutdown(socket.SHUT_WR)
+            drained_bytes = 0
+            while drained_bytes < DRAIN_BYTES_MAX:
+                part = await loop.sock_recv(sock, 4096)
+                if not part:
+                    return
+                drained_bytes += len(part)

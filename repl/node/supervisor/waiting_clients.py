@@ -1,0 +1,152 @@
+"""The status of clients that wait for a volume on this node, with advice for the operator.
+
+The worker knows only its connected clients. The supervisor also sees clients that it holds in
+negotiation, clients that it refuses repeatedly, and the volume's local block device.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from repl.attach.drivers.kernel import KernelWay
+from repl.attach.drivers.loop_device import binding_of
+from repl.attach.host.processes import boot_id
+from repl.attach.registry import Folder, Phase, Record
+from repl.node.supervisor.volume_status import VolumeObject
+
+#: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
+RETRIES_MIN: Final = 3
+RETRIES_SPAN_S: Final = 1.0
+#: The longest pause between two retries. QEMU doubles its pause up to 16 s.
+RETRY_PAUSE_MAX_S: Final = 20.0
+#: A retrying client has given up once it is silent for 2.5 times its last pause, and for at least
+#: this long.
+SILENCE_MIN_S: Final = 3.0
+
+
+class Refusals:
+    """One volume's recent refusals, to distinguish a retrying client from one that left."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._count = 0
+        self._first_s = self._last_s = self._pause_s = 0.0
+
+    def add(self) -> None:
+        """Count one refused attempt to connect."""
+        now_s = self._clock()
+        if not self._count or now_s - self._last_s > RETRY_PAUSE_MAX_S:
+            self._count, self._first_s, self._last_s = 0, now_s, now_s
+        self._count += 1
+        self._pause_s, self._last_s = now_s - self._last_s, now_s
+
+    def clear(self) -> None:
+        """Forget all refusals: a client was granted the volume."""
+        self._count = 0
+
+    @property
+    def is_retrying(self) -> bool:
+        silence_s = min(max(SILENCE_MIN_S, 2.5 * self._pause_s), RETRY_PAUSE_MAX_S)
+        return (
+            self._count >= RETRIES_MIN
+            and self._last_s - self._first_s >= RETRIES_SPAN_S
+            and self._clock() - self._last_s <= silence_s
+        )
+
+
+def with_waiting_clients(
+    volume: VolumeObject, run: Path, held: int, is_retrying: bool
+) -> VolumeObject:
+    """Return `volume` with `waiting_clients`, and with `why` and `next` extended if any wait.
+
+    `run` is the directory of the control socket. `held` and `is_retrying` come from the NBD
+    listener.
+    """
+    name, serving = volume["name"], volume["serving"]
+    primary = volume["export"]["primary"]
+    no_primary = not serving and primary is None
+    record = Folder(run, name).load()
+    device = record.device if record is not None and _device_waits(record, volume) else ""
+    held = 0 if serving else held
+    # Ignore two kinds of retries. The attachment monitor of a waiting device retries, but the
+    # device is already reported. And if the peer is primary, a client that knows both nodes may be
+    # refused here before it connects there.
+    is_retrying = is_retrying and (no_primary or serving) and not device
+    stalled = volume.get("nbd", {}).get("stalled_clients", 0) if serving else 0
+
+    who = [f"the attached device {device}"] if device else []
+    who += [_clients(held, "held NBD client")] if held else []
+    who += ["an NBD client that keeps retrying"] if is_retrying else []
+    who += [_clients(stalled, "connected NBD client")] if stalled else []
+    if not who:
+        return volume | {"waiting_clients": None}
+
+    if not serving:
+        cause, step = _not_served(volume, primary)
+    elif device:
+        assert record is not None
+        cause, step = record.frozen or "its monitor process has ended", ""
+    elif is_retrying:
+        cause = "the volume has as many clients as it may have"
+        step = "disconnect a client, or raise `clients` in [nbd.limits] and restart repld"
+    else:
+        cause = "no request has completed for several seconds"
+        step = volume["next"] or f"check the disk under the backing of {name}:  dmesg | tail"
+    if device:
+        give_up = f"to give up {device} and its unwritten data:  replctl detach {name} --force"
+        step = f"{step}; or, {give_up}" if step else give_up
+    why = f"{cause}; waiting here: {', '.join(who)}"
+    return volume | {
+        "waiting_clients": {
+            "device": device or None,
+            "held": held,
+            "retrying": is_retrying,
+            "stalled": stalled,
+            "no_primary": no_primary,
+            "why": why,
+        },
+        "why": f"{why}; {volume['why']}" if volume["why"] else why,
+        "next": step,
+    }
+
+
+def _not_served(volume: VolumeObject, primary: str | None) -> tuple[str, str]:
+    """Return why the volume is not served here, and what to run."""
+    name, promotable = volume["name"], volume.get("promotable", {})
+    if primary in [peer["name"] for peer in volume["peers"]]:
+        return f"{primary} is primary", (
+            f"use {name} on {primary}; or run  replctl demote {name}  there, then here:  "
+            f"replctl promote {name}"
+        )
+    cause = "no node is known to be primary" if primary is None else "it is not served yet"
+    if promotable.get("ok") and not volume["export"].get("pending") and not volume["next"]:
+        return cause, f"replctl promote {name}"
+    return cause, volume["next"] or promotable.get("next") or f"replctl events {name}"
+
+
+def _device_waits(record: Record, volume: VolumeObject) -> bool:
+    """Return whether the attachment's device exists and gets no replies."""
+    if record.phase is Phase.ATTACHING or record.guardian.boot_id != boot_id():
+        return False
+    if record.guardian.alive:
+        return bool(record.frozen) or not volume["serving"]
+    # A kernel nbd device keeps working without its monitor while its connection lasts.
+    is_connected = volume["serving"] and volume["clients"] > 0
+    return not is_connected and _device_exists(record)
+
+
+def _device_exists(record: Record) -> bool:
+    """Return whether the kernel still has the device.
+
+    A killed attachment monitor leaves its record behind whether or not the device remains.
+    """
+    if record.way == KernelWay.name:
+        return KernelWay(record.mark).owns(Path(record.device))
+    return bool(record.mark) and binding_of(record.device) == record.mark
+
+
+def _clients(count: int, noun: str) -> str:
+    return f"{count} {noun}" + ("" if count == 1 else "s")

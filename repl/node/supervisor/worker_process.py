@@ -1,0 +1,527 @@
+"""The supervisor's handle on one volume's worker process: starts, watches and restarts it.
+
+`WorkerProcess` owns the process, its channel, the requests in flight and the last status that the
+worker pushed. A worker that exits is restarted with exponential backoff. One that sends nothing for
+`silent_s` is killed and then restarted. Decisions about the volume are left to the worker.
+
+The supervisor's thread must never block on a worker. Requests have deadlines, messages are queued
+without blocking, and a separate thread waits for the process to exit. SIGKILL also ends a stopped
+process.
+
+Status, results and errors may quote a peer or a client, so their text is escaped here. The messages
+are listed in `repl/node/README.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import enum
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+from repl import errors
+from repl.background import in_thread, spawn
+from repl.errors import Refused, ReplError, TimedOut
+from repl.events import event
+from repl.node import signals
+from repl.node.clock import volume_now_s
+from repl.node.ipc import Channel, Message, channel_pair
+from repl.node.logs import log_event, logger
+from repl.node.supervisor.volume_status import VolumeObject, unanswered_volume
+from repl.node.writeback_watch import DiskWitness
+from repl.sanitize import escaped_strings
+from repl.spawn import own_environment, own_program
+
+#: The number of liveness checks per `silent_s`. Silence is measured in checks rather than elapsed
+#: time, so that a supervisor that was itself paused for an hour does not kill healthy workers.
+WATCH_STEPS: Final = 5
+#: After this many checks without a message, status shows the worker as silent. After `WATCH_STEPS`
+#: it is killed.
+SHOWN_SILENT_STEPS: Final = 1
+STATUS_TIMEOUT_S: Final = 1.0
+#: How long a request waits for a worker that is being started, within its own deadline.
+READY_WAIT_S: Final = 10.0
+#: How long a worker that closed its channel gets to print the reason and exit.
+CHANNEL_GRACE_S: Final = 2.0
+WORKER_COMMAND: Final = own_program("repl.node.worker")
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerTimes:
+    """The timeouts and restart delays for a worker, in seconds."""
+
+    silent_s: float = 10.0
+    #: The time until the first message. Starting Python and reading large bitmaps is slow on a busy
+    #: machine.
+    start_s: float = 30.0
+    stop_s: float = 15.0
+    #: The time for a process to end after SIGKILL. If it takes longer, it is stuck in I/O.
+    kill_s: float = 5.0
+    backoff_first_s: float = 0.1
+    backoff_max_s: float = 5.0
+    #: If a worker ran this long, the restart delay is reset to `backoff_first_s`.
+    backoff_reset_s: float = 10.0
+
+
+class WorkerState(enum.Enum):
+    """The lifecycle state of a worker. Status shows the value."""
+
+    STOPPED = "stopped"
+    STARTING = "starting"
+    RUNNING = "running"
+    SILENT = "silent"
+    RESTARTING = "restarting"
+    STOPPING = "stopping"
+
+
+TRANSITIONS: Final[Mapping[WorkerState, frozenset[WorkerState]]] = {
+    WorkerState.STOPPED: frozenset({WorkerState.STARTING}),
+    WorkerState.STARTING: frozenset(
+        {WorkerState.RUNNING, WorkerState.RESTARTING, WorkerState.STOPPING}
+    ),
+    WorkerState.RUNNING: frozenset(
+        {WorkerState.SILENT, WorkerState.RESTARTING, WorkerState.STOPPING}
+    ),
+    WorkerState.SILENT: frozenset(
+        {WorkerState.RUNNING, WorkerState.RESTARTING, WorkerState.STOPPING}
+    ),
+    WorkerState.RESTARTING: frozenset({WorkerState.STARTING, WorkerState.STOPPING}),
+    WorkerState.STOPPING: frozenset({WorkerState.STOPPED}),
+}
+
+
+@dataclass(slots=True)
+class _Run:
+    """One process, from its start to its end."""
+
+    process: subprocess.Popen[bytes]
+    channel: Channel
+    started_s: float
+    exited: asyncio.Event = field(default_factory=asyncio.Event)
+    #: Wakes `_watch` when the process has exited, its channel has broken, or a stop is requested.
+    attention: asyncio.Event = field(default_factory=asyncio.Event)
+    heard: bool = False
+    #: True once the worker has pushed a status. Only then is it sent requests.
+    up: bool = False
+    heard_since_look: bool = False
+
+
+class WorkerProcess:
+    """The supervision of one volume's worker. Use it only on the event loop's thread."""
+
+    def __init__(
+        self,
+        settings: Message,
+        unknown: VolumeObject,
+        *,
+        command: Sequence[str] = WORKER_COMMAND,
+        times: WorkerTimes | None = None,
+        on_event: Callable[[Message], None] | None = None,
+    ) -> None:
+        """`settings` is the first message to the worker. `unknown` is shown until it reports."""
+        self.name: str = settings["volume"]["name"]
+        self.state = WorkerState.STOPPED
+        self.starts = 0
+        self._settings = settings
+        self._command = tuple(command)
+        self._times = times or WorkerTimes()
+        self._on_event = on_event or partial(log_event, logger("worker").bind(volume=self.name))
+        self._last_volume = unknown
+        self._problem: ReplError | None = self._silence("its worker process has not started yet")
+        self._run: _Run | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._stop_asked = asyncio.Event()
+        self._numbers = count(1)
+        self._pending: dict[int, asyncio.Future[Message]] = {}
+        #: An ordered set, so that waiting commands reach the worker in their order of arrival. A
+        #: promotion must not run after the demotion that was meant to undo it.
+        self._waiters: dict[asyncio.Future[None], None] = {}
+        self._witness = DiskWitness()
+        self._log = logger("worker").bind(volume=self.name)
+
+    def remember(self, key: str, value: Any) -> None:
+        """Add `key` to the volume settings that a restarted worker receives."""
+        self._settings["volume"][key] = value
+
+    @property
+    def cut_by(self) -> str:
+        """The operator who disconnected the volume from its peer, or "" if it may connect."""
+        return str(self._settings["volume"].get("cut_by", ""))
+
+    # Starting and stopping.
+
+    def start(self) -> None:
+        """Start the worker and keep one running until `stop`."""
+        assert self._task is None, "a worker is started once"
+        loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
+        self._task = spawn(loop, self._keep_running(), name, essential=True)
+
+    async def stop(self) -> None:
+        """Ask the worker to stop cleanly; kill it when that takes longer than `stop_s`."""
+        if self._task is None:
+            return
+        self._stop_asked.set()
+        if self._run is not None:
+            self._run.attention.set()
+        # If the task has failed, that was reported; the other workers must still be stopped.
+        await asyncio.wait([self._task])
+
+    @property
+    def pid(self) -> int | None:
+        return self._run.process.pid if self._run is not None else None
+
+    @property
+    def answers(self) -> bool:
+        """Whether the worker is running and has sent a message recently."""
+        return self.state is WorkerState.RUNNING
+
+    # Status.
+
+    def last_volume(self) -> VolumeObject:
+        """Return the last status that the worker pushed, with a `problem` while it is silent."""
+        volume = self._last_volume
+        if self._problem is not None:
+            volume = unanswered_volume(volume, self._problem)
+        return volume | {
+            "worker_pid": self.pid,
+            "worker_state": self.state.value,
+            "worker_starts_total": self.starts,
+        }
+
+    async def ask_volume(self) -> VolumeObject:
+        """Query the worker's current status. Fall back to `last_volume` if it does not respond.
+
+        Only the first query to a hung worker waits for `STATUS_TIMEOUT_S`. The worker is then
+        marked as silent, and is not queried again until it sends a message.
+        """
+        if self.answers:
+            try:
+                self._last_volume = await self.request("status", {}, STATUS_TIMEOUT_S)
+            except TimedOut:
+                if self.state is WorkerState.RUNNING:
+                    self._fell_silent()
+            except ReplError as error:
+                return self.last_volume() | {"problem": error.to_json()}
+        return self.last_volume()
+
+    async def changed(self, timeout_s: float) -> float:
+        """Wait until the worker pushes a status or changes state, for at most `timeout_s`.
+
+        Returns the time waited, in seconds.
+        """
+        loop = asyncio.get_running_loop()
+        begun_s = loop.time()
+        waiter = loop.create_future()
+        self._waiters[waiter] = None
+        try:
+            await asyncio.wait((waiter,), timeout=timeout_s)
+        finally:
+            self._waiters.pop(waiter, None)
+        return loop.time() - begun_s
+
+    # Messages.
+
+    async def request(
+        self, verb: str, args: Message, timeout_s: float, caller_fd: int | None = None
+    ) -> Message:
+        """Send a request to the worker and return its result.
+
+        Raises the worker's error, WORKER_SILENT, TIMED_OUT or SHUTTING_DOWN. For `caller_fd`, see
+        `repl.api.commands.Backend.request`.
+        """
+        until_s = volume_now_s() + timeout_s
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        run = await self._ready(min(timeout_s, READY_WAIT_S))
+        number = next(self._numbers)
+        reply: asyncio.Future[Message] = loop.create_future()
+        self._pending[number] = reply
+        try:
+            message = {"kind": "request", "id": number, "verb": verb, "args": args}
+            # Either process may be paused from here on, and resume after the caller has turned to
+            # the other node. Send the caller's socket and deadline, so that the worker can check.
+            caller_fds = () if caller_fd is None else (caller_fd,)
+            message |= {"until_s": until_s, "needs_caller": bool(caller_fds)}
+            if not run.channel.send(message, *caller_fds):
+                raise self._silence("its worker process takes no more messages")
+            async with asyncio.timeout_at(deadline_s):
+                result = await reply
+            # The metadata dump has several lines and escapes each one itself.
+            return result if verb == "metadata-dump" else dict(escaped_strings(result))
+        except TimeoutError:
+            if self.state is WorkerState.RUNNING:
+                raise TimedOut(
+                    f"{self.name} did not finish {verb} within {timeout_s:g} s",
+                    "its worker is alive and may still finish it",
+                    f"replctl status {self.name}",
+                ) from None
+            raise self._silence(f"its worker did not answer within {timeout_s:g} s") from None
+        finally:
+            self._pending.pop(number, None)
+
+    def pass_socket(self, message: Message, *sockets: socket.socket) -> bool:
+        """Send `message` with duplicates of `sockets` to the worker. Return False on failure."""
+        run = self._run
+        fds = [sock.fileno() for sock in sockets]
+        return self.answers and run is not None and run.channel.send(message, *fds)
+
+    async def _ready(self, timeout_s: float) -> _Run:
+        """Return the current run once its process can be sent messages."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        while self.state in (WorkerState.STARTING, WorkerState.RESTARTING):
+            left_s = deadline_s - loop.time()
+            if left_s <= 0:
+                break
+            await self.changed(left_s)
+        if self.state in (WorkerState.STOPPING, WorkerState.STOPPED):
+            raise Refused(
+                f"{self.name} is being stopped",
+                "the daemon is stopping or has not started yet",
+                "start the daemon again",
+                code="SHUTTING_DOWN",
+            )
+        if self._run is None or not self._run.up:
+            raise self._problem or self._silence("its worker process is not running")
+        return self._run
+
+    def _received(self, run: _Run, message: Message, fds: list[int]) -> None:
+        if run is not self._run:
+            return
+        run.heard_since_look = run.heard = True
+        if self.state is WorkerState.SILENT:
+            self._up(run)
+        match message:
+            case {"kind": "status", "volume": dict(volume)}:
+                self._last_volume = escaped_strings(volume)
+                if "cut_by" in volume:
+                    self.remember("cut_by", volume["cut_by"])
+                if self.state is WorkerState.STARTING:
+                    self._up(run)
+                    pid = run.process.pid
+                    self._tell("WORKER_STARTED", "The worker is up.", pid=pid)
+                self._tell_waiters()
+            case {"kind": "reply", "id": int(number)}:
+                self._answered(number, message)
+            case {"kind": "event", "event": dict(said)}:
+                self._on_event(said)
+            case {"kind": "witness"}:
+                if fds:  # none came if this process is out of descriptors
+                    self._witness.take(fds.pop(0))
+            case _:
+                self._log.error("The worker sent what nobody understands.", message=repr(message))
+
+    def _up(self, run: _Run) -> None:
+        run.up = True
+        self._problem = None
+        self._enter(WorkerState.RUNNING)
+
+    def _answered(self, number: int, message: Message) -> None:
+        reply = self._pending.pop(number, None)
+        if reply is None or reply.done():
+            return
+        match message:
+            case {"ok": True, "result": dict(result)}:
+                reply.set_result(result)
+            case {"ok": False, "error": dict(error)}:
+                reply.set_exception(errors.from_json(escaped_strings(error)))
+            case _:
+                reply.set_exception(ReplError(f"{self.name}: its worker's answer has no result"))
+
+    # The process.
+
+    async def _keep_running(self) -> None:
+        loop = asyncio.get_running_loop()
+        delay_s = self._times.backoff_first_s
+        while not self._stop_asked.is_set():
+            self._problem = self._silence("its worker process is being started")
+            self._enter(WorkerState.STARTING)
+            started_s = loop.time()
+            ended = await self._run_once()
+            self.remember("lost_writes", self._witness.saw_loss())
+            if self._stop_asked.is_set():
+                self._log.info("The worker has stopped.", ended=ended)
+                break
+            if loop.time() - started_s >= self._times.backoff_reset_s:
+                delay_s = self._times.backoff_first_s
+            self._problem = self._silence(f"its worker process {ended}; it is being restarted")
+            self._enter(WorkerState.RESTARTING)
+            text = f"The worker {ended}; it is started again."
+            self._tell("WORKER_ENDED", text, ended=ended, delay_s=delay_s)
+            await _set_within(self._stop_asked, delay_s)
+            delay_s = min(2 * delay_s, self._times.backoff_max_s)
+        self._witness.close()
+        if self.state is not WorkerState.STOPPING:
+            self._enter(WorkerState.STOPPING)
+        self._problem = self._silence("the daemon is stopping")
+        self._enter(WorkerState.STOPPED)
+
+    async def _run_once(self) -> str:
+        """Run one worker process until it ends. Return how it ended, as a verb phrase."""
+        loop = asyncio.get_running_loop()
+        try:
+            process, ours, exit_seen = self._start_process()
+        except OSError as error:
+            return f"could not be started: {error.strerror}"
+        run = _Run(process, Channel(ours, loop), loop.time())
+        run.channel.on_message = lambda message, fds: self._received(run, message, fds)
+        run.channel.on_close = lambda _reason: run.attention.set()
+
+        def ended(_exit_seen: object) -> None:
+            run.exited.set()
+            run.attention.set()
+
+        exit_seen.add_done_callback(ended)
+        self._run = run
+        self.starts += 1
+        try:
+            run.channel.send(self._settings)
+            return await self._watch(run)
+        finally:
+            self._run = None
+            run.channel.close()
+            if process.poll() is None:
+                process.kill()
+            self._fail_requests()
+
+    def _start_process(self) -> tuple[subprocess.Popen[bytes], socket.socket, asyncio.Future[None]]:
+        """Return a new worker, our end of its channel, and a future of its exit.
+
+        Raises OSError, with nothing left behind.
+        """
+        with contextlib.ExitStack() as undo:
+            ours, theirs = channel_pair()
+            undo.callback(ours.close)
+            with theirs:
+                process = self._spawn(theirs.fileno())
+            undo.callback(process.wait)
+            undo.callback(process.kill)
+            exit_seen = in_thread(partial(_await_exit, process.pid), f"wait for {self.name}")
+            undo.pop_all()
+        return process, ours, exit_seen
+
+    def _spawn(self, channel_fd: int) -> subprocess.Popen[bytes]:
+        """Start the worker in our process group, so that killing the group ends it too."""
+        environment = own_environment()
+        environment.pop("NOTIFY_SOCKET", None)
+        with signals.blocked(signals.IGNORED | signals.STOP):
+            return subprocess.Popen(
+                [*self._command, "--channel-fd", str(channel_fd)],
+                stdin=subprocess.DEVNULL,
+                pass_fds=(channel_fd,),
+                env=environment,
+            )
+
+    async def _watch(self, run: _Run) -> str:
+        # Use the short check interval during startup too: a worker may hang just after its first
+        # message, and `silent_s` applies from then on.
+        step_s, silent_steps = self._times.silent_s / WATCH_STEPS, 0
+        while not run.exited.is_set():
+            if self._stop_asked.is_set():
+                return await self._stop_run(run)
+            if run.channel.closed:
+                if await _set_within(run.exited, CHANNEL_GRACE_S):
+                    break
+                await self._end_run(run)
+                return "closed its channel without ending, and was killed"
+            limit_s = self._times.silent_s if run.heard else self._times.start_s
+            run.heard_since_look = False
+            await _set_within(run.attention, step_s)
+            silent_steps = 0 if run.heard_since_look else silent_steps + 1
+            if run.attention.is_set():
+                continue
+            if silent_steps >= SHOWN_SILENT_STEPS and self.state is WorkerState.RUNNING:
+                self._fell_silent()
+            if silent_steps * step_s >= limit_s:
+                await self._end_run(run)
+                return f"said nothing for {limit_s:g} s and was killed"
+        return _how_ended(run.process.wait())
+
+    async def _stop_run(self, run: _Run) -> str:
+        self._enter(WorkerState.STOPPING)
+        run.channel.send({"kind": "stop"})
+        if not await _set_within(run.exited, self._times.stop_s):
+            self._log.error("The worker did not stop in time.", waited_s=self._times.stop_s)
+        return await self._end_run(run)
+
+    async def _end_run(self, run: _Run) -> str:
+        """Kill the process if it has not ended, and wait until the kernel says that it has."""
+        if not run.exited.is_set():
+            run.process.kill()
+        while not await _set_within(run.exited, self._times.kill_s):
+            self._log.error(
+                "SIGKILL does not end the worker: the kernel holds it, most likely in disk I/O.",
+                pid=run.process.pid,
+            )
+            if self._stop_asked.is_set():
+                return "was left behind, stuck in the kernel"
+        return _how_ended(run.process.wait())
+
+    def _fail_requests(self) -> None:
+        for reply in self._pending.values():
+            if not reply.done():
+                reply.set_exception(
+                    self._silence("its worker process ended; whether this was done is unknown")
+                )
+        self._pending.clear()
+
+    # Helpers.
+
+    def _enter(self, state: WorkerState) -> None:
+        assert state in TRANSITIONS[self.state], f"{self.state} -> {state}"
+        self.state = state
+        self._tell_waiters()
+
+    def _tell_waiters(self) -> None:
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def _tell(self, code: str, text: str, **fields: Any) -> None:
+        self._on_event(event(code, text, fields)._asdict())
+
+    def _fell_silent(self) -> None:
+        self._problem = self._silence("its worker process does not answer")
+        self._enter(WorkerState.SILENT)
+        self._tell("WORKER_SILENT", "The worker does not answer.")
+
+    def _silence(self, why: str) -> ReplError:
+        return TimedOut(
+            f"{self.name}: {why}",
+            "the volume's worker process does not answer; a new one takes over by itself",
+            f"replctl status {self.name}",
+            code="WORKER_SILENT",
+        )
+
+
+async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:
+    """Wait for `event`, at most `timeout_s`; return whether it is set."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
+
+
+def _await_exit(pid: int) -> None:
+    """Block until the child has ended, and leave it to `Popen` to reap it.
+
+    A pidfd would need no thread, but some Python builds, kernels and sandboxes lack pidfd_open.
+    """
+    with contextlib.suppress(ChildProcessError):  # already reaped
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+
+def _how_ended(status: int) -> str:
+    if status >= 0:
+        return f"exited with status {status}"
+    with contextlib.suppress(ValueError):
+        return f"was ended by {signal.Signals(-status).name}"
+    return f"was ended by signal {-status}"

@@ -1,0 +1,1 @@
+"""The process that serves one volume: its commands, clients and peer connection."""

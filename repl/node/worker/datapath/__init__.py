@@ -1,0 +1,1 @@
+"""The hot path: carries out the core's outbox on sockets and disks."""

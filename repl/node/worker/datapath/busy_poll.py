@@ -1,0 +1,115 @@
+"""Busy polling between small requests that arrive in quick succession.
+
+Waking an idle CPU costs more than a small write, and a client at queue depth 1 pays for four
+wake-ups per write. After a series of small turns, the event loop therefore keeps polling its
+sockets for `WINDOW_S` instead of sleeping.
+
+Between two polls it calls sched_yield. The kernel may not yield to processes of another scheduling
+group (sched(7)). Those share the CPU with the worker as with any busy process.
+
+Spinning must never delay a socket or a timer. It must not happen while the volume is idle or waits
+for an I/O thread, or after a turn with large or many requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.iothreads import IoThreads
+
+#: How long the loop keeps polling after a turn.
+WINDOW_S: Final = 300e-6
+#: Do not spin after a turn with more requests or bytes: its wake-up cost is negligible.
+REQUESTS_MAX: Final = 4
+BYTES_MAX: Final = 32 << 10
+#: Spinning starts after this many consecutive small turns, each within `WINDOW_S` of the last.
+STREAK_TURNS: Final = 8
+#: If a yield takes longer than this, unrelated work is competing for the CPU. Spinning then adds
+#: latency: a sleeping worker would preempt that work when data arrives, but one that yielded has to
+#: wait for its next time slice.
+CROWDED_S: Final = 1e-3
+#: After such a yield, spinning is suspended for this multiple of the time lost, which bounds the
+#: loss. If the CPU is still contended afterwards, each suspension is four times as long as the
+#: last, up to `REST_S_MAX`.
+REST_FACTOR: Final = 32
+REST_S_MAX: Final = 2.0
+
+
+class Spin:
+    """The busy polling of one event loop.
+
+    It does not spin while any of `threads` has a call pending. Such a thread needs the GIL when its
+    call returns, and a loop that never sleeps would starve it.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        threads: Sequence[IoThreads],
+        *,
+        enabled: bool,
+        now_s: Callable[[], float] = volume_now_s,
+        give_way: Callable[[], None] = os.sched_yield,
+    ) -> None:
+        self._loop = loop
+        self._threads = list(threads)
+        self._enabled = enabled
+        self._now_s = now_s
+        self._give_way = give_way
+        self._streak = 0
+        self._until_s = 0.0
+        self._rest_s = self._rest_until_s = 0.0
+        self._looking = False
+        #: The total time spent spinning between turns, including time yielded to other processes.
+        self.spun_s = 0.0
+        self._counted_s = 0.0
+
+    def after_turn(self, begun_s: float, requests: int, size_bytes: int) -> None:
+        """Record a finished turn, and start spinning if it extends a series of small ones.
+
+        `begun_s` is when the turn began. `requests` counts its client requests or peer frames.
+        """
+        if not self._enabled or requests > REQUESTS_MAX or size_bytes > BYTES_MAX:
+            self.stop()
+            return
+        self._streak = self._streak + 1 if begun_s <= self._until_s else 0
+        self._counted_s = now_s = self._now_s()
+        self._until_s = now_s + WINDOW_S
+        if not self._looking and self._wanted(now_s):
+            self._looking = True
+            self._loop.call_soon(self._look)
+
+    def stop(self) -> None:
+        """Stop spinning until the next series of small turns. Call it when there is other work."""
+        self._streak = 0
+
+    def _wanted(self, now_s: float) -> bool:
+        if self._streak < STREAK_TURNS or not self._rest_until_s <= now_s < self._until_s:
+            return False
+        for threads in self._threads:  # noqa: SIM110 (a generator costs more than the rest)
+            if threads.pending:
+                return False
+        return True
+
+    def _look(self) -> None:
+        """Yield the CPU and reschedule: with a callback ready, the loop polls without sleeping."""
+        before_s = self._now_s()
+        if not self._wanted(before_s):
+            self._looking = False
+            return
+        self._give_way()
+        now_s = self._now_s()
+        if now_s - before_s > CROWDED_S:
+            self._rest(now_s, now_s - before_s)
+        self.spun_s += now_s - self._counted_s
+        self._counted_s = now_s
+        self._loop.call_soon(self._look)
+
+    def _rest(self, now_s: float, lost_s: float) -> None:
+        again = now_s - self._rest_until_s < self._rest_s
+        self._rest_s = min(4 * self._rest_s if again else REST_FACTOR * lost_s, REST_S_MAX)
+        self._rest_until_s = now_s + self._rest_s

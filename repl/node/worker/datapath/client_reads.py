@@ -1,0 +1,249 @@
+"""Serving the NBD requests that change nothing: reads, block status and hints.
+
+Cached data is served within the turn, and anything else is read in a thread. A failed read gets no
+reply, so that the client resends it to a node that can read the data. The core makes all
+replication decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
+from nbdserver.connection import Connection
+from nbdserver.files.allocation import cut
+from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
+from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
+from nbdserver.requests import Request, StatusRequest
+from nbdserver.wire.replies import Extents
+from repl.core.model.timeouts import AWAY_S
+from repl.core.volume import Volume
+from repl.node.block_status import BlockStatus, allocation_of
+from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.iothreads import IoThreads
+from repl.store.backing import Backing
+
+#: The most bytes that one NBD_CMD_CACHE request reads ahead.
+CACHE_BYTES_MAX: Final = 64 << 20
+#: Reads of at least this size use a pooled buffer. For smaller ones a new bytearray is cheaper.
+POOLED_READ_BYTES_MIN: Final = 64 << 10
+#: The total size of the pooled buffers. When they are all in use, reads allocate new ones.
+POOLED_READ_BYTES_MAX: Final = 256 << 20
+SPARE_READ_BYTES_MAX: Final = 16 << 20
+
+_Holes = list[tuple[int, int]]
+
+
+class Reader:
+    """An executor of `Outbox.reads`. A disk error is passed to `failed`."""
+
+    def __init__(
+        self,
+        volume: Volume,
+        backing: Backing,
+        threads: IoThreads,
+        failed: Callable[[str], None],
+        run_again: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._volume = volume
+        self._backing = backing
+        self._threads = threads
+        self._failed = failed
+        self._run_again = run_again
+        #: Hole lookup for the loop's thread, which must never wait for the disk.
+        self._allocation = allocation_of(backing, backing.next_data_now)
+        self._status = BlockStatus(volume, allocation_of(backing, backing.next_data), threads)
+        self._page_cache = PageCache(backing.fileno(), volume.size_bytes)
+        self._pool = ChunkPool(
+            ByteBudget(POOLED_READ_BYTES_MAX), POOLED_READ_BYTES_MAX, SPARE_READ_BYTES_MAX
+        )
+
+    def close(self) -> None:
+        """Release the backing. No request may be served afterwards."""
+        self._page_cache.close()
+
+    def forget_holes(self) -> None:
+        """Forget the cached data ranges, because they may contain holes by now."""
+        self._allocation.forget()
+
+    def answer(self, request: Request, answered: set[Connection]) -> None:
+        """Serve a request, either immediately or in a thread.
+
+        If the reply is queued immediately, its connection is added to `answered`. The caller must
+        then send that connection's replies.
+        """
+        if request.command == NBD_CMD_READ:
+            self._read(request, answered)
+        elif isinstance(request, StatusRequest):
+            statuses = self._status.answer(request, self._reply_status)
+            if statuses is not None:
+                connection = request.connection
+                assert connection is not None
+                connection.reply_status(request, statuses)
+                answered.add(connection)
+        elif request.command == NBD_CMD_TRIM:
+            # If the backing cannot free space, treat TRIM as a hint and do nothing. Writing zeroes
+            # could outlast the client's timeout, and a client that reconnects and retries would
+            # then do so forever.
+            connection = request.connection
+            assert connection is not None
+            connection.reply(request)
+            answered.add(connection)
+        else:
+            assert request.command == NBD_CMD_CACHE, request
+            self._prefetch(request)
+
+    def _prefetch(self, request: Request) -> None:
+        self._threads.run(
+            self._backing.prefetch,
+            request.offset,
+            min(request.length, CACHE_BYTES_MAX),
+            done=lambda _result, error: self._read_ahead(request, error),
+        )
+
+    def met_old_data(self) -> bool:
+        """Return whether the data just read may be stale, and fail the replica if so.
+
+        Call it before sending the replies that `answer` queued. Any process may have read cached
+        pages ahead from the disk, which is stale after a writeback error. A file that was truncated
+        and has grown again reads as zeroes.
+        """
+        if self._backing.was_truncated():
+            self._failed(f"read: {self._backing.path} was cut short by another program")
+            return True
+        if not self._backing.lost.look():
+            return False
+        self._failed("read: something could not be written before")
+        return True
+
+    def _read_ahead(self, request: Request, error: Exception | None) -> None:
+        if error is None:
+            _reply(request)
+        elif request.connection is not None:
+            failure = error
+            self._run_again(lambda: self._could_not(request, failure))
+
+    def _read(self, request: Request, answered: set[Connection]) -> None:
+        connection, length = request.connection, request.length
+        assert connection is not None
+        holes: _Holes | None = None
+        if connection.tells_holes:
+            holes = self._allocation.holes_now(request.offset, length, self._page_cache.hidden)
+            if holes is not None and len(holes) == 1:
+                connection.reply_sparse(request, [length])
+                answered.add(connection)
+                return
+        if (
+            holes is None
+            and length >= FILE_DATA_BYTES_MIN
+            and connection.sends_at_once(length)
+            and self._page_cache.holds(request.offset, length)
+            and not self._backing.lost.look()
+        ):
+            backing = self._backing
+            data = FileData(backing.fileno(), request.offset, length, backing.lost.look)
+            connection.reply_file(request, data)
+            answered.add(connection)
+            return
+        hold: Chunk | None = None
+        buffer: bytearray | memoryview
+        if length >= POOLED_READ_BYTES_MIN and (hold := self._pool.take(length)) is not None:
+            buffer = hold.view[:length]
+        else:
+            buffer = bytearray(length)
+        try:
+            cached = self._backing.preadv_cached(buffer, request.offset)
+        except OSError as error:
+            _release(hold)
+            self._could_not(request, error)
+            return
+        if cached:
+            _reply_data(request, buffer, holes, hold)
+            answered.add(connection)
+            return
+        self._read_in_thread(request, buffer, holes, hold)
+
+    def _read_in_thread(
+        self,
+        request: Request,
+        buffer: bytearray | memoryview,
+        holes: _Holes | None,
+        hold: Chunk | None,
+    ) -> None:
+        self._threads.run(
+            self._backing.preadv,
+            [buffer],
+            request.offset,
+            done=lambda _result, error: self._done(request, buffer, holes, hold, error),
+        )
+
+    def _done(
+        self,
+        request: Request,
+        buffer: bytearray | memoryview,
+        holes: _Holes | None,
+        hold: Chunk | None,
+        error: Exception | None,
+    ) -> None:
+        connection = request.connection
+        if connection is None:
+            _release(hold)
+            return
+        if error is None and self._backing.was_truncated():
+            error = OSError(f"{self._backing.path} was cut short by another program")
+        if error is not None:
+            _release(hold)
+            failure = error
+            self._run_again(lambda: self._could_not(request, failure))
+            return
+        if self._decided_again(request):
+            _release(hold)
+            return
+        _reply_data(request, buffer, holes, hold)
+        connection.send_replies()
+
+    def _reply_status(self, request: StatusRequest, statuses: dict[int, Extents]) -> None:
+        connection = request.connection
+        if connection is not None and not self._decided_again(request):
+            connection.reply_status(request, statuses)
+            connection.send_replies()
+
+    def _decided_again(self, request: Request) -> bool:
+        """Resubmit the request to the core after a process pause; return whether it did so.
+
+        If the process was paused while a thread worked on the request, another node may be primary
+        by now, and the result may be stale.
+        """
+        if not self._volume.absence.doubtful and volume_now_s() - self._volume.now <= AWAY_S:
+            return False
+        self._run_again(lambda: self._volume.client_read(request))
+        return True
+
+    def _could_not(self, request: Request, error: Exception) -> None:
+        self._failed(f"read: {error}")
+        self._volume.forget(request)
+
+
+def _reply_data(
+    request: Request, buffer: bytearray | memoryview, holes: _Holes | None, hold: Chunk | None
+) -> None:
+    """Queue a read reply. The buffer returns to its pool once it is sent or discarded."""
+    connection = request.connection
+    assert connection is not None
+    if holes is None:
+        connection.reply(request, 0, buffer, hold)
+    else:
+        connection.reply_sparse(request, cut(memoryview(buffer), holes), hold)
+
+
+def _release(hold: Chunk | None) -> None:
+    if hold is not None:
+        hold.release()
+
+
+def _reply(request: Request) -> None:
+    connection = request.connection
+    if connection is not None:
+        connection.reply(request)
+        connection.send_replies()

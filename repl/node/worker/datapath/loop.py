@@ -1,0 +1,517 @@
+"""The data path of one volume: feed inputs to the core, then carry out its outbox.
+
+This is the hot path. Each wake-up is one turn: everything that a socket held is parsed and fed to
+the core, and the resulting outbox is carried out. That takes one sendmsg per peer, coalesced
+pwritev calls, and one batch of replies per client. A request costs no task, future, log line or
+data copy. Blocking work runs in threads: syncs, metadata commits and uncached reads.
+
+`Engine` manages the lifetime of payloads. A payload stays in the client's or peer's receive buffer
+until the local write is done and the kernel has accepted it for every peer. The core makes all
+replication decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, cast
+
+from nbdserver.connection import Connection
+from nbdserver.limits import Limits
+from nbdserver.ordering.reconnect_barrier import Succession
+from nbdserver.protocol import (
+    NBD_CMD_FLAG_FAST_ZERO,
+    NBD_CMD_FLAG_FUA,
+    NBD_CMD_FLAG_NO_HOLE,
+    NBD_CMD_FLUSH,
+    NBD_CMD_TRIM,
+    NBD_CMD_WRITE,
+    NBD_CMD_WRITE_ZEROES,
+    NBD_ENOTSUP,
+)
+from nbdserver.requests import Request
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.outbox import Commit, Outbox, WriteKind
+from repl.core.model.timeouts import AWAY_S
+from repl.core.model.verdict import Verdict
+from repl.core.volume import Volume
+from repl.core.wire import Frame, PeerError
+from repl.events import Note
+from repl.link.connection import PeerConnection
+from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.busy_poll import Spin
+from repl.node.worker.datapath.client_reads import Reader
+from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.iothreads import IoThreads
+from repl.node.worker.datapath.peer_writes import Applier
+from repl.node.worker.datapath.resync_reads import Copier
+from repl.node.worker.datapath.sending import send_frames
+from repl.store.open import Store
+
+TICK_S = 0.2
+#: Turns longer than this are counted and shown.
+SLOW_TURN_S: Final = 0.1
+#: How long one turn may spend applying a peer's frames. The rest waits for the next turn.
+APPLY_SLICE_S = 0.05
+#: How often to retry after the disk has run out of space.
+ROOM_INTERVAL_S = 1.0
+#: How often the backing is checked for a truncation, and for a loop device or swap on it.
+WATCH_INTERVAL_S = 0.5
+
+
+class Engine:
+    """The data path that connects a `Volume` to real sockets, files and clocks.
+
+    It implements nbdserver's `Backend`.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        volume: Volume,
+        store: Store,
+        *,
+        on_note: Callable[[Note], None],
+        on_change: Callable[[], None],
+        on_lost: Callable[[str, str], None],
+        on_fatal: Callable[[str], None],
+        limits: Limits | None = None,
+        spin: bool = False,
+    ) -> None:
+        self.volume = volume
+        self._loop = loop
+        self._store = store
+        self._backing = store.backing
+        self._on_note = on_note
+        self._on_change = on_change
+        self._on_lost = on_lost
+        self._on_fatal = on_fatal
+        self._commit_threads = IoThreads(loop, "commit", 1)
+        self._disk_threads = IoThreads(loop, "disk", 4)
+        #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
+        self._zero_threads = IoThreads(loop, "zero", 4)
+        threads = (self._commit_threads, self._disk_threads, self._zero_threads)
+        self.spin = Spin(loop, threads, enabled=spin)
+        self._peers: dict[str, PeerConnection] = {}
+        #: The connected NBD clients.
+        self.clients: set[Connection] = set()
+        #: The reconnect barrier: a new client waits until no request of a departed client can still
+        #: take effect.
+        self._succession = Succession(loop, (limits or Limits()).leave_s, lambda _gone: None)
+        self._stalled: list[tuple[Connection, Sequence[Request]]] = []
+        self._answers: dict[int, Callable[[Verdict], None]] = {}
+        self._answer_number = 0
+        self._applier = Applier(
+            volume, store.backing, volume.disk_failed, APPLY_SLICE_S, self._in_next_turn
+        )
+        self._writer = Writer(
+            volume, store.backing, self._zero_threads, volume.disk_failed, self._run_again
+        )
+        self._reader = Reader(
+            volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
+        )
+        #: The number of the sync that is waiting for earlier frames to be applied, or 0.
+        self._sync_waiting = 0
+        self._copier = Copier(
+            volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
+        )
+        self._room_at_s = 0.0
+        self._watch_at_s = 0.0
+        self._running = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._shown: tuple[object, ...] = ()
+        #: Counts demote commands. A waiting promotion is abandoned when this changes.
+        self.demotions_ordered = 0
+        self.turns = self.slow_turns = 0
+        self.closed = False
+
+    # Lifecycle.
+
+    def start(self) -> None:
+        """Carry out the core's first commit and start the periodic tick."""
+        if not self._store.facts.clean:
+            self.forget_cached()  # the volume does no I/O until its first commit, which follows
+        self.run()
+        self._tick()
+
+    def forget_cached(self) -> None:
+        """Drop the backing's clean pages from the page cache before the next commit.
+
+        This runs in the single commit thread, which guarantees that order.
+        """
+        self._commit_threads.run(self._backing.forget_cached, done=_succeeded)
+
+    def _tick(self) -> None:
+        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self._now()
+        self.volume.client_names = self.client_names
+        self.volume.tick()
+        for peer in self._peers.values():
+            peer.tick(self.volume.now)
+        self._reader.forget_holes()
+        self._look_for_room()
+        self._watch_backing()
+        self.run()
+
+    def _watch_backing(self) -> None:
+        if self.volume.now >= self._watch_at_s and not self.volume.failed:
+            # Run one check at a time, so that a hung disk cannot fill the thread pool.
+            self._watch_at_s = math.inf
+            self._disk_threads.run(self._backing.refuse_if_disturbed, done=self._on_watched)
+
+    def _on_watched(self, _result: object, error: Exception | None) -> None:
+        self._watch_at_s = self.volume.now + WATCH_INTERVAL_S
+        if error is not None:
+            reason = str(error)
+            self._run_again(lambda: self.volume.disk_failed(reason))
+
+    def _look_for_room(self) -> None:
+        if self.volume.now < self._room_at_s:
+            return
+        self._room_at_s = self.volume.now + ROOM_INTERVAL_S
+        if self._writer.starved:
+            self._writer.retry()
+        if self._applier.starved:
+            self._applier.probe()
+
+    def close(self) -> None:
+        """Close all connections and thread pools. Blocks until pending commits and I/O end."""
+        self.closed = True
+        self.spin.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+        self.abandon_clients()
+        for peer in list(self._peers.values()):
+            peer.close()
+        self._writer.close()
+        self._reader.close()
+        self._zero_threads.close()
+        self._disk_threads.close()
+        self._commit_threads.close()
+
+    def _now(self) -> None:
+        self.volume.turn(volume_now_s(), int(time.time()))
+
+    # Clients (nbdserver's Backend).
+
+    def add_client(self, connection: Connection) -> None:
+        """Serve a negotiated client, once no request of a closed connection can take effect."""
+        if not self.volume.serving:
+            connection.abandon("this node is not primary any more")
+            return
+        self.clients.add(connection)
+        self._succession.begin(connection)
+        self._on_change()
+
+    def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
+        """Run a turn for a client's requests, or queue them while a peer is congested."""
+        if self._stalled or self._congested():
+            self._stalled.append((connection, requests))
+            return
+        self._now()
+        self._feed(requests)
+        count = max(connection.requests_in_flight, len(self.volume.writes.in_flight))
+        size_bytes = connection.bytes_in_flight
+        self.run()
+        self.spin.after_turn(self.volume.now, count, size_bytes)
+
+    def _feed(self, requests: Sequence[Request]) -> None:
+        volume, plain = self.volume, WriteKind.WRITE
+        for request in requests:
+            command = request.command
+            if command == NBD_CMD_WRITE:
+                fua = request.flags & NBD_CMD_FLAG_FUA != 0
+                volume.client_write(request, plain, request.offset, request.length, fua)
+            elif command == NBD_CMD_FLUSH:
+                volume.client_flush(request)
+            elif command == NBD_CMD_WRITE_ZEROES or (
+                command == NBD_CMD_TRIM and self._backing.takes_space_back()
+            ):
+                self._feed_zeroing(request)
+            else:
+                volume.client_read(request)
+
+    def _feed_zeroing(self, request: Request) -> None:
+        flags = request.flags
+        punch = request.command == NBD_CMD_TRIM or not flags & NBD_CMD_FLAG_NO_HOLE
+        fast = not flags & NBD_CMD_FLAG_FAST_ZERO or (punch and self._backing.zeroes_fast())
+        if self.volume.serving and not fast:
+            connection = request.connection
+            assert connection is not None
+            connection.reply(request, NBD_ENOTSUP, text="not known to be quicker than writing")
+            connection.send_replies()
+            return
+        self._reader.forget_holes()
+        self._copier.forget_holes()
+        kind, fua = WriteKind.TRIM if punch else WriteKind.ZERO, bool(flags & NBD_CMD_FLAG_FUA)
+        self.volume.client_write(request, kind, request.offset, request.length, fua)
+
+    def disconnected(self, connection: Connection) -> None:
+        """Remove a disconnected client. Its requests in flight complete without a reply."""
+        self.clients.discard(connection)
+        if not self.closed:
+            self._loop.call_soon(self._on_change)
+
+    def abandon_clients(self) -> None:
+        """Close all client connections without replying to their pending requests."""
+        for connection in list(self.clients):
+            connection.abandon("the volume is not served here any more")
+
+    @property
+    def client_names(self) -> list[str]:
+        """The names of the connected NBD clients, for display."""
+        return sorted(connection.peer_name for connection in self.clients)
+
+    def _congested(self) -> bool:
+        """Return whether requests must wait for a peer's send queue to drain."""
+        for peer in self._peers.values():  # noqa: SIM110 (a generator costs more than the rest)
+            if peer.congested:
+                return True
+        return False
+
+    # Peers.
+
+    def add_peer(self, name: str, peer: PeerConnection) -> None:
+        """Start using a new connection to a peer.
+
+        An existing connection is closed first, and its unapplied frames are discarded.
+        """
+        old = self._peers.pop(name, None)
+        self._now()
+        if old is not None:
+            old.close()
+            self._applier.discard(name)
+            self.volume.peer_down(name, "replaced by a newer connection")
+            self.run()
+        self._peers[name] = peer
+        self.volume.peer_up(name)
+        peer.start()
+        self.run()
+
+    def drop_peer(self, name: str, reason: str) -> None:
+        """End the connection to a peer, if there is one."""
+        if name in self._peers:
+            self._now()
+            self.volume.sessions[name].drop(reason)
+            self.run()
+
+    def frames_received(self, name: str, peer: PeerConnection, frames: list[Frame]) -> None:
+        """Run a turn for frames received from a peer."""
+        if self._peers.get(name) is not peer:
+            return
+        self._now()
+        volume = self.volume
+        try:
+            volume.peer_frames(name, frames)
+        except PeerError as error:
+            volume.sessions[name].broke_protocol(error)
+        self.run()
+        backlog = volume.sessions[name].receiver.backlog or self._applier.busy
+        if backlog and not peer.closed:
+            peer.keep_received()
+        size_bytes = 0
+        for frame in frames:
+            size_bytes += frame[3]
+        self.spin.after_turn(volume.now, len(frames), size_bytes)
+
+    def peer_lost(self, name: str, peer: PeerConnection, reason: str) -> None:
+        """Handle the loss of a peer's connection."""
+        if self._peers.get(name) is not peer:
+            return
+        del self._peers[name]
+        self._now()
+        self._applier.discard(name)
+        self.volume.peer_down(name, reason, broken=peer.broken)
+        self.run()
+        self._on_lost(name, reason)
+
+    # Operator commands.
+
+    def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
+        """Ask the core to promote this node; call `answer` with the result."""
+        self.ask(lambda number: self.volume.promote(number, request), answer)
+
+    def demote(self, drop_clients: bool, answer: Callable[[Verdict], None]) -> None:
+        """Ask the core to demote this node; call `answer` with the result."""
+        self.ask(lambda number: self.volume.demote(number, drop_clients=drop_clients), answer)
+
+    def adopt(self, answer: Callable[[Verdict], None]) -> None:
+        """Ask the core to adopt the local replica; call `answer` with the result."""
+        self.ask(self.volume.adopt, answer)
+
+    def leave(self, answer: Callable[[Verdict], None]) -> None:
+        """Ask the core for the handover before a clean stop; call `answer` with the result."""
+        self.ask(self.volume.leave, answer)
+
+    def last_commit(self, done: Callable[[], None]) -> None:
+        """Start the final commit of a clean stop; call `done` when it is durable."""
+        self._now()
+        self.volume.close(done)
+        self.run()
+
+    def ask(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
+        """Call `ask` with a new command id, and later call `answer` with the core's result."""
+        self._answer_number += 1
+        self._answers[self._answer_number] = answer
+        self._now()
+        ask(self._answer_number)
+        self.run()
+
+    # The turn.
+
+    def run(self) -> None:
+        """Carry out the core's outboxes until one is empty."""
+        if self._running or self.closed:
+            return
+        self._running = True
+        begun = time.monotonic()
+        try:
+            while not (box := self.volume.take()).empty:
+                self._carry_out(box)
+                self._start_sync()
+                if self._writer.starved and not self.volume.is_primary:
+                    self._writer.let_go()
+        finally:
+            self._running = False
+        self._copier.turn_ended()
+        self.turns += 1
+        if time.monotonic() - begun > SLOW_TURN_S:
+            self.slow_turns += 1
+        if self._stalled and not self._congested():
+            self._loop.call_soon(self._resume_stalled)
+
+    def _carry_out(self, box: Outbox) -> None:
+        if box.commit is not None:
+            self._commit(box.commit)
+        for name, jobs in box.send.items():
+            if (peer := self._peers.get(name)) is not None:
+                send_frames(peer, jobs, self._copier)
+        if box.replies or box.reads:
+            self._answer_clients(box)  # first, so that disk I/O cannot delay or fail the replies
+        if box.disk:
+            self._writer.write(box.disk)
+        if box.apply:
+            self._applier.apply(box.apply)
+        if box.copies:
+            self._copier.read(box.copies)
+            self.spin.stop()
+        if box.sync:
+            # The sync must cover every frame that the core has issued so far, so frames that are
+            # waiting for a later turn are applied first.
+            self._sync_waiting = box.sync
+            self._applier.sync_asked()
+        if box.abandon_clients or box.forget:
+            self._abandon(box)
+        for name, reason in box.drop:
+            self._drop(name, reason)
+        for note in box.notes:
+            self._on_note(note)
+        for number, verdict in box.answers:
+            if (answer := self._answers.pop(number, None)) is not None:
+                answer(verdict)
+        if box.changed or box.answers or box.drop:
+            self._on_change()
+
+    def _in_next_turn(self, feed: Callable[[], None]) -> None:
+        self._loop.call_soon(self._run_again, feed)
+
+    def _run_again(self, feed: Callable[[], None]) -> None:
+        """Run a turn that starts with `feed`: a thread's result, or deferred work."""
+        if not self.closed:
+            self._now()
+            feed()
+            self.run()
+
+    def _commit(self, commit: Commit) -> None:
+        closing = commit.facts is not None and commit.facts.clean
+        idle = closing and self.volume.writes.drained and not (self._peers or self._applier.busy)
+        self._commit_threads.run(
+            self._store.commit,
+            commit,
+            idle,
+            done=lambda _result, error: self._committed(commit.number, error),
+        )
+
+    def _committed(self, number: int, error: Exception | None) -> None:
+        if self.closed:
+            return  # called from `close`; the core takes no more input
+        if error is not None:
+            # After a failed commit the metadata on disk is unknown, so the volume must stop.
+            self._on_fatal(f"the metadata cannot be written: {error}")
+            return
+        self._now()
+        self.volume.metadata_done(number)
+        self.run()
+
+    def _start_sync(self) -> None:
+        if self._sync_waiting and not self._applier.sync_waits:
+            number, self._sync_waiting = self._sync_waiting, 0
+            self._sync(number)
+
+    def _sync(self, number: int) -> None:
+        self._disk_threads.run(
+            self._backing.sync, done=lambda _result, error: self._synced(number, error)
+        )
+
+    def _synced(self, number: int, error: Exception | None) -> None:
+        if self.closed:
+            return
+        self._now()
+        if error is not None:
+            self.volume.disk_failed(f"sync: {error}")
+        else:
+            self.volume.sync_done(number)
+        self.run()
+
+    def _answer_clients(self, box: Outbox) -> None:
+        if volume_now_s() - self.volume.now > AWAY_S:
+            # The turn has taken long enough to count as a process pause, and another node may be
+            # primary by now. Let the core decide on these replies again.
+            self._now()
+            self.volume.absence.answer_late(box.replies, box.reads)
+            return
+        self.volume.absence.answers_leave(box.replies)
+        answered: set[Connection] = set()
+        replies, index = cast("Sequence[Request]", box.replies), 0
+        while index < len(replies):
+            connection = replies[index].connection
+            assert connection is not None
+            index = connection.reply_done(replies, index)
+            answered.add(connection)
+        for request in box.reads:
+            self._reader.answer(request, answered)  # type: ignore[arg-type]
+        if box.reads and self._reader.met_old_data():
+            self.abandon_clients()  # this also discards their queued replies
+            return
+        for connection in answered:
+            connection.send_replies()
+
+    def _abandon(self, box: Outbox) -> None:
+        if box.abandon_clients:
+            self.abandon_clients()
+        for request in box.forget:
+            connection = request.connection  # type: ignore[attr-defined]
+            if connection is not None:
+                connection.abandon("the volume is not served here any more")
+                connection.reply(request)
+
+    def _drop(self, name: str, reason: str) -> None:
+        self._applier.discard(name)
+        if (peer := self._peers.pop(name, None)) is not None:
+            peer.close()
+            self._loop.call_soon(self._on_lost, name, reason)
+
+    def _resume_stalled(self) -> None:
+        if self.closed:
+            return
+        stalled, self._stalled = self._stalled, []
+        self._now()
+        for _connection, requests in stalled:
+            self._feed(requests)
+        self.run()
+
+
+def _succeeded(_result: object, error: Exception | None) -> None:
+    assert error is None, error

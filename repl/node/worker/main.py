@@ -1,0 +1,258 @@
+"""`python -m repl.node.worker`: the process that owns one volume.
+
+With one process per volume, the load, bugs and crashes of one volume do not affect the others. The
+supervisor starts the worker with only one end of a channel, and the worker dies with the
+supervisor.
+
+The worker turns channel messages into calls of `ServedVolume`. It pushes its status regularly,
+which also serves as its heartbeat. An unexpected exception ends the process with a traceback. The
+supervisor then restarts it, and it recovers as from any crash.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import base64
+import contextlib
+import gc
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+import traceback
+from functools import partial
+from typing import Any, NoReturn
+
+from nbdserver import terms
+from repl.api.commands import caller_gone
+from repl.errors import Refused, ReplError
+from repl.events import ERROR, INFO, WARNING, Note
+from repl.node import signals
+from repl.node.event_loop import new_event_loop
+from repl.node.ipc import Channel, MessageTooBig, die_with_parent
+from repl.node.worker.caller import Caller
+from repl.node.worker.clients import Arrived
+from repl.node.worker.volume import ServedVolume
+from repl.sanitize import escaped, printable
+
+HEARTBEAT_S = 0.5
+#: The garbage collector's threshold for generation 0. It is high because requests allocate many
+#: objects but create no reference cycles.
+YOUNG_OBJECTS_MAX = 20_000
+#: Longer log lines are cut, to fit into one message of the channel.
+LINE_CHARACTERS_MAX = 16_000
+EXIT_BUG = 70
+EXIT_METADATA = 71
+
+
+class Worker:
+    """The worker's end of the channel, which dispatches the supervisor's messages."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
+        self._loop = loop
+        self._channel = Channel(sock, loop, self._on_message, self._on_close)
+        self._volume: ServedVolume | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._push_scheduled = False
+        self.finished: asyncio.Future[int] = loop.create_future()
+
+    def _on_close(self, _reason: str) -> None:
+        # The supervisor has died. Exit at once, as if the node had crashed.
+        os._exit(0)
+
+    def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
+        kind = message["kind"]
+        if kind == "settings":
+            self._open(message)
+            return
+        volume = self._volume
+        assert volume is not None, "settings come first"
+        if kind == "request":
+            self._spawn(self._answer(volume, message, fds.pop() if fds else None))
+        elif not fds and kind in ("client", "peer"):
+            # This process is out of descriptors, so the message arrived without its socket.
+            self._event(Note(ERROR, f"a {kind} connection was lost: out of file descriptors"))
+        elif kind == "client":
+            sock = socket.socket(fileno=fds.pop(0))
+            # For a TLS client, `sock` carries the plaintext and `wire` is its own connection.
+            wire = socket.socket(fileno=fds.pop(0)) if fds else None
+            agreed = terms.from_json(message["agreed"])
+            leftover = base64.b64decode(message["leftover"])
+            volume.take_client(Arrived(sock, wire, agreed, leftover, message["peer_name"]))
+        elif kind == "peer":
+            volume.take_peer(socket.socket(fileno=fds.pop(0)))
+        elif kind == "stop":
+            self._spawn(self._stop(volume))
+        else:
+            raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
+
+    def _open(self, settings: dict[str, Any]) -> None:
+        self._volume = ServedVolume(
+            self._loop,
+            settings,
+            on_change=self._push_soon,
+            on_event=self._event,
+            on_witness=self._leave_witness,
+            on_fatal=self._fatal,
+        )
+        self._volume.open()
+        self._heartbeat()
+
+    def _spawn(self, coroutine: Any) -> None:
+        task = self._loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            die_of(error)
+
+    async def _answer(
+        self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
+    ) -> None:
+        reply: dict[str, Any] = {"kind": "reply", "id": message["id"]}
+        try:
+            reply |= {"ok": True, "result": await self._carry_out(volume, message, caller_fd)}
+        except ReplError as error:
+            reply |= {"ok": False, "error": error.to_json()}
+        try:
+            self._channel.send(reply)
+        except MessageTooBig as error:
+            failure = ReplError("The answer is too long to be passed on.", str(error))
+            self._channel.send(
+                {"kind": "reply", "id": message["id"], "ok": False, "error": failure.to_json()}
+            )
+
+    async def _carry_out(
+        self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
+    ) -> dict[str, Any]:
+        """Run a command and return its result. Raises ReplError.
+
+        `caller_fd` is the caller's connection, for a command that must not run once the caller has
+        disconnected or timed out.
+        """
+        verb, args = message["verb"], message["args"]
+        if caller_fd is None:
+            if not message.get("needs_caller"):
+                return await volume.request(verb, args)
+            raise Refused(
+                f"{verb} was not carried out.",
+                "the volume's worker is out of file descriptors, and cannot see who waits for it",
+                "close NBD clients or raise the limit on open files (LimitNOFILE), then again",
+                code="CALLER_GONE",
+            )
+        with contextlib.closing(Caller(caller_fd, message["until_s"])) as caller:
+            if caller.waits():
+                try:
+                    return await volume.request(verb, args | {"wanted": caller.waits})
+                except Refused:
+                    if caller.waits():
+                        raise
+            raise caller_gone(verb)
+
+    async def _stop(self, volume: ServedVolume) -> None:
+        await volume.stop()
+        self._channel.send({"kind": "status", "volume": volume.status()})
+        await self._channel.drained()
+        if not self.finished.done():
+            self.finished.set_result(0)
+
+    def _heartbeat(self) -> None:
+        if self._volume is not None:
+            self._volume.look()
+        self._push()
+        self._loop.call_later(HEARTBEAT_S, self._heartbeat)
+
+    def _push_soon(self) -> None:
+        if not self._push_scheduled:
+            self._push_scheduled = True
+            self._loop.call_soon(self._push)
+
+    def _push(self) -> None:
+        self._push_scheduled = False
+        if self._volume is not None and self._channel.queued < 4:
+            self._channel.send({"kind": "status", "volume": self._volume.status()})
+
+    def _event(self, note: Note) -> None:
+        event = {"time_s": time.time(), **note._asdict()}
+        self._channel.send({"kind": "event", "event": event})
+
+    def log(self, level: str, text: str) -> None:
+        """Send one line to the supervisor's log. Any thread may call this."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
+            self._loop.call_soon_threadsafe(self._event, Note(level, text[:LINE_CHARACTERS_MAX]))
+
+    def _leave_witness(self, fd: int) -> None:
+        self._channel.send({"kind": "witness"}, fd)
+
+    def _fatal(self, reason: str) -> None:
+        _exit(EXIT_METADATA, f"worker: stopping the volume: {escaped(reason)}")
+
+
+class _SupervisorLog(logging.Handler):
+    """A handler that forwards library log records to the supervisor for formatting and escaping."""
+
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(logging.WARNING)
+        self._worker = worker
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._worker.log(ERROR if record.levelno >= logging.ERROR else WARNING, self.format(record))
+
+
+def die_of(error: BaseException) -> NoReturn:
+    """Print the traceback of a bug and exit at once, before another write can be acknowledged."""
+    # Indented parts are stack frames. The others hold messages, which may quote a peer.
+    parts = (
+        printable(part.rstrip()) if part.startswith("  ") else escaped(part.strip())
+        for part in traceback.format_exception(error)
+    )
+    _exit(EXIT_BUG, "\n".join(parts))
+
+
+def _exit(status: int, message: str) -> NoReturn:
+    """Write `message` to stderr and end the process, even if stderr is a closed terminal."""
+    try:
+        print(message, file=sys.stderr, flush=True)
+    finally:
+        os._exit(status)
+
+
+def _loop_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    error = context.get("exception")
+    die_of(error if error is not None else RuntimeError(str(context.get("message"))))
+
+
+def main(argv: list[str] | None = None) -> int:
+    """Run until the supervisor sends `stop` or dies. Return the exit status."""
+    parser = argparse.ArgumentParser(prog="repl.node.worker")
+    parser.add_argument("--channel-fd", type=int, required=True)
+    arguments = parser.parse_args(argv)
+    die_with_parent()
+    # Objects created at import live forever, so exclude them from garbage collection.
+    gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)
+    # Only the supervisor acts on a signal to the process group. It then stops the worker itself.
+    ignored = signals.IGNORED | signals.STOP
+    signals.block(ignored)
+    loop = new_event_loop()
+    asyncio.set_event_loop(loop)
+    loop.set_exception_handler(_loop_exception)
+    threading.excepthook = lambda failure: die_of(failure.exc_value or failure.exc_type())
+    worker = Worker(loop, socket.socket(fileno=arguments.channel_fd))
+    logging.getLogger().addHandler(_SupervisorLog(worker))
+    logging.captureWarnings(True)
+    signals.report(ignored, partial(worker.log, INFO))
+    try:
+        return loop.run_until_complete(worker.finished)
+    finally:
+        with contextlib.suppress(RuntimeError):
+            loop.close()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,517 @@
+"""One volume in its worker, from open to close: store, core, data path, dialer and clients.
+
+`ServedVolume` runs operator commands and reports the volume's status. If the volume cannot be
+opened, it keeps the error, so that status shows it and `adopt` can fix it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from repl.core.cluster import identity
+from repl.core.cluster.permits import AskOperator, Manual
+from repl.core.model.timeouts import Timeouts
+from repl.core.model.verdict import Verdict, operator
+from repl.core.status import volume_snapshot
+from repl.core.volume import Volume
+from repl.errors import Refused, ReplError
+from repl.events import Note, event
+from repl.link.connection import PeerConnection
+from repl.link.dialer import Dialer
+from repl.link.preamble import Preamble
+from repl.link.tls import TlsSocket
+from repl.node.clock import boot_id, volume_now_s
+from repl.node.worker import commands, resync_commands
+from repl.node.worker.client_tally import ClientTally
+from repl.node.worker.clients import Arrived, VolumeClients
+from repl.node.worker.closed_status import closed_status
+from repl.node.worker.commands import ORDERS
+from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.peer_tls import PeerTls
+from repl.node.worker.resync_commands import COPY_ORDERS
+from repl.node.writeback_watch import Testament
+from repl.store.backing import is_in_use, write_out
+from repl.store.open import Store, adopt_store, open_store
+from repl.store.space import space_of
+from repl.store.stamp import BackingKind
+
+#: How long a clean stop waits for the handover before it proceeds without one.
+LEAVE_TIMEOUT_S = 6.0
+
+Settings = dict[str, Any]
+
+
+class ServedVolume:
+    """The volume that a worker process serves."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        settings: Settings,
+        *,
+        on_change: Callable[[], None],
+        on_event: Callable[[Note], None],
+        on_witness: Callable[[int], None],
+        on_fatal: Callable[[str], None],
+    ) -> None:
+        self._loop = loop
+        self._settings = settings
+        self._on_change = on_change
+        self._on_event = on_event
+        self._on_fatal = on_fatal
+        self.name: str = settings["volume"]["name"]
+        self._node: str = settings["node"]
+        self._peer: dict[str, Any] | None = settings["peer"]
+        self._tls = (
+            PeerTls(loop, settings, self._secured, self._refused)
+            if self._peer is not None and settings.get("tls") is not None
+            else None
+        )
+        self._store: Store | None = None
+        self._engine: Engine | None = None
+        self._dialer: Dialer | None = None
+        self._problem: ReplError | None = None
+        #: A description of the operator who disconnected the volume from its peer. Empty while the
+        #: volume may connect.
+        self._cut_by: str = settings["volume"].get("cut_by", "")
+        self._link_failure = ""
+        self._link_said = ""
+        self._stopping = False
+        self._testament = Testament(settings["volume"].get("lost_writes", False), on_witness)
+        writers = settings.get("nbd_writers", "many")
+        self._clients = VolumeClients(loop, settings.get("nbd_limits", {}), writers)
+        self._tally = ClientTally(
+            lambda text, fields: self._tell("CLIENTS_CHANGED", text, **fields)
+        )
+
+    # Opening and closing.
+
+    def open(self) -> None:
+        """Open the store and start the data path. On failure, keep the error for status."""
+        volume = self._settings["volume"]
+        try:
+            store = open_store(
+                self._settings["state_dir"],
+                self.name,
+                volume["size_bytes"],
+                volume["backing"],
+                self._peer_names(),
+                random_id,
+            )
+        except ReplError as problem:
+            before, self._problem = self._problem, problem
+            if before is None or before.code != problem.code:
+                text = f"{problem.what}: {problem.why}"
+                self._tell("VOLUME_NOT_OPENED", text, error=problem.code)
+            self._on_change()
+            return
+        self._serve(store)
+
+    def _peer_names(self) -> tuple[str, ...]:
+        return (self._peer["name"],) if self._peer is not None else ()
+
+    def _serve(self, store: Store, *, defers_to_peer: bool = False) -> None:
+        self._problem, self._store = None, store
+        for report in store.reports:
+            self._tell("METADATA_DAMAGED", report)
+        for code, text in store.warnings:
+            self._tell(code, text)
+        if self._settings["volume"].get("preallocate"):
+            self._reserve_space(store)
+        # Only configured peers are replicated to. Former peers keep their entries in the volume
+        # record.
+        for name in set(store.maps.dirty) - set(self._peer_names()):
+            del store.maps.dirty[name]
+        timeouts = self._settings["timeouts"]
+        core = Volume(
+            self.name,
+            self._node,
+            store.facts,
+            store.maps,
+            boot_id=boot_id(),
+            random_id=random_id,
+            now_s=volume_now_s(),
+            wall_clock_s=int(time.time()),
+            timeouts=Timeouts(
+                peer_timeout_s=timeouts["peer_timeout_s"],
+                reconnect_grace_s=timeouts["reconnect_grace_s"],
+                ping_interval_s=timeouts["ping_interval_s"],
+                meeting_s=(timeouts["connect_timeout_s"] + timeouts["reconnect_backoff_max_s"])
+                * self._address_count,
+            ),
+            wish=resync_commands.wish_of(self._settings["volume"]),
+            provider=AskOperator() if self._settings["volume"].get("alone") == "ask" else Manual(),
+            defers_to_peer=defers_to_peer,
+        )
+        self._engine = Engine(
+            self._loop,
+            core,
+            store,
+            on_note=self._on_event,
+            on_change=self._changed,
+            on_lost=self._peer_lost,
+            on_fatal=self._on_fatal,
+            limits=self._clients.limits,
+            spin=self._settings["volume"].get("spin", False),
+        )
+        self._testament.open(core, store.backing.path)
+        self._engine.start()
+        self._start_link()
+        self._on_change()
+
+    def _reserve_space(self, store: Store) -> None:
+        """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
+        backing = store.backing
+        try:
+            reserved = backing.reserve(0, backing.size_bytes)
+        except OSError as error:
+            self._tell("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: {error.strerror}")
+            return
+        backing.keeps_space = reserved
+        if not reserved and backing.kind is BackingKind.FILE:
+            self._tell("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: not possible there")
+
+    async def stop(self) -> None:
+        """Stop cleanly: hand over, sync, and record the clean close in the metadata."""
+        self._stopping = True
+        if self._dialer is not None:
+            self._dialer.stop()
+        engine = self._engine
+        if engine is None:
+            return
+        left: asyncio.Future[Verdict] = self._loop.create_future()
+        # Refresh the client list, which `Engine` updates only once a tick. It decides whether the
+        # primary role is resumed after a restart.
+        engine.volume.client_names = engine.client_names
+        engine.leave(lambda verdict: _settle(left, verdict))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(left, LEAVE_TIMEOUT_S)
+        engine.abandon_clients()
+        for name in self._peer_names():
+            engine.drop_peer(name, "this node is stopping")
+        closed: asyncio.Future[None] = self._loop.create_future()
+        engine.last_commit(lambda: _settle(closed, None))
+        await closed
+        self._close_engine()
+
+    def _close_engine(self) -> None:
+        if self._tls is not None:
+            self._tls.close()
+        if self._dialer is not None:
+            self._dialer.stop()
+            self._dialer = None
+        if self._engine is not None:
+            self._engine.close()
+            self._engine = None
+        if self._store is not None:
+            self._store.close()
+            self._store = None
+
+    # The link to the peer.
+
+    @property
+    def _address_count(self) -> int:
+        return len(self._peer["addresses"]) if self._peer is not None else 1
+
+    @property
+    def _dials(self) -> bool:
+        return self._peer is not None and self._node < str(self._peer["name"])
+
+    def _start_link(self) -> None:
+        if self._peer is None or not self._dials:
+            return
+        timeouts = self._settings["timeouts"]
+        self._dialer = Dialer(
+            self._loop,
+            Preamble(self.name, self._node, self._peer["name"], self._tls is not None),
+            [_host_port(address) for address in self._peer["addresses"]],
+            self._dialled,
+            self._unreachable,
+            connect_timeout_s=timeouts["connect_timeout_s"],
+            backoff_max_s=timeouts["reconnect_backoff_max_s"],
+            encrypt=None if self._tls is None else self._tls.encrypt,
+        )
+        if not self._cut_by:
+            self._dialer.start()
+
+    def _dialled(self, sock: socket.socket | TlsSocket) -> None:
+        self._link_failure = ""
+        self._attach_peer(sock)
+
+    def _unreachable(self, reason: str) -> None:
+        refusal = self._tls.take_refusal() if self._tls is not None else None
+        if self._engine is not None:
+            for session in self._engine.volume.sessions.values():
+                identity.out_of_reach(session, str(refusal or ""), refusal.code if refusal else "")
+        self._dial_failed(reason)
+
+    def _dial_failed(self, reason: str) -> None:
+        self._link_failure = reason
+        if reason != self._link_said:
+            # Emit the event once per reason, not on every retry.
+            self._link_said = reason
+            assert self._peer is not None
+            self._tell("PEER_UNREACHABLE", reason, peer=str(self._peer["name"]))
+
+    def take_peer(self, sock: socket.socket) -> None:
+        """Take an incoming peer connection whose preamble the supervisor has checked."""
+        if self._engine is None or self._cut_by or self._stopping or self._dials:
+            sock.close()
+        elif self._tls is not None:
+            self._tls.take(sock)
+        else:
+            self._attach_peer(sock)
+
+    def _secured(self, sock: TlsSocket) -> None:
+        """Attach an incoming connection after TLS has authenticated the peer."""
+        if self._engine is None or self._cut_by or self._stopping:
+            sock.close()
+        else:
+            self._attach_peer(sock)
+
+    def _refused(self, reason: str) -> None:
+        self._dial_failed(f"a peer's connection was refused: {reason}")
+
+    def _attach_peer(self, sock: socket.socket | TlsSocket) -> None:
+        assert self._peer is not None and self._engine is not None
+        self._link_said = ""
+        engine, name = self._engine, str(self._peer["name"])
+        peer = PeerConnection(
+            self._loop,
+            sock,
+            partial(engine.frames_received, name),
+            partial(engine.peer_lost, name),
+            self._settings["timeouts"]["peer_timeout_s"],
+        )
+        engine.add_peer(name, peer)
+        self._on_change()
+
+    def _changed(self) -> None:
+        sessions = self._engine.volume.sessions.values() if self._engine is not None else ()
+        if self._dialer is not None and any(session.settled for session in sessions):
+            self._dialer.established()
+        self._on_change()
+
+    def _peer_lost(self, _name: str, reason: str) -> None:
+        self._link_failure = reason
+        if self._dialer is not None and not self._cut_by and not self._stopping:
+            self._dialer.lost()
+        self._on_change()
+
+    # Clients.
+
+    def take_client(self, client: Arrived) -> None:
+        """Take an NBD client that has completed negotiation for this volume."""
+        engine = self._engine
+        if engine is None or self._stopping:
+            client.close()
+            return
+        connection = self._clients.connection(client, engine, engine.clients)
+        if connection is None:
+            text = f"{client.peer_name}: refused, {len(engine.clients)} clients attached"
+            self._tell("CLIENT_REFUSED", text, client=client.peer_name)
+            return
+        if engine.volume.serving:
+            self._tally.attached()
+        engine.add_client(connection)
+
+    # Operator commands.
+
+    async def request(self, verb: str, args: dict[str, Any]) -> dict[str, Any]:
+        """Run the command `verb` and return its result. Raises ReplError if it is refused."""
+        if verb == "status":
+            return self.status()
+        if verb == "adopt":
+            return await self._adopt(bool(args.get("discard")), commands.giver(args))
+        engine = self._engine
+        if engine is None:
+            assert self._problem is not None
+            raise self._problem
+        if verb in ORDERS or verb in COPY_ORDERS:
+            args = {**args, "cut_by": self._cut_by}
+            verdict = await (ORDERS.get(verb) or COPY_ORDERS[verb])(engine, args)
+            if verb == "splitbrain-resolve":
+                keep, by = str(args.get("keep")), commands.giver(args)
+                text = f"{operator(by)} ordered that the copy on {keep} be kept"
+                self._tell("RESOLVE_ORDERED", text, keep=keep, by=by)
+            return {"reason": verdict.reason, "volume": self.status()}
+        if verb == "resync-full":
+            return await self._compare(engine, args)
+        if verb == "splitbrain":
+            return commands.split_brain(engine.volume, self._cut_by)
+        if verb in ("connect", "disconnect"):
+            return self._switch_link(engine, verb == "connect", commands.giver(args))
+        assert verb == "metadata-dump", verb
+        return self._dump()
+
+    async def _compare(self, engine: Engine, args: dict[str, Any]) -> dict[str, Any]:
+        ordered = await resync_commands.compare(engine, args)
+        if isinstance(ordered, Verdict):
+            return {"reason": ordered.reason, "volume": self.status()}
+        source, by = str(args["source"]), commands.giver(args)
+        text = f"the copy on {self._node} becomes a new one, and is compared with {source}'s"
+        self._tell("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
+        self._reopen(discard=True, defers_to_peer=True)
+        return {"reason": text, "volume": self.status()}
+
+    def _switch_link(self, engine: Engine, enabled: bool, by: str) -> dict[str, Any]:
+        if enabled == bool(self._cut_by):
+            code = "PEER_ENABLED" if enabled else "PEER_DISABLED"
+            did = f"lets {self._node}" if enabled else f"forbids {self._node} to"
+            self._tell(code, f"{operator(by)} {did} connect to its peer", by=by)
+            self._cut_by = "" if enabled else operator(by)
+        if not enabled:
+            if self._dialer is not None:
+                self._dialer.stop()
+            for name in self._peer_names():
+                engine.drop_peer(name, "an operator disconnected it")
+        elif self._dialer is not None and not self._connected(engine):
+            self._dialer.start()
+        return {"volume": self.status()}
+
+    def _connected(self, engine: Engine) -> bool:
+        return any(session.connected for session in engine.volume.sessions.values())
+
+    async def _adopt(self, discard: bool, by: str) -> dict[str, Any]:
+        if self._engine is None:
+            # A freshly copied image may have many dirty pages. Write them out in a thread, because
+            # the supervisor would kill a worker whose loop blocked on them.
+            await asyncio.to_thread(write_out, self._settings["volume"]["backing"])
+        engine = self._engine
+        if engine is not None and engine.volume.is_primary and discard:
+            raise Refused(
+                f"Cannot discard the copy of {self.name} on {self._node}: it is primary.",
+                "a primary's copy is the one in use",
+                f"replctl demote {self.name}",
+                code="ADOPT_PRIMARY",
+            )
+        if engine is not None and discard and commands.may_be_last_copy(engine.volume):
+            raise Refused(
+                f"Cannot discard the copy of {self.name} on {self._node}.",
+                "it may be the only complete one: no connected peer has all of its data",
+                f"connect the peer and wait: replctl wait {self.name} --for in-sync",
+                code="ADOPT_LAST_COPY",
+            )
+        # While the nodes are in contact, the operator chooses between two replicas that both exist.
+        sessions = engine.volume.sessions.values() if engine is not None else ()
+        defers_to_peer = any(session.their_hello is not None for session in sessions)
+        if engine is not None and discard:
+            await resync_commands.leave_to_peer(engine, by)
+        if discard or engine is None:
+            self._reopen(discard=discard, defers_to_peer=defers_to_peer)
+            engine = self._engine
+        assert engine is not None
+        if not discard:
+            await commands.adopt(engine)
+        code, did = ("COPY_DISCARDED", "gave up") if discard else ("COPY_ADOPTED", "adopted")
+        self._tell(code, f"{operator(by)} {did} the copy on {self._node}", by=by)
+        return {"volume": self.status()}
+
+    def _reopen(self, *, discard: bool, defers_to_peer: bool) -> None:
+        self._close_engine()
+        volume = self._settings["volume"]
+        try:
+            store = adopt_store(
+                self._settings["state_dir"],
+                self.name,
+                volume["size_bytes"],
+                volume["backing"],
+                self._peer_names(),
+                random_id,
+                discard=discard,
+            )
+        except ReplError:
+            # Reopen whatever exists now. The volume is either served as before, or stays closed
+            # with the current error.
+            self.open()
+            raise
+        self._serve(store, defers_to_peer=defers_to_peer)
+
+    def _dump(self) -> dict[str, Any]:
+        from repl.store.metadata.dump import dump_json, dump_text
+
+        state_dir = self._settings["state_dir"]
+        return {
+            "text": dump_text(state_dir, self.name),
+            "metadata": dump_json(state_dir, self.name),
+        }
+
+    # Events and status.
+
+    def look(self) -> None:
+        """Do the periodic work: retry a busy backing, update the error watch, report clients.
+
+        Client changes are emitted as summary events.
+        """
+        was_in_use = self._problem is not None and self._problem.code == "BACKING_IN_USE"
+        retry = was_in_use and not self._stopping
+        # The likely user is a killed worker, which holds the backing until its last write ends.
+        # Check with `is_in_use` first: if the backing stays busy, each `open` would read all the
+        # metadata again.
+        if retry and not is_in_use(self._settings["volume"]["backing"], self.name):
+            self.open()
+        if self._engine is not None:
+            self._testament.look(self._engine.volume)
+        names = self._engine.client_names if self._engine is not None else []
+        self._tally.look(names, time.monotonic())
+
+    def _tell(self, code: str, text: str, **fields: Any) -> None:
+        self._on_event(event(code, text, fields))
+
+    def status(self) -> dict[str, Any]:
+        """Return this volume's element of `volumes` in the status JSON."""
+        if self._engine is None:
+            return closed_status(self._settings, self._problem, self._peer_names())
+        core = self._engine.volume
+        snapshot = volume_snapshot(core, self._cut_by)
+        space = space_of(self._store.backing) if self._store is not None else None
+        primary = self._node if core.is_primary else None
+        for peer in snapshot["peers"]:
+            if peer["role"] == "primary":
+                primary = peer["name"]
+            if peer["connection_state"] == "disconnected":
+                peer["last_failure"] = self._link_failure
+                peer["enabled"] = not self._cut_by
+                if not self._cut_by and self._dials:
+                    peer["connection_state"] = "connecting"
+        return snapshot | {
+            "clients": len(self._engine.client_names),
+            "client_names": self._engine.client_names[:32],
+            "export": {
+                "serving": core.serving and not self._stopping,
+                "pending": core.roles.resume_pending,
+                "reason": snapshot["why"] or f"{self.name} is {core.role_text} on {self._node}",
+                "primary": primary,
+                "read_only": False,
+                "can_multi_conn": self._clients.can_multi_conn,
+            },
+            "problem": None,
+            "space": None if space is None else space.to_json(),
+            "worker_pid": os.getpid(),
+            "slow_turns": self._engine.slow_turns,
+            "spun_s": self._engine.spin.spun_s,
+            "nbd": self._clients.totals(self._engine.clients),
+        }
+
+
+def random_id() -> int:
+    """Return a random number from 1 to 2**63 - 1."""
+    return secrets.randbits(63) or 1
+
+
+def _host_port(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _settle(future: asyncio.Future[Any], value: Any) -> None:
+    if not future.done():
+        future.set_result(value)

@@ -1,0 +1,1 @@
+"""The metadata file: its format, crash-safe commits and recovery."""

@@ -1,0 +1,79 @@
+"""`config check` names what is wrong with a backing, and warns of what is risky."""
+
+import json
+import os
+
+import pytest
+
+from repl.config import backing_checks
+from tests.support.daemon import MIB
+from tests.support.small_disk import loop_device_on, needs_loop, small_disk
+
+
+def check(replctl, folder, *backings, state_dir="state"):
+    text = f'[node]\nname = "alpha"\nstate_dir = "{state_dir}"\n[nbd]\nsocket = "/run/nbd.sock"\n'
+    for number, backing in enumerate(backings):
+        text += f'[volumes.r{number}]\nsize = "1MiB"\nbacking = "{backing}"\npeers = []\n'
+    (folder / "repld.toml").write_text(text)
+    return replctl("--json", "config", "check", str(folder / "repld.toml"))
+
+
+@pytest.mark.parametrize(
+    ("backing", "cause"),
+    [
+        ("folder", "is a folder"),
+        ("absent/r0.img", "there is no folder"),
+        ("~/r0.img", "~ is not expanded"),
+        ("$HOME/r0.img", "$HOME is not expanded"),
+        ("/dev/sbd1", "there is no device /dev/sbd1"),
+        ("/dev/disk/by-id/mistyped", "there is no device"),
+        ("/dev/null", "neither a regular file nor a block device"),
+        ("dangling", "is a link to"),
+        ("small.img", "has 5 bytes"),
+        ("small.img/r0.img", "Not a directory"),
+    ],
+)
+def test_the_cause_is_named_for_the_volume_that_has_it(replctl, tmp_path, backing, cause):
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "dangling").symlink_to("nowhere")
+    (tmp_path / "small.img").write_text("small")
+    result = check(replctl, tmp_path, "good.img", backing)
+    assert (result.exit_status, result.error()["code"]) == (8, "CONFIG_INVALID")
+    (problem,) = result.error()["why"].splitlines()
+    assert problem.startswith("volumes.r1.backing: ") and cause in problem
+
+
+@needs_loop
+def test_a_device_and_the_file_below_it_overlap(replctl, tmp_path):
+    image = tmp_path / "r0.img"
+    image.write_bytes(bytes(MIB))
+    with loop_device_on(image) as device:
+        assert "overlaps" in check(replctl, tmp_path, image, device).error()["why"]
+
+
+@needs_loop
+def test_storage_in_ram_is_valid_with_a_warning(replctl, tmp_path):
+    with small_disk(tmp_path / "ram") as ram:
+        (ram / "below.img").write_bytes(bytes(MIB))
+        with loop_device_on(ram / "below.img") as device:
+            result = check(replctl, tmp_path, ram / "r0.img", device, state_dir=ram / "new/state")
+    assert result.exit_status == 0
+    in_ram = [text for text in json.loads(result.out)["warnings"] if "in RAM" in text]
+    assert [text.split(" /")[0] for text in in_ram] == [
+        "state_dir",
+        "volume r0: the backing",
+        "volume r1: the backing",
+    ]
+
+
+@needs_loop
+@pytest.mark.parametrize("marked", [False, True])
+def test_a_device_that_udev_does_not_hide_gets_its_rule(replctl, tmp_path, monkeypatch, marked):
+    monkeypatch.setattr(backing_checks, "UDEV_DATABASE", str(tmp_path))
+    (tmp_path / "image").write_bytes(bytes(MIB))
+    with loop_device_on(tmp_path / "image") as device:
+        number = os.stat(device).st_rdev
+        entry = "E:ID_FS_TYPE=LVM2_member\n" + marked * "E:REPL_BACKING=1\n"
+        (tmp_path / f"b{os.major(number)}:{os.minor(number)}").write_text(entry)
+        warnings = json.loads(check(replctl, tmp_path, device).out)["warnings"]
+    assert any(text.endswith(', ENV{REPL_BACKING}="1"') for text in warnings) != marked

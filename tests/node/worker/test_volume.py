@@ -1,0 +1,134 @@
+"""What a worker does about its volume while its loop goes on and shows that it lives."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from repl.events import Note
+from repl.node.worker.volume import ServedVolume
+from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
+
+SIZE_BYTES = 1 << 20
+
+
+def settings(folder: Path) -> dict[str, Any]:
+    volume = {"name": "r0", "size_bytes": SIZE_BYTES, "backing": str(folder / "r0.img")}
+    timeouts = {
+        "peer_timeout_s": 5.0,
+        "reconnect_grace_s": 1.0,
+        "ping_interval_s": 1.0,
+        "connect_timeout_s": 5.0,
+        "reconnect_backoff_max_s": 2.0,
+    }
+    return {
+        "node": "alpha",
+        "state_dir": str(folder),
+        "peer": None,
+        "volume": volume,
+        "timeouts": timeouts,
+    }
+
+
+def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None) -> ServedVolume:
+    return ServedVolume(
+        asyncio.get_running_loop(),
+        settings(folder),
+        on_change=lambda: None,
+        on_event=on_event,
+        on_witness=lambda _fd: None,
+        on_fatal=pytest.fail,
+    )
+
+
+def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(tmp_path: Path) -> None:
+    notes: list[Note] = []
+
+    async def follow() -> None:
+        volume = served(tmp_path)
+        volume.open()
+        await volume.stop()
+        volume = served(tmp_path, notes.append)
+        with (tmp_path / "r0.img").open("rb") as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            volume.open()
+            volume.look()
+            assert volume.status()["problem"]["code"] == "BACKING_IN_USE"
+        volume.look()
+        assert volume.status()["problem"] is None
+        await volume.stop()
+
+    asyncio.run(follow())
+    assert [note.code for note in notes].count("VOLUME_NOT_OPENED") == 1
+
+
+def test_a_backing_that_stays_in_use_costs_no_reading_of_metadata(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loads: list[str] = []
+    load = Metadata.load
+
+    def counted(file: MetadataFile, name: str, path: str) -> Loaded:
+        loads.append(name)
+        return load(file, name, path)
+
+    async def look() -> None:
+        volume = served(tmp_path)
+        volume.open()
+        await volume.stop()
+        monkeypatch.setattr(Metadata, "load", counted)
+        monkeypatch.setattr("repl.store.backing.LOCK_WAIT_S", 0)
+        with (tmp_path / "r0.img").open("rb") as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            volume = served(tmp_path)
+            volume.open()
+            for _ in range(5):
+                volume.look()
+            assert volume.status()["problem"]["code"] == "BACKING_IN_USE"
+
+    asyncio.run(look())
+    assert len(loads) == 1
+
+
+def test_an_image_that_is_adopted_is_written_out_beside_the_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "r0.img").write_bytes(bytes(SIZE_BYTES))
+    threads: list[threading.Thread] = []
+
+    def noted(*_arguments: object) -> None:
+        threads.append(threading.current_thread())
+
+    async def adopt() -> None:
+        volume = served(tmp_path)
+        volume.open()
+        assert volume.status()["problem"]["code"] == "BACKING_UNKNOWN"
+        monkeypatch.setattr(os, "posix_fadvise", noted)
+        await volume.request("adopt", {"discard": False})
+        assert volume.status()["problem"] is None
+        await volume.stop()
+
+    asyncio.run(adopt())
+    assert threads[0] is not threading.main_thread()
+
+
+@pytest.mark.parametrize("spin", [True, False])
+def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) -> None:
+    async def follow() -> None:
+        volume = served(tmp_path)
+        volume._settings["volume"]["spin"] = spin
+        volume.open()
+        assert volume._engine is not None
+        assert volume._engine.spin._enabled is spin
+        volume._engine.spin.spun_s = 1.5
+        assert volume.status()["spun_s"] == 1.5
+        await volume.stop()
+
+    asyncio.run(follow())

@@ -1,0 +1,45 @@
+"""The source tree of the last release, unpacked from the git history into `.cache/`.
+
+A `Node` whose `root` is this tree runs the released `repld` and `replctl`.
+"""
+
+import io
+import os
+import shutil
+import subprocess
+import tarfile
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE = "5d933ce"
+
+
+def released_tree() -> Path:
+    """Return the folder with the release's packages; unpack it on first use.
+
+    Fails in a shallow clone, which lacks the commit: run `git fetch --unshallow`.
+    """
+    cache = (ROOT / ".cache").resolve()
+    tree = cache / f"release-{RELEASE}"
+    if tree.exists():
+        return tree
+    # `build/compiled` is a copy of the tree inside the checkout; `archive` needs the top folder.
+    top = _git(ROOT, "rev-parse", "--show-toplevel").decode().strip()
+    archive = _git(top, "archive", RELEASE, "repl", "nbdserver")
+    cache.mkdir(exist_ok=True)
+    unpacked = tempfile.mkdtemp(prefix="unpacking-", dir=cache)
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(unpacked)
+    try:
+        os.rename(unpacked, tree)
+    except OSError:  # a parallel test process finished first
+        shutil.rmtree(unpacked)
+    return tree
+
+
+def _git(folder, *arguments):
+    done = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=False)
+    assert done.returncode == 0, f"git {' '.join(arguments)}: {done.stderr.decode()}"
+    return done.stdout
