@@ -1,4 +1,4 @@
-"""The phase machine: its table, and the diagram that the README shows."""
+"""The phase machine: its table, and the diagram in the replication page."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from repl.core import states
 from repl.core.states import (
     MIRRORING,
     PHASE_TRANSITIONS,
@@ -22,7 +21,7 @@ from repl.core.states import (
     diagram,
 )
 
-README = Path(states.__file__).with_name("README.md")
+PAGE = Path(__file__).parents[2] / "docs" / "internals" / "replication.md"
 
 
 def test_the_table_names_every_phase() -> None:
@@ -100,6 +99,6 @@ def test_the_diagram_shows_every_step_of_the_table() -> None:
     assert shown == table
 
 
-def test_the_readme_shows_the_diagram_of_the_table() -> None:
-    fences = re.findall(r"```mermaid\n(.*?)\n```", README.read_text(), re.DOTALL)
+def test_the_replication_page_shows_the_diagram_of_the_table() -> None:
+    fences = re.findall(r"```mermaid\n(.*?)\n```", PAGE.read_text(), re.DOTALL)
     assert diagram() in fences
