@@ -1,8 +1,9 @@
 """Encoding and decoding of peer frames, with version, checksum and length checks.
 
 Every frame is a 48-byte header and a payload of at most `PAYLOAD_BYTES_MAX`. Data frames carry raw
-blocks, which this module never copies. Control frames carry one JSON object. PROTOCOL.md specifies
-the format. These are pure functions; the sockets are in `repl.link`.
+blocks, which this module never copies. Control frames carry one JSON object.
+docs/internals/peer-protocol.md specifies the format. These are pure functions; the sockets are in
+`repl.link`.
 """
 
 from __future__ import annotations

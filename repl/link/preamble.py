@@ -1,8 +1,8 @@
 """The fixed-size plaintext preamble that precedes the first frame of every peer connection.
 
 The dialer sends it. The accepting node's supervisor reads exactly these bytes and passes the
-connection to the volume's worker. It replies only to refuse the connection. PROTOCOL.md gives the
-layout. This module does no I/O.
+connection to the volume's worker. It replies only to refuse the connection.
+docs/internals/peer-protocol.md gives the layout. This module does no I/O.
 """
 
 from __future__ import annotations

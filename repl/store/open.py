@@ -1,9 +1,10 @@
 """Opening, creating and adopting a volume's store: its metadata file and its backing.
 
-This module decides what happens when either one is missing or the two do not match (see FORMAT.md).
-The main rule: a backing is created only if the volume has no metadata, or if its creation was
-interrupted. Otherwise an empty file on the mount point of an unmounted filesystem would pass for a
-valid replica. Nothing is retried or overwritten, and every refusal names the command to run.
+This module decides what happens when either one is missing or the two do not match (see
+docs/internals/metadata-format.md). The main rule: a backing is created only if the volume has no
+metadata, or if its creation was interrupted. Otherwise an empty file on the mount point of an
+unmounted filesystem would pass for a valid replica. Nothing is retried or overwritten, and every
+refusal names the command to run.
 
 A new volume is created in three steps. After a crash at any point, the next open completes them
 without an operator:
@@ -306,7 +307,7 @@ def _check_content(
 ) -> Sampler:
     """Check the backing against its samples and return its sampler. Raises Refused on a mismatch.
 
-    The rules are in FORMAT.md, "Samples".
+    The rules are in docs/internals/metadata-format.md, "Samples".
     """
     path, facts, stored = request.backing_path, loaded.facts, loaded.metadata.samples
     identified = bool(found.tag or found.serial)

@@ -1,6 +1,7 @@
 """Frames of the peer protocol for fuzzing: their grammar, and frames that honest nodes sent.
 
-The parser here is written from PROTOCOL.md and shares no code with `repl.core.wire`.
+The parser here is written from docs/internals/peer-protocol.md and shares no code with
+`repl.core.wire`.
 """
 
 from __future__ import annotations

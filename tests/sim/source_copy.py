@@ -15,7 +15,8 @@ def copy_sources(folder: Path) -> Path:
     """The sources of the product and the simulator, in a folder of their own, not compiled."""
     made = folder / "copied"
     left_out = shutil.ignore_patterns("__pycache__", "*.so")
-    shutil.copytree(ROOT / "repl", made / "repl", ignore=left_out)
+    for package in ("repl", "nbdserver"):
+        shutil.copytree(ROOT / package, made / package, ignore=left_out)
     shutil.copytree(ROOT / "tests" / "sim", made / "tests" / "sim", ignore=left_out)
     shutil.copy(ROOT / "tests" / "__init__.py", made / "tests")
     return made

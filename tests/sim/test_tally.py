@@ -89,10 +89,10 @@ def test_the_digest_changes_with_each_source(copied: Path, changed: str) -> None
 
 
 def test_a_module_without_a_source_is_no_gap_in_the_digest(copied: Path) -> None:
-    source = copied / "repl" / "core" / "lineage.py"
+    source = copied / "repl" / "core" / "model" / "lineage.py"
     py_compile.compile(str(source), str(source.with_suffix(".pyc")))
     source.unlink()
-    with pytest.raises(AssertionError, match=r"TallyError: repl\.core\.lineage has no source"):
+    with pytest.raises(AssertionError, match=r"TallyError: \S+\.lineage has no source"):
         said_in(copied, SAY_DIGEST)
 
 

@@ -71,37 +71,37 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     (
         (Type.HELLO, Type.DECISION),
         _both(Phase.GREETING),
-        "PROTOCOL.md: each side sends one as the first thing on a connection",
+        "peer protocol: each side sends one as the first thing on a connection",
     ),
     (
         (Type.MAP,),
         _both(Phase.SOURCE_STARTING, Phase.SPLIT_BRAIN) | _rows(_SECONDARY, Phase.TARGET_STARTING),
-        "PROTOCOL.md: maps go with START, READY and FORK",
+        "peer protocol: maps go with START, READY and FORK",
     ),
     (
         (Type.START,),
         _rows(_SECONDARY, Phase.TARGET_STARTING),
-        "PROTOCOL.md: the source's first word to its target, behind its decision",
+        "peer protocol: the source's first word to its target, behind its decision",
     ),
     (
         (Type.READY,),
         _both(Phase.SOURCE_STARTING),
-        "PROTOCOL.md: the target's answer to START",
+        "peer protocol: the target's answer to START",
     ),
     (
         (Type.WRITE, Type.ZERO, Type.SYNC, Type.GENERATION, Type.CLEAR_INTENTS),
         _RECEIVERS,
-        "PROTOCOL.md: the ordered stream goes to a secondary that is a target or established",
+        "peer protocol: the ordered stream goes to a secondary that is a target or established",
     ),
     (
         (Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST, Type.SETTLED),
         _TARGET,
-        "PROTOCOL.md: a copy goes to its target, and ends before it is established",
+        "peer protocol: a copy goes to its target, and ends before it is established",
     ),
     (
         (Type.DIFFERENT,),
         _SOURCES,
-        "PROTOCOL.md: the answer to a digest, all of which are answered before a source ends",
+        "peer protocol: the answer to a digest, all of which are answered before a source ends",
     ),
     (
         (Type.ACK,),
@@ -142,7 +142,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     (
         (Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER, Type.DISCARD, Type.DISCARDED),
         _both(Phase.SPLIT_BRAIN),
-        "PROTOCOL.md: only while both sides know that they are in a split-brain",
+        "peer protocol: only while both sides know that they are in a split-brain",
     ),
     (
         (Event.COMPARE,),

@@ -14,8 +14,8 @@ from repl.core.model.lineage import Generation, Lineage, Origin
 from repl.core.model.record import Facts
 from repl.core.wire import Fields, PeerError
 
-#: Version of the hello and of the frames that may follow it. PROTOCOL.md lists what each version
-#: added. A node refuses a peer whose version differs by more than one.
+#: Version of the hello and of the frames that may follow it. docs/internals/peer-protocol.md lists
+#: what each version added. A node refuses a peer whose version differs by more than one.
 PROTOCOL_VERSION = 2
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256

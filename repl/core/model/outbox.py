@@ -49,7 +49,7 @@ class MapPage:
 
 @dataclass(slots=True)
 class Commit:
-    """One metadata transaction, in three steps that become durable in order (see FORMAT.md).
+    """One metadata transaction, in three steps that become durable in order.
 
     1. The `pages` of the dirty bitmaps and the resync bitmap.
     2. The superblock, if `facts` is given, with a new epoch for every bitmap in `emptied`.

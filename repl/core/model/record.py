@@ -1,8 +1,9 @@
 """The volume record: the durable state of one volume, as kept in the metadata superblock.
 
 `Facts` is immutable. Each change creates a new record, which a `Commit` makes durable before
-anything that depends on it happens. `Maps` holds the bitmaps that go with the record. FORMAT.md
-defines the on-disk format, and this module defines what each field means.
+anything that depends on it happens. `Maps` holds the bitmaps that go with the record.
+docs/internals/metadata-format.md defines the on-disk format, and this module defines what each
+field means.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ def check_transition(old: Phase, new: Phase) -> None:
 
 
 def diagram() -> str:
-    """Return the table as a Mermaid state diagram, as `repl/core/README.md` shows it."""
+    """Return the table as a Mermaid state diagram, as `docs/internals/replication.md` shows it."""
     lines = ["stateDiagram-v2", "    [*] --> down"]
     for old, news in PHASE_TRANSITIONS.items():
         lines += [

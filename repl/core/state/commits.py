@@ -66,7 +66,7 @@ class Commits:
     def empty(self, name: MapName, peer: str = "") -> None:
         """Clear a whole bitmap: in memory now, and on disk with the next commit.
 
-        On disk this takes a single superblock write (see FORMAT.md).
+        On disk this takes a single superblock write (see docs/internals/metadata-format.md).
         """
         bitmap = self._bitmap(name, peer)
         bitmap.clear_all()

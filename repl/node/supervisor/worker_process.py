@@ -9,7 +9,7 @@ without blocking, and a separate thread waits for the process to exit. SIGKILL a
 process.
 
 Status, results and errors may quote a peer or a client, so their text is escaped here. The messages
-are listed in `repl/node/README.md`.
+are listed in `docs/internals/architecture.md`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A volume's metadata file: loading after any crash, and crash-safe commits.
 
 This module owns the order of writes and syncs, the epochs, the serials and the peer slots.
-FORMAT.md explains why each step is safe. The core decides what a commit contains.
+docs/internals/metadata-format.md explains why each step is safe. The core decides what a commit
+contains.
 
 `Metadata.prepare` only computes, and `Metadata.carry_out` blocks. At most one commit is in
 progress. After a failed write or sync nothing more is written, because the state of the disk is
@@ -265,8 +266,9 @@ class Metadata:
     def carry_out(self, prepared: Prepared) -> None:
         """Write a prepared commit and block until it is durable.
 
-        Call it for one commit at a time, in order. The steps are in FORMAT.md, "How a commit is
-        written". Raises OSError, after which every later call fails too.
+        Call it for one commit at a time, in order. The steps are in
+        docs/internals/metadata-format.md, "How a commit is written". Raises OSError, after which
+        every later call fails too.
         """
         if not self._usable:
             raise OSError(errno.EIO, "an earlier metadata write failed; no other follows")

@@ -1,4 +1,4 @@
-"""The layout and byte encodings of the metadata file. FORMAT.md describes them in prose.
+"""The layout and byte encodings of the metadata file (docs/internals/metadata-format.md).
 
 This module does no I/O. It computes offsets, encodes and decodes records, and verifies checksums.
 `Metadata` decides the order of writes and how to handle damage.
