@@ -127,12 +127,17 @@ def set_up(guest):
     guest.install("new")
     guest.run(
         """systemctl restart systemd-logind srv-alpha.mount
-        systemctl enable repld beta
+        systemctl enable --no-reload repld beta
         systemctl start repld beta"""
     )
-    for_each(guest, VOLUMES, "replctl wait $v --for promotable --timeout 300")
-    for_each(guest, VOLUMES, "replctl mount $v /mnt/$v --promote --mkfs ext4")
-    for_each(guest, VOLUMES, "replctl umount /mnt/$v")
+    for_each(
+        guest,
+        VOLUMES,
+        f"""replctl wait $v --for promotable --timeout 300
+        [ $v = r2 ] && way=nbdfuse || way=kernel-nbd
+        {in_login("replctl mount $v /mnt/$v --promote --mkfs ext4 --way $way")}
+        [ $v != r1 ] || replctl umount /mnt/$v""",
+    )
 
 
 @contextmanager
