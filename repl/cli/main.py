@@ -18,6 +18,7 @@ from repl.api.client import Client
 from repl.cli.commands.alone import continue_
 from repl.cli.commands.attach import attach, detach
 from repl.cli.commands.config import config
+from repl.cli.commands.detach_all import detach_all
 from repl.cli.commands.events import events
 from repl.cli.commands.metadata import metadata
 from repl.cli.commands.mount import mount, umount
@@ -78,6 +79,7 @@ for _verb in (
     splitbrain,
     attach,
     detach,
+    detach_all,
     mount,
     umount,
     resync,

@@ -148,7 +148,7 @@ def _clean_up(node: Node) -> list[str]:
         record = folder.load()
         if record is None:
             continue
-        record.guardian.signal(signal.SIGUSR1)
+        record.guardian.signal(record.force_signal)
         if not record.guardian.alive:
             node.ctl("detach", folder.volume, "--force")
         traces = Traces(node.folder, record)

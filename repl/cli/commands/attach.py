@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,10 @@ import click
 from repl.attach.attachments import Attachments, not_primary
 from repl.attach.drivers import partitions
 from repl.attach.drivers.driver import NAMES
+from repl.attach.host import systemd
 from repl.attach.host.machine import Machine, logs_to_journal
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
+from repl.attach.monitor.daemon_process import listener_pid
 from repl.cli import names
 from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
@@ -54,9 +57,18 @@ def absolute(path: str) -> str:
 
 
 def _start_guardian(control: Path, order: dict[str, Any]) -> subprocess.Popen[bytes]:
-    """Start a guardian in a session of its own; it answers on `stdout`."""
-    process = subprocess.Popen(
-        own_program("repl.cli.guardian"),
+    """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
+    command = own_program("repl.cli.guardian")
+    process = systemd.start_in_scope(_spawn, command, order["volume"], listener_pid(str(control)))
+    assert process.stdin is not None
+    process.stdin.write(json.dumps({**order, "control": str(control)}).encode() + b"\n")
+    process.stdin.close()
+    return process
+
+
+def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        command,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         # Under systemd its log is the journal.
@@ -64,10 +76,6 @@ def _start_guardian(control: Path, order: dict[str, Any]) -> subprocess.Popen[by
         start_new_session=True,
         env=own_environment(),
     )
-    assert process.stdin is not None
-    process.stdin.write(json.dumps({**order, "control": str(control)}).encode() + b"\n")
-    process.stdin.close()
-    return process
 
 
 way_option = click.option(

@@ -17,7 +17,7 @@ GENERIC = "mount: /x: wrong fs type, bad option, bad superblock"
         (GENERIC, "EXT4-fs (fake0): unsupported optional features (8)", "kernel lacks", "odd=1"),
         (GENERIC, "EXT4-fs (fake0): error loading journal", "e2fsck -fy", "odd=1"),
         (GENERIC, "EXT4-fs (fake01): corrupt, but another device", GENERIC, "--promote"),
-        ("mount: \x1b[2Jno\rNext  rm", "", "?[2Jno Next", "--promote"),
+        ("mount: \x1b[2Jno\rNext  rm", "", "\\x1b[2Jno Next", "--promote"),
     ],
 )
 def test_failed_mount_is_explained(stage, said, logged, why, advice):
