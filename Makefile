@@ -43,7 +43,8 @@ help: ## this list
 setup: ## virtual environment, Python packages, Debian packages (quick when done)
 	@deploy/setup/setup.sh
 
-demo: setup ## two nodes on this machine: replicate, kill one during writes, fail over, copy back
+demo: ## two nodes on this machine: replicate, kill one during writes, fail over, resync
+	@deploy/setup/setup.sh demo
 	@$(PYTHON) deploy/demo/demo.py
 
 lint: setup ## format, lint and types

@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Brings a machine to where `make demo` and `make test` can run, and costs a few milliseconds when it
-# already is there; `setup.sh bench` adds what the benchmarks compare with and draw plots with,
-# `setup.sh fuzz` the coverage-guided fuzzer:
+# Installs what a make target needs. It costs a few milliseconds when everything is there.
 #
-#   1. Debian packages: those missing are installed through apt as root (or with a sudo that asks for
-#      no password); otherwise they are listed with the command that installs them.
-#   2. .cache/guest-kernel: a Debian kernel for the emulated machine of the tests, unpacked and not
-#      installed.
-#   3. .venv with this project (editable) and its test extra. A stamp holds the hash of what decides
-#      its content, so that a changed pyproject.toml is noticed.
+#   setup.sh demo    the project (editable, in .venv) and the Debian packages of the demo
+#   setup.sh         also the tests' packages, and a kernel for their emulated machine in .cache
+#   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
+#   setup.sh fuzz    also the coverage-guided fuzzer
+#
+# Missing Debian packages are installed through apt, as root or with a sudo that needs no password.
+# Otherwise the script prints the command that installs them.
 #
 # Packages of the benchmarks that cannot be installed are no failure: the benchmarks name them.
 #
@@ -19,9 +18,18 @@ export PATH="$PATH:/usr/sbin:/sbin"
 
 # One line for each Debian package: its name, then something that shows it is there
 # (a command, or an absolute path, maybe with wildcards).
-readonly PACKAGES="
+readonly DEMO_PACKAGES="
 python3-libnbd  /usr/lib/python3/dist-packages/nbd.py
 libnbd-bin      nbdfuse
+fuse3           fusermount3
+e2fsprogs       mkfs.ext4
+e2fsprogs       e2fsck
+mount           losetup
+mount           mount
+mount           umount
+"
+
+readonly TEST_PACKAGES="
 libnbd-bin      nbdinfo
 libnbd-bin      nbdcopy
 libnbd-bin      nbddump
@@ -31,14 +39,8 @@ qemu-utils      qemu-io
 qemu-system-x86 qemu-system-x86_64
 qemu-system-common qemu-storage-daemon
 fio             fio
-fuse3           fusermount3
-e2fsprogs       mkfs.ext4
-e2fsprogs       e2fsck
 xfsprogs        mkfs.xfs
 xfsprogs        xfs_repair
-mount           losetup
-mount           mount
-mount           umount
 util-linux      blkid
 util-linux      unshare
 util-linux      nsenter
@@ -145,40 +147,37 @@ make_venv() {
         "$python" -m venv .venv
     fi
     say "installing Python packages"
-    .venv/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' ||
+    .venv/bin/python -m pip install --quiet --disable-pip-version-check --editable . ||
         fail "pip could not install this project's packages (above)"
     echo "$wanted" >"$stamp"
 }
 
-add_bench_extra() {
-    local stamp=.venv/bench-stamp wanted
+# add_extra NAME [PIP OPTION]...: install one of the extras of pyproject.toml.
+add_extra() {
+    local stamp=.venv/$1-stamp wanted
     wanted=$(wanted_stamp)
     [[ -f $stamp && $(<"$stamp") == "$wanted" ]] && return 0
-    say "installing Python packages for the benchmarks"
-    .venv/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]' ||
-        fail "pip could not install this project's packages (above)"
+    say "installing Python packages: $1"
+    .venv/bin/python -m pip install --quiet --disable-pip-version-check "${@:2}" --editable ".[$1]" ||
+        return 1
     echo "$wanted" >"$stamp"
 }
 
-# There is none for every machine and every Python; the targets then run without it.
-add_fuzz_extra() {
-    local stamp=.venv/fuzz-stamp wanted
-    wanted=$(wanted_stamp)
-    [[ -f $stamp && $(<"$stamp") == "$wanted" ]] && return 0
-    say "installing Python packages for fuzzing"
-    .venv/bin/python -m pip install --quiet --disable-pip-version-check --only-binary=atheris \
-        --editable '.[fuzz]' || return 0
-    echo "$wanted" >"$stamp"
-}
-
-install_packages "$PACKAGES"
+if [[ ${1-} == demo ]]; then
+    install_packages "$DEMO_PACKAGES"
+    make_venv
+    exit
+fi
+install_packages "$DEMO_PACKAGES$TEST_PACKAGES"
 deploy/setup/fetch-guest-kernel.sh .cache/guest-kernel
 make_venv
+add_extra test || fail "pip could not install the tests' packages (above)"
 if [[ ${1-} == bench ]]; then
     # In a subshell, so that a failure there ends only this.
     (install_packages "$BENCH_PACKAGES") || say "the benchmarks go on without these and name them"
-    add_bench_extra
+    add_extra bench || fail "pip could not install the benchmarks' packages (above)"
 fi
 if [[ ${1-} == fuzz ]]; then
-    add_fuzz_extra
+    # atheris has no wheel for some machines; the fuzz targets then run without coverage guidance.
+    add_extra fuzz --only-binary=atheris || true
 fi
