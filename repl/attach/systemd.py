@@ -140,7 +140,10 @@ def is_stopping_own_scope() -> bool:
 def stop_attachments_of(daemon_unit: str) -> None:
     """Stop the mount units and scopes that use a daemon, and wait for them."""
     later = _property(daemon_unit, "Before").split()
-    units = [unit for unit in later if unit.startswith((MOUNT_PREFIX, SCOPE_PREFIX))]
+    # systemctl queues one job after the other. A scope that came first would start to unmount
+    # before the services that need its mount unit are even asked to stop.
+    units = [unit for unit in later if unit.startswith(MOUNT_PREFIX)]
+    units += [unit for unit in later if unit.startswith(SCOPE_PREFIX)]
     if units:
         # Each has a time limit of its own. One that fails to stop shows that in its state.
         _systemctl("stop", "--", *units, timeout_s=None)

@@ -41,3 +41,15 @@ def test_monitor_starts_without_a_scope_if_systemd_provides_none(monkeypatch, la
 
     process = systemd.start_in_scope(spawn, ["cat"], "r0", 0)
     assert process.communicate(b"settings")[0] == b"settings"
+
+
+def test_mount_units_are_asked_to_stop_before_the_scopes(monkeypatch):
+    calls = []
+
+    def systemctl(*arguments, timeout_s=None):
+        calls.append(arguments)
+        return "repl-attachment-r0-7.scope shutdown.target repl-mount@r0.service\n"
+
+    monkeypatch.setattr(systemd, "_systemctl", systemctl)
+    systemd.stop_attachments_of("repld.service")
+    assert calls[-1] == ("stop", "--", "repl-mount@r0.service", "repl-attachment-r0-7.scope")
