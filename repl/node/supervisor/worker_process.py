@@ -51,6 +51,7 @@ STATUS_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 10.0
 #: How long a worker that closed its channel gets to print the reason and exit.
 CHANNEL_GRACE_S: Final = 2.0
+START_S_MAX: Final = 600.0
 WORKER_COMMAND: Final = own_program("repl.node.worker")
 
 
@@ -60,7 +61,7 @@ class WorkerTimes:
 
     silent_s: float = 10.0
     #: The time until the first message. Starting Python and reading large bitmaps is slow on a busy
-    #: machine.
+    #: machine. Each start that exceeds it doubles it, or an overloaded node would never come up.
     start_s: float = 30.0
     stop_s: float = 15.0
     #: The time for a process to end after SIGKILL. If it takes longer, it is stuck in I/O.
@@ -133,6 +134,7 @@ class WorkerProcess:
         self._settings = settings
         self._command = tuple(command)
         self._times = times or WorkerTimes()
+        self._start_limit_s = self._times.start_s
         self._on_event = on_event or partial(log_event, logger("worker").bind(volume=self.name))
         self._last_volume = unknown
         self._problem: ReplError | None = self._silence("its worker process has not started yet")
@@ -432,7 +434,7 @@ class WorkerProcess:
                     break
                 await self._end_run(run)
                 return "closed its channel without ending, and was killed"
-            limit_s = self._times.silent_s if run.heard else self._times.start_s
+            limit_s = self._times.silent_s if run.heard else self._start_limit_s
             run.heard_since_look = False
             await _set_within(run.attention, step_s)
             silent_steps = 0 if run.heard_since_look else silent_steps + 1
@@ -441,6 +443,8 @@ class WorkerProcess:
             if silent_steps >= SHOWN_SILENT_STEPS and self.state is WorkerState.RUNNING:
                 self._fell_silent()
             if silent_steps * step_s >= limit_s:
+                if not run.heard:
+                    self._start_limit_s = min(2 * limit_s, START_S_MAX)
                 await self._end_run(run)
                 return f"said nothing for {limit_s:g} s and was killed"
         return _how_ended(run.process.wait())

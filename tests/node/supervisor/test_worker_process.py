@@ -19,6 +19,7 @@ from repl.node.supervisor.supervisor import worker_settings
 from repl.node.supervisor.volume_status import unknown_volume
 from repl.node.supervisor.worker_process import TRANSITIONS, WorkerProcess, WorkerState, WorkerTimes
 from tests.node.daemon_parts import (
+    FAKE_WORKER,
     TIMES,
     alive,
     configuration,
@@ -63,6 +64,21 @@ def test_killed_worker_is_replaced_and_answers_again(tmp_path: Path, loop: str) 
             assert not alive(first)
 
     run(scenario, loop)
+
+
+def test_worker_that_needs_longer_than_the_start_limit_comes_up(tmp_path):
+    async def scenario():
+        command = ("sh", "-c", 'sleep 0.5; exec "$@"', "sh", *FAKE_WORKER)
+        times = WorkerTimes(silent_s=1.0, start_s=0.2, backoff_first_s=0.01)
+        worker = worker_that_runs(tmp_path, command, times)
+        worker.start()
+        try:
+            await until(worker, lambda: worker.answers)
+            assert worker.starts > 1
+        finally:
+            await worker.stop()
+
+    run(scenario)
 
 
 def test_who_disconnected_the_volume_is_what_its_worker_says_last(tmp_path: Path) -> None:
