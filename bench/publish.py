@@ -1,6 +1,6 @@
-"""What the repository itself shows of a run: reports, pictures, and the table in `bench/README.md`.
+"""Publish a run: its reports and plots, and the table of results in `docs/performance.md`.
 
-Nothing is typed by hand, and a run with a reason to doubt it is refused.
+A run is refused if there is any reason to doubt its figures.
 """
 
 from __future__ import annotations
@@ -16,19 +16,21 @@ from bench.results import Run
 from bench.scale import measuring, tables
 from bench.scale.tables import ScaleRun
 
-#: Between these lines of the README stands what was measured.
+#: Both are relative to the repository's root.
+PAGE, FIGURES = "docs/performance.md", "bench/figures"
+#: The marks around the generated part of `PAGE`.
 BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
 _BETWEEN = re.compile(f"{re.escape(BEGIN)}\n.*{re.escape(END)}\n", re.DOTALL)
 
 
 class Doubtful(Exception):
-    """These runs are not to be quoted; says why."""
+    """The runs must not be published. The message lists the reasons."""
 
 
 def doubts(full: Run, scale: ScaleRun) -> list[str]:
-    """Return why these figures should not be shown to anybody, one sentence each.
+    """Return the reasons not to publish these runs, one sentence each.
 
-    What broke is no reason: the reports begin with it.
+    A contender that failed is no such reason, because the reports begin by naming it.
     """
     answered = [answer.target for answer in targets.answers(full, scale)]
     return [
@@ -49,7 +51,7 @@ def doubts(full: Run, scale: ScaleRun) -> list[str]:
 
 
 def _gaps(full: Run, scale: ScaleRun) -> Iterator[str]:
-    """Yield what a part of a suite lacks, and commits that nobody else can measure."""
+    """Yield the missing parts of each suite, and the runs that used uncommitted files."""
     rows, keys = {row.key for row in full.rows}, {table.key for table in scale.tables}
     if missing := [row.key for row in FULL.rows if row.key not in rows]:
         yield f"only a part of make bench-full, without {', '.join(missing)}"
@@ -63,38 +65,39 @@ def _gaps(full: Run, scale: ScaleRun) -> Iterator[str]:
 
 
 def section(full: Run, scale: ScaleRun) -> list[str]:
-    """Return the lines for the README: where and how it was measured, then wanted and found."""
+    """Return the generated lines of `PAGE`: commands and hardware, then the table of targets."""
     machine = full.machine
     return [
         f"`make bench-full` ({full.repetitions} × {full.runtime_s} s a cell, commit {full.commit}) "
         f"and `make bench-scale` ({scale.repetitions} × each figure, commit {scale.commit}) on "
         f"{machine.cpus} × {machine.cpu_model}, {machine.memory_bytes / (1 << 30):.0f} GiB, Linux "
         f"{machine.kernel}, Python {machine.python}: client and both nodes share the processors. "
-        "Every row is in [full.md](figures/full.md), every table in [scale.md](figures/scale.md).",
+        f"Every row is in [full.md](../{FIGURES}/full.md), "
+        f"every table in [scale.md](../{FIGURES}/scale.md).",
         "",
         *targets.markdown(targets.answers(full, scale)),
     ]
 
 
-def rewritten(readme: str, lines: Sequence[str]) -> str:
-    """Return the README with `lines` between the two marks. Raises ValueError without them."""
+def rewritten(page: str, lines: Sequence[str]) -> str:
+    """Return `page` with `lines` between the two marks. Raises ValueError without them."""
     text = "\n".join((BEGIN, "", *lines, "", END, ""))
-    new, count = _BETWEEN.subn(lambda _: text, readme)
+    new, count = _BETWEEN.subn(lambda _: text, page)
     if count != 1:
-        raise ValueError(f"the README needs {BEGIN} and {END} once each")
+        raise ValueError(f"{PAGE} needs {BEGIN} and {END} once each")
     return new
 
 
-def publish(full: Run, scale: ScaleRun, folder: Path) -> None:
-    """Write `README.md` and `figures/` in `folder`. Raises Doubtful, and plot.NoMatplotlib."""
+def publish(full: Run, scale: ScaleRun, root: Path) -> None:
+    """Write `PAGE` and `FIGURES` under `root`. Raises Doubtful or plot.NoMatplotlib."""
     if found := doubts(full, scale):
         raise Doubtful("\n".join(found))
-    readme, figures = folder / "README.md", folder / "figures"
-    text = rewritten(readme.read_text(), section(full, scale))
+    page, figures = root / PAGE, root / FIGURES
+    text = rewritten(page.read_text(), section(full, scale))
     figures.mkdir(exist_ok=True)
     plot.draw(full, figures / "full.json")
     plot.draw_headline(full, figures / "speed.svg")
     plot.draw_curves(scale, figures / "scale.svg")
     (figures / "full.md").write_text(report.markdown(full))
     (figures / "scale.md").write_text(tables.markdown(scale))
-    readme.write_text(text)
+    page.write_text(text)

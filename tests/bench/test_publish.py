@@ -1,12 +1,13 @@
-"""What may be shown of a run, and that the README keeps everything around it."""
+"""Which runs may be published, and that the documents quote the published one."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
-from bench import plot, publish, targets
+from bench import plot, publish, report, targets
 from bench.cells import FULL
 from bench.results import CopyCheck, Run
 from bench.scale import measuring
@@ -15,8 +16,16 @@ from bench.targets import Answer
 from tests.bench.runs import MACHINE, run_of, scale_run_of
 from tests.support.daemon import ROOT
 
-README = f"before\n{publish.BEGIN}\nold\n{publish.END}\nafter\n"
+PAGE = f"before\n{publish.BEGIN}\nold\n{publish.END}\nafter\n"
 SPIN_RATIO = "p50 of the limit's, with the spin"
+QUOTED_ROW = re.compile(r"^\| ([^|]+) \| ([\d,]+) (IOPS|MB/s) \|(.*)$", re.M)
+
+
+def write_page(root):
+    page = root / publish.PAGE
+    page.parent.mkdir()
+    page.write_text(PAGE)
+    return page
 
 
 def full_run() -> Run:
@@ -42,12 +51,12 @@ def test_differing_copies_busy_machine_and_missing_answers_are_refused(tmp_path:
     differing = CopyCheck(contender="repl", stage="local", repetition=0, difference_offset=4096)
     busy = MACHINE.model_copy(update={"busy_cpus": 0.7})
     full = full_run().model_copy(update={"checks": (differing,), "machine": busy})
-    (tmp_path / "README.md").write_text(README)
+    page = write_page(tmp_path)
     with pytest.raises(publish.Doubtful) as refused:
         publish.publish(full, scale_run_of(), tmp_path)
     for reason in ("COPIES DIFFER", "0.7 processors busy", "not measured: resync beside writes"):
         assert reason in str(refused.value)
-    assert (tmp_path / "README.md").read_text() == README
+    assert page.read_text() == PAGE
 
 
 def test_part_of_a_suite_and_a_changed_tree_are_refused() -> None:
@@ -64,9 +73,9 @@ def test_part_of_a_suite_and_a_changed_tree_are_refused() -> None:
     ]
 
 
-def test_table_in_the_readme_replaces_the_one_before() -> None:
+def test_table_in_the_page_replaces_the_one_before() -> None:
     section = publish.section(full_run(), scale_run())
-    once = publish.rewritten(README, section)
+    once = publish.rewritten(PAGE, section)
     assert once.startswith("before\n")
     assert once.endswith("after\n")
     assert "old" not in once
@@ -74,7 +83,7 @@ def test_table_in_the_readme_replaces_the_one_before() -> None:
     assert publish.rewritten(once, section) == once
 
 
-def test_readme_without_marks_is_refused() -> None:
+def test_page_without_marks_is_refused() -> None:
     with pytest.raises(ValueError, match="once each"):
         publish.rewritten("nothing here", [])
 
@@ -89,19 +98,45 @@ def table_in(text: str) -> list[list[str]]:
     return [line.split(" | ") for line in text.splitlines() if line.startswith("| ")][1:]
 
 
-def test_committed_tables_answer_every_target_as_it_is_now() -> None:
-    """What is wanted cannot change, and no row can go, without another look at the figures. A
-    published run that is older than the spin needs a whole later table below it."""
-    readme = (ROOT / "bench/README.md").read_text()
-    published, below = readme.split(publish.BEGIN)[1].split(publish.END)
+def test_committed_table_answers_every_target_as_it_is_now():
+    """A target cannot change or go without a new look at the figures.
+
+    If the published run predates busy polling, that target must have a row of its own below it.
+    """
+    published, below = (ROOT / publish.PAGE).read_text().split(publish.BEGIN)[1].split(publish.END)
     wanted = table_in("\n".join(targets.markdown([Answer(each, 0.0) for each in targets.TARGETS])))
-    tables = [(published, wanted)]
     if SPIN_RATIO not in published:
-        later = below.split("\n### ")[1]
-        tables = [(published, [row for row in wanted if row[1] != SPIN_RATIO]), (later, wanted)]
-        reports = "".join(each.read_text() for each in ROOT.glob("bench/figures/busy-host*.md"))
-        assert all(" | ".join(row) in reports for row in table_in(later))
-    for text, expected in tables:
-        found = table_in(text)
-        assert [row[:4] for row in found] == [row[:4] for row in expected]
-        assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
+        (spin,) = [row for row in wanted if row[1] == SPIN_RATIO]
+        assert spin[:4] in [row[:4] for row in table_in(below)]
+        wanted.remove(spin)
+    found = table_in(published)
+    assert [row[:4] for row in found] == [row[:4] for row in wanted]
+    assert all(float(measured.removesuffix(" (!)")) > 0 for *_, measured, _reached in found)
+
+
+@pytest.mark.parametrize("page", ["README.md", publish.PAGE])
+def test_quoted_figures_are_those_of_the_published_report(page):
+    """These tables are copied by hand, so a newly published run must not leave them behind."""
+    full = (ROOT / publish.FIGURES / "full.md").read_text()
+    sections = dict(section.split("\n", 1) for section in full.split("\n### ")[1:])
+    quoted = QUOTED_ROW.findall((ROOT / page).read_text())
+    assert quoted
+    for workload, median, unit, ratios in quoted:
+        section = sections[workload]
+        assert f"| {unit}, median |" in section
+        assert re.search(rf"^\| this project, two copies[^|]*\| {median} \|", section, re.M)
+        if ratios:
+            of_limit, of_fastest = ratios.strip(" |").split(" | ")
+            assert re.search(rf"^repl: {of_limit} .* of the C limit; {of_fastest} ", section, re.M)
+
+
+def test_publish_writes_the_page_and_the_figures_that_it_links_to(tmp_path, monkeypatch):
+    for name in ("draw", "draw_headline", "draw_curves"):
+        monkeypatch.setattr(plot, name, lambda *_: None)
+    monkeypatch.setattr(report, "markdown", lambda _: "")
+    (tmp_path / "bench").mkdir()
+    page = write_page(tmp_path)
+    publish.publish(full_run(), scale_run(), tmp_path)
+    links = re.findall(r"\]\((.+?)\)", page.read_text())
+    assert len(links) == 2
+    assert all((page.parent / link).is_file() for link in links)

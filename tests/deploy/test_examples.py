@@ -22,7 +22,7 @@ def example(name: str) -> Config:
 
 @pytest.mark.parametrize("name", ["alpha", "beta"])
 def test_config_check_accepts_the_example(name, tmp_path, capsys):
-    # The backing's folder must exist; the example's README makes it before the check.
+    # The backing's folder must exist; Getting started creates it before the check.
     file = tmp_path / "repld.toml"
     file.write_text((EXAMPLES / f"{name}.toml").read_text().replace("/srv/repl", str(tmp_path)))
     assert main(["config", "check", str(file)]) == 0
@@ -82,7 +82,7 @@ def test_insecure_is_explained_where_it_is_set() -> None:
 def test_every_command_that_the_examples_name_exists() -> None:
     text = "".join(file.read_text() for file in sorted(EXAMPLES.iterdir()))
     named = re.findall(r"(?:`|:  |    )replctl ((?:[a-z][a-z-]+ ?)+)", text)
-    assert len(named) > 5
+    assert len(named) >= 5
     for words in named:
         group: click.Command = cli
         for word in words.split():

@@ -1,4 +1,4 @@
-"""The README's convention for commands that a test runs: a comment directly before a fence.
+"""How the manual marks the commands that a test runs: by a comment directly before a fence.
 
     <!-- run: alpha -->              the fence's commands run on alpha, must end with status 0
     <!-- run: beta, exit 5 -->       … and must end with exit status 5
@@ -17,6 +17,14 @@ import re
 from dataclasses import dataclass
 
 NODES = ("alpha", "beta")
+#: The pages with markers, in the order of execution. Each starts where the previous one ended.
+PAGES = (
+    "docs/getting-started.md",
+    "docs/operations/daily.md",
+    "docs/operations/split-brain.md",
+    "docs/operations/tls.md",
+    "docs/operations/mounting.md",
+)
 _MARKER = re.compile(r"<!--\s*(?P<kind>run|file|crash)\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
 _FILE = re.compile(r"(?P<node>\w+)\s+(?P<path>/\S+)")
@@ -24,7 +32,7 @@ _FENCE = re.compile(r"```(?P<language>\w*)\s*")
 
 
 class ReadmeMalformed(ValueError):
-    """A marker that means nothing; the text names the line."""
+    """A marker is invalid. The message names its line."""
 
 
 @dataclass(frozen=True)

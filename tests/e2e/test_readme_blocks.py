@@ -1,4 +1,4 @@
-"""The convention by which the README's commands are found and run."""
+"""The convention by which the manual's commands are found and run."""
 
 from __future__ import annotations
 

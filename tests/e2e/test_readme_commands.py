@@ -1,4 +1,4 @@
-"""The commands of README.md and docs/operating.md, run as they stand on two pretended machines."""
+"""Run the marked commands of the manual, unchanged, on two machines made of namespaces."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.machines import Machine, two_machines
-from tests.e2e.readme_blocks import NODES, Step, steps_of
+from tests.e2e.readme_blocks import NODES, PAGES, Step, steps_of
 from tests.support.attached import dead_devices, loop_devices
 from tests.support.daemon import ROOT, wait_for
 from tests.support.probes import no_network_namespaces
@@ -20,9 +20,6 @@ pkill -KILL -f '[r]epl[d.]'
 for point in $(findmnt -rno TARGET | grep -E '^/(srv|run)/'); do umount -l "$point" || true; done
 rm -rf /run/repl
 """
-
-#: In the order in which somebody reads them.
-PAGES = ("README.md", "docs/operating.md")
 
 STARTS_DAEMON = re.compile(r"^\s*repld\b.*&\s*$", re.MULTILINE)
 
@@ -49,8 +46,8 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
         )
 
 
-def test_readme_shows_commands_for_both_nodes() -> None:
-    steps = steps_of((ROOT / "README.md").read_text())
+def test_getting_started_shows_commands_for_both_nodes() -> None:
+    steps = steps_of((ROOT / "docs/getting-started.md").read_text())
     run_on = {step.node for step in steps if step.kind == "run"}
     assert run_on == set(NODES)
     commands = "\n".join(step.text for step in steps)
