@@ -209,9 +209,9 @@ def targets_command(full: Path, scale: Path) -> None:
 @options.FULL
 @options.SCALE
 def publish_command(full: Path, scale: Path) -> None:
-    """Put both runs into bench/README.md and bench/figures/, which are committed."""
+    """Put both runs into docs/performance.md and bench/figures/, which are committed."""
     try:
-        publish.publish(results.load(full), tables.load(scale), ROOT / "bench")
+        publish.publish(results.load(full), tables.load(scale), ROOT)
     except (publish.Doubtful, plot.NoMatplotlib) as refused:
         raise click.ClickException(f"nothing was changed:\n{refused}") from refused
 

@@ -19,7 +19,7 @@ WIDTH_INCHES = 8.5
 LIMIT_COLOUR, PEER_COLOUR = "#4477aa", "#cc6677"
 
 
-#: What a volume is used for, one row each, fast or not: the picture in the project's README.
+#: What a volume is used for, one row each, fast or not: the plot in docs/performance.md.
 HEADLINE = (
     "write-4k-1",
     "write-4k-4",
@@ -61,7 +61,7 @@ def label(found: Comparison) -> str:
 
 
 def headline(run: Run) -> list[Comparison]:
-    """Return the rows of the README's picture, in its order."""
+    """Return the rows of the headline plot, in its order."""
     found = {each.row.key: each for each in comparisons(run) if each.contender == "repl"}
     return [found[key] for key in HEADLINE if key in found]
 
@@ -78,7 +78,7 @@ def draw(run: Run, path: Path) -> list[Path]:
 
 
 def draw_headline(run: Run, target: Path) -> None:
-    """Write the picture for the project's README. Raises NoMatplotlib."""
+    """Write the plot for docs/performance.md. Raises NoMatplotlib."""
     _prepare()
     title = f"Two copies on {run.machine.cpus} processors, commit {run.commit}"
     _draw_one(headline(run), title, target)

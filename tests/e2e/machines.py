@@ -1,4 +1,4 @@
-"""Two pretended machines for the README's commands: namespaces joined by a pair of veth devices.
+"""Two pretended machines for the manual's commands: namespaces joined by a pair of veth devices.
 
 A machine has a network, a mount table, a host name and a process tree of its own. `/run`, `/srv`,
 `/var/lib`, `/var/log` and `/etc` are private to it, so that commands may name the paths that a real

@@ -30,7 +30,7 @@ BUILD_DEADLINE_S = 1800.0
 DEADLINE_S = 400.0
 #: An empty disk for the test to use.
 SPARE_DISK, SPARE_DISK_BYTES = "/dev/vda", 64 << 20
-#: Where the units and rules of `deploy/` go, by the READMEs there.
+#: Where the units and rules of `deploy/` go, according to docs/operations/systemd.md.
 INSTALLED = {
     "systemd/*.service": "etc/systemd/system",
     "systemd/*.target": "etc/systemd/system",

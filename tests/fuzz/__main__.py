@@ -157,7 +157,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     engine = "guided" if importlib.util.find_spec("atheris") else "unguided"
     if engine == "unguided":
-        say("atheris is not installed: mutations without coverage (tests/README.md, Fuzzing)")
+        say("atheris is not installed: mutations without coverage (docs/development/testing.md)")
     seed = random.randrange(1, 1 << 31) if chosen.seed is None else chosen.seed
     with ThreadPoolExecutor(max_workers=max(1, chosen.jobs)) as pool:
         good = pool.map(lambda name: run_target(name, engine, chosen.duration, seed), names)
