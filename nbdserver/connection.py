@@ -18,28 +18,27 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import select
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from struct import Struct
 from typing import Final
 
-from nbdserver.answering import AnsweringHalf
-from nbdserver.buffers import CHUNK_BYTES, ByteBudget, ChunkPool
-from nbdserver.client_log import client_log
+from nbdserver.buffers import CHUNK_BYTES, ByteBudget, Chunk, ChunkPool
 from nbdserver.counters import End, TransmissionCounters
-from nbdserver.errors import ClientError, ClientStalled
+from nbdserver.errors import ClientError, ClientStalled, LocalError
 from nbdserver.export import Backend, ExportInfo
 from nbdserver.limits import Limits
-from nbdserver.logs import log
-from nbdserver.net.sendfile import FileFailed
-from nbdserver.protocol import NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
-from nbdserver.requests import Request
+from nbdserver.logs import client_log, log
+from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
+from nbdserver.net.tcp_progress import TcpProgress, progress_of
+from nbdserver.net.watchdog import ClientWatches, Watch
+from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
+from nbdserver.requests import Data, Extents, Part, Request, Responder
 from nbdserver.terms import ReplyStyle, Terms
-from nbdserver.transmission import RequestReader
-from nbdserver.watch import ClientWatches, Watch
-from nbdserver.wire.chunked_replies import ExtendedReplies, StructuredReplies
-from nbdserver.wire.extended_headers import ExtendedRequestReader
-from nbdserver.wire.replies import ReplyQueue
+from nbdserver.transmission import ExtendedRequestReader, RequestReader
+from nbdserver.wire.replies import ExtendedReplies, ReplyQueue, StructuredReplies
 
 _WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {
@@ -53,6 +52,17 @@ _QUEUES: Final[Mapping[ReplyStyle, type[ReplyQueue]]] = {
     ReplyStyle.EXTENDED: ExtendedReplies,
 }
 
+LAST_LOOK_BYTES: Final = 64 << 10  # read and discarded before closing
+#: Linux's SO_MEMINFO, which the socket module does not export. The first two fields of its result
+#: are the bytes used in the receive buffer and that buffer's size. The other fields are skipped.
+_SO_MEMINFO: Final = 55
+_MEMINFO: Final = Struct("=II28x")
+
+#: struct linger: on, 0 seconds. The last close of the socket then sends a reset.
+_RESET_ON_CLOSE: Final = Struct("ii").pack(1, 0)
+
+_GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+
 
 class State(Enum):
     """A connection's state: OPEN reads and replies, FINISHING only replies, CLOSED does neither."""
@@ -62,15 +72,14 @@ class State(Enum):
     CLOSED = auto()
 
 
-class Connection(AnsweringHalf):
-    """A client's connection to `export`. It owns `sock` and closes it.
+class Connection(Responder):
+    """A client's connection to `export`. It owns `sock` and `wire`, and closes them.
 
-    `leftover` is the data received after the end of the handshake. If a TLS proxy decrypts the
-    client's data into `sock`, `wire` is the client's own socket.
+    `leftover` is the data received after the end of the handshake, and is consumed first. If a TLS
+    proxy decrypts the client's data into `sock`, `wire` is the client's own socket, where a
+    disconnect shows first.
 
     `on_idle` is called once, when the connection is closed and none of its requests is in flight.
-    `tells_holes` says whether a READ reply can encode holes, and so whether the backend should look
-    for them.
 
     While `write_gate` is set, it is called before a turn that changes data goes to the backend. If
     it returns False, that turn and all later ones are held until `release_held` or the close.
@@ -79,22 +88,38 @@ class Connection(AnsweringHalf):
     __slots__ = (
         "_backend",
         "_backend_broke",
+        "_budget",
+        "_charged_bytes",
+        "_closed",
         "_continue_scheduled",
+        "_counters",
+        "_descriptor",
         "_held",
         "_in_budget_queue",
         "_in_turn",
+        "_leftover",
         "_limits",
+        "_loop",
         "_pool",
+        "_read_bytes_in_flight",
         "_reader",
+        "_reading",
+        "_replies",
+        "_sock",
         "_state",
         "_watches",
+        "_wire",
+        "_writing",
+        "bytes_in_flight",
         "bytes_read",
+        "bytes_received",
         "bytes_written",
+        "errors",
         "export",
+        "limit_waits",
         "on_idle",
-        "peer_name",
         "requests",
-        "tells_holes",
+        "requests_in_flight",
         "write_gate",
     )
 
@@ -103,7 +128,7 @@ class Connection(AnsweringHalf):
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
         export: ExportInfo,
-        backend: Backend,
+        backend: Backend[Connection],
         leftover: bytes = b"",
         limits: Limits | None = None,
         peer_name: str = "client",
@@ -113,14 +138,27 @@ class Connection(AnsweringHalf):
         wire: socket.socket | None = None,
     ) -> None:
         terms = terms or Terms()
-        replies = _QUEUES[terms.style]()
-        super().__init__(loop, sock, leftover, replies, budget or ByteBudget(), counters, wire)
+        super().__init__(peer_name, tells_holes=terms.style is not ReplyStyle.SIMPLE)
+        self._loop = loop
+        self._sock = sock
+        self._wire = wire
+        self._descriptor = sock.fileno()
+        self._leftover = leftover
+        self._replies = _QUEUES[terms.style]()
+        self._reading = self._writing = self._closed = False
+        self._budget = budget or ByteBudget()
+        self._charged_bytes = 0
+        self._counters = counters
+        self._read_bytes_in_flight = 0
+        self.requests_in_flight = 0
+        self.bytes_in_flight = 0
+        self.bytes_received = 0
+        self.errors = 0
+        self.limit_waits = 0
         self.export = export
-        self.peer_name = peer_name
         self.on_idle: Callable[[Connection], None] | None = None
         self.write_gate: Callable[[Connection], bool] | None = None
         self._held: list[Request] = []
-        self.tells_holes = terms.style is not ReplyStyle.SIMPLE
         self.requests = 0
         self.bytes_read = self.bytes_written = 0
         self._backend = backend
@@ -133,6 +171,8 @@ class Connection(AnsweringHalf):
         self._backend_broke = self._in_turn = False
         self._continue_scheduled = self._in_budget_queue = False
         self._watches = self._make_watches()
+
+    # State, as the owner and the barriers see it.
 
     @property
     def state(self) -> State:
@@ -167,6 +207,52 @@ class Connection(AnsweringHalf):
         """The requests in flight that are not held."""
         return self.requests_in_flight - len(self._held)
 
+    @property
+    def unsent_bytes(self) -> int:
+        """The bytes of queued replies that the socket has not accepted yet."""
+        return self._replies.unsent_bytes
+
+    @property
+    def tcp_socket(self) -> socket.socket | None:
+        """The client's own socket if it is TCP and not yet closed locally, else None."""
+        wire = self._sock if self._wire is None else self._wire
+        return wire if self._is_tcp() and wire.fileno() >= 0 else None
+
+    def tcp_progress(self) -> TcpProgress:
+        """Return the kernel's transfer counters for the client's own socket, which must be TCP."""
+        # Prefer `_wire`: the TLS proxy between it and `_sock` may be stalled.
+        return progress_of(self._sock if self._wire is None else self._wire)
+
+    def is_being_heard(self, quiet_s: float) -> bool:
+        """Return whether more data from a TCP client may be in transit, with a FIN behind it.
+
+        That is possible if the socket has unread data, or if data arrived less than `quiet_s` ago.
+        Returns False if a disconnect would be seen at once anyway (`_shows_its_end`).
+        """
+        if self._shows_its_end() or not self._is_tcp():
+            return False
+        if self._unread_share() > 0:
+            return True
+        # If the client has sent no request yet, its latest data was only the handshake.
+        asked = self.bytes_received > 0 or self._is_readable()
+        return asked and self.tcp_progress().silent_s < quiet_s
+
+    @property
+    def may_hide_its_end(self) -> bool:
+        """Whether a closed receive window may be holding back the client's FIN.
+
+        If so, the server cannot see a disconnect until it has read more of the client's data.
+        """
+        # Linux never closes the window before half of the receive buffer is used. With the large
+        # segments of a loopback interface, it does so soon after that.
+        return not self._shows_its_end() and self._unread_share() > 0.5
+
+    def _shows_its_end(self) -> bool:
+        """Return whether the connection is closed, or a disconnect would be seen at once."""
+        return self._closed or self._is_owed_answers()
+
+    # Commands of the owner and the barriers.
+
     def start(self) -> None:
         """Start serving the client."""
         if self._closed:
@@ -185,15 +271,6 @@ class Connection(AnsweringHalf):
             self._state = State.FINISHING
             self._read_off()
             self._close_if_finished()
-
-    def abandon(self, reason: str = "abandoned", limit: str = "") -> None:
-        """Close the connection now, without sending any more replies.
-
-        If a limit is the cause, pass its name as `limit` to have it counted.
-        """
-        if limit and not self._closed:
-            self._met(limit)
-        self._close(reason, End.ABANDONED)
 
     def reset(self, reason: str, limit: str = "") -> None:
         """Close like `abandon`, but with a TCP reset, so that the kernel keeps no state or data."""
@@ -221,34 +298,136 @@ class Connection(AnsweringHalf):
             self._broke("sending", error)
             return False
 
-    def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
-        """Log a server bug with its traceback, and close this connection without replying.
+    # The `Responder` interface, which is documented there.
 
-        `requests` are taken out of flight. None of them may have a reply yet.
-        """
-        log.error("%s: closed by an error of this server", self.peer_name, exc_info=bug)
-        self._close(f"an error of this server: {bug}", End.BUG)
-        for request in requests:
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    def reply(
+        self,
+        request: Request,
+        error: int = 0,
+        data: Data | Sequence[Data] | None = None,
+        hold: Chunk | None = None,
+        text: str = "",
+        at: int | None = None,
+    ) -> None:
+        if request.connection is not self:
+            raise LocalError("a request was answered twice, or on another connection")
+        try:
+            if self._closed or error:
+                if hold is not None:
+                    hold.release()
+                if error:
+                    self.errors += 1
+                    if not self._closed:
+                        self._replies.add_error(request, error, text, at)
+            elif request.command == NBD_CMD_READ:
+                self._replies.add_data(request, data, hold)
+            else:
+                self._replies.add_success(request)
+        finally:
+            self._done(request)
+
+    def reply_done(self, requests: Sequence[Request], first: int = 0) -> int:
+        if requests[first].connection is not self:
+            raise LocalError("a request was answered twice, or on another connection")
+        replies, closed = self._replies, self._closed
+        for index in range(first, len(requests)):
+            request = requests[index]
+            if request.connection is not self:
+                return index
+            if not closed:
+                replies.add_success(request)
+            self._done(request)
+        return len(requests)
+
+    def reply_sparse(
+        self, request: Request, parts: Sequence[Part], hold: Chunk | None = None
+    ) -> None:
+        if request.connection is not self:
+            raise LocalError("a request was answered twice, or on another connection")
+        try:
+            if not self._closed:
+                self._replies.add_parts(request, parts, hold)
+            elif hold is not None:
+                hold.release()
+        finally:
+            self._done(request)
+
+    def reply_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
+        if request.connection is not self:
+            raise LocalError("a request was answered twice, or on another connection")
+        try:
+            if not self._closed:
+                self._replies.add_status(request, statuses)
+        finally:
+            self._done(request)
+
+    def sends_at_once(self, length: int) -> bool:
+        return not self._writing and self._replies.unsent_bytes + length <= FILE_DATA_TURN_BYTES_MAX
+
+    def reply_file(self, request: Request, data: FileData) -> None:
+        if request.connection is not self or self._writing:
+            raise LocalError("a request was answered twice, or on another connection, or too early")
+        try:
+            if not self._closed:
+                self._replies.add_file(request, data)
+        finally:
             self._done(request)
 
     def send_replies(self) -> None:
-        """Send the queued replies. Call this once after each batch of replies."""
         try:
             self._send_replies()
         except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
 
-    def _send_replies(self) -> None:
-        if self._closed:
-            return
-        if self._replies.pieces and not self._writing:
-            self._send()
-        if self._in_turn:
-            return
-        if not self._reading:
-            self._arrange(progressed=True)
-        if self._state is State.FINISHING:
-            self._close_if_finished()
+    def abandon(self, reason: str = "abandoned", limit: str = "") -> None:
+        if limit and not self._closed:
+            self._met(limit)
+        self._close(reason, End.ABANDONED)
+
+    def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
+        log.error("%s: closed by an error of this server", self.peer_name, exc_info=bug)
+        self._close(f"an error of this server: {bug}", End.BUG)
+        for request in requests:
+            self._done(request)
+
+    # Accounting of requests in flight and of limits.
+
+    def _done(self, request: Request) -> None:
+        """Take `request` out of flight, because it has its reply or will never get one."""
+        request.connection = None
+        self.requests_in_flight -= 1
+        chunk = request.chunk
+        if chunk is not None:
+            self.bytes_in_flight -= request.length
+            chunk.release()
+        elif request.command == NBD_CMD_READ:
+            self.bytes_in_flight -= request.length
+            self._read_bytes_in_flight -= request.length
+        if self._closed and not self.requests_in_flight:
+            self._idle()
+
+    def _recharge(self) -> None:
+        """Update this client's charge on the shared budget: READs in flight plus unsent replies."""
+        held = self._read_bytes_in_flight + self._replies.unsent_bytes
+        change = held - self._charged_bytes
+        self._charged_bytes = held
+        if change > 0:
+            self._budget.force(change)
+        elif change:
+            self._budget.give(-change)
+
+    def _waits(self, limit: str) -> None:
+        """Count that reading from the client is paused by the limit named `limit`."""
+        self.limit_waits += 1
+        self._met(limit)
+
+    def _met(self, limit: str) -> None:
+        if self._counters is not None:
+            self._counters.limits[limit] += 1
 
     # Receiving.
 
@@ -286,6 +465,18 @@ class Connection(AnsweringHalf):
         self.bytes_received += count
         self._reader.received(count)
         self._turn()
+
+    def _receive_into(self, room: memoryview) -> int:
+        """Receive into `room` and return the byte count, which is 0 at the end of the stream.
+
+        Raises BlockingIOError if no data is available, and other OSErrors if the socket failed.
+        """
+        if not self._leftover:
+            return self._sock.recv_into(room)
+        count = min(len(self._leftover), len(room))
+        room[:count] = self._leftover[:count]
+        self._leftover = self._leftover[count:]
+        return count
 
     def _turn(self) -> None:
         """Parse the buffered requests, submit them, and send the replies that are ready."""
@@ -443,6 +634,15 @@ class Connection(AnsweringHalf):
         self._in_budget_queue = True
         self._budget.wait(self._pool, self._schedule_continue)
 
+    def _read_on(self) -> None:
+        self._reading = True
+        self._loop.add_reader(self._descriptor, self._on_readable)
+
+    def _read_off(self) -> None:
+        if self._reading:
+            self._reading = False
+            self._loop.remove_reader(self._descriptor)
+
     # Stall and idle timeouts.
 
     def _make_watches(self) -> ClientWatches:
@@ -486,6 +686,18 @@ class Connection(AnsweringHalf):
 
     # Sending.
 
+    def _send_replies(self) -> None:
+        if self._closed:
+            return
+        if self._replies.pieces and not self._writing:
+            self._send()
+        if self._in_turn:
+            return
+        if not self._reading:
+            self._arrange(progressed=True)
+        if self._state is State.FINISHING:
+            self._close_if_finished()
+
     def _send(self) -> None:
         try:
             if self._send_queued():
@@ -499,6 +711,24 @@ class Connection(AnsweringHalf):
             if self._charged_bytes or self._replies.pieces:
                 self._recharge()
 
+    def _send_queued(self) -> bool:
+        """Send replies until the queue is empty or the socket is full. Raises OSError.
+
+        If replies remain, the loop calls `_on_writable` later. Returns True if this call registered
+        that callback.
+        """
+        replies = self._replies
+        replies.send_to(self._sock)
+        if replies.pieces:
+            if not self._writing:
+                self._writing = True
+                self._loop.add_writer(self._descriptor, self._on_writable)
+                return True
+        elif self._writing:
+            self._writing = False
+            self._loop.remove_writer(self._descriptor)
+        return False
+
     def _on_writable(self) -> None:
         """Send more replies. The event loop calls this when the socket is writable."""
         try:
@@ -509,6 +739,47 @@ class Connection(AnsweringHalf):
                 self._close_if_finished()
         except Exception as bug:  # a server bug: close only this client
             self._guard(bug)
+
+    # Queries of the socket.
+
+    def _peer_is_gone(self) -> bool:
+        """Return whether the client has closed or half-closed, even if unread data remains."""
+        poll = select.poll()
+        poll.register(self._descriptor, _GONE)
+        if self._wire is not None:
+            # The TLS proxy may still be relaying the data of a client that has disconnected.
+            poll.register(self._wire.fileno(), _GONE)
+        return bool(poll.poll(0))
+
+    def _is_owed_answers(self) -> bool:
+        """Return whether the send buffer of the client's socket is full of replies.
+
+        A client that closes with unread replies sends a reset, which the server sees at once. If
+        the buffer has free space, the client may have read everything and closed without a reset.
+        """
+        poll = select.poll()
+        poll.register(self._sock if self._wire is None else self._wire, select.POLLOUT)
+        return not poll.poll(0)
+
+    def _unread_share(self) -> float:
+        """Return the fraction of the TCP receive buffer that unread data occupies.
+
+        Returns 0 for a Unix socket, where unread data never hides that the client has closed.
+        """
+        if not self._is_tcp():
+            return 0.0
+        wire = self._sock if self._wire is None else self._wire
+        held, most = _MEMINFO.unpack(wire.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
+        return float(held / most)
+
+    def _is_readable(self) -> bool:
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLIN)
+        return bool(poll.poll(0))
+
+    def _is_tcp(self) -> bool:
+        wire = self._sock if self._wire is None else self._wire
+        return wire.family in (socket.AF_INET, socket.AF_INET6)
 
     # Closing.
 
@@ -541,6 +812,22 @@ class Connection(AnsweringHalf):
         client_log.warning("%s: dropped: %s", self.peer_name, error)
         self._close(str(error), end)
 
+    def _reset_on_close(self) -> None:
+        wire = self.tcp_socket
+        if wire is not None:
+            wire.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+
+    def _shut_down(self) -> None:
+        """Half-close the socket and discard unread input.
+
+        Closing with unread input would send a reset, and the client could lose its last replies.
+        """
+        try:
+            self._sock.shutdown(socket.SHUT_WR)
+            self._sock.recv(LAST_LOOK_BYTES)
+        except OSError:
+            pass  # The client has already disconnected, or there is no unread input.
+
     def _close(self, reason: str, end: End) -> None:
         if self._closed:
             return
@@ -562,7 +849,19 @@ class Connection(AnsweringHalf):
         if not self.requests_in_flight:
             self._idle()
 
+    def _close_socket(self) -> None:
+        self._read_off()
+        if self._writing:
+            self._loop.remove_writer(self._descriptor)
+            self._writing = False
+        self._sock.close()
+        if self._wire is not None:
+            self._wire.close()
+        self._leftover = b""
+        self._replies.discard()
+
     def _idle(self) -> None:
+        """Handle the moment when the connection is closed and no request is in flight any more."""
         on_idle, self.on_idle = self.on_idle, None
         if on_idle is not None:
             on_idle(self)

@@ -10,12 +10,9 @@ import dataclasses
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from nbdserver.limits import IN_HANDSHAKE, IN_TRANSMISSION
-
-if TYPE_CHECKING:
-    from nbdserver.connection import Connection
 
 
 def none_of(limits: Iterable[str]) -> dict[str, int]:
@@ -58,6 +55,16 @@ class End(Enum):
     BUG = "bugs"  # closed because of a bug in the server
 
 
+class ConnectionCounters(Protocol):
+    """The counters that one connection keeps, and that `TransmissionCounters` adds up."""
+
+    requests: int
+    errors: int
+    bytes_read: int
+    bytes_written: int
+    limit_waits: int
+
+
 @dataclass(slots=True)
 class TransmissionCounters:
     """Counters of the transmission phase since the start: work done, and how connections ended."""
@@ -79,19 +86,19 @@ class TransmissionCounters:
     # How often each limit was hit, by limit name. A limit that pauses reading counts each pause.
     limits: dict[str, int] = field(default_factory=lambda: none_of(IN_TRANSMISSION))
 
-    def ended(self, connection: Connection, end: End) -> None:
+    def ended(self, connection: ConnectionCounters, end: End) -> None:
         """Add a connection that ended."""
         self._add(connection)
         setattr(self, end.value, getattr(self, end.value) + 1)
 
-    def with_living(self, connections: Iterable[Connection]) -> TransmissionCounters:
+    def with_living(self, connections: Iterable[ConnectionCounters]) -> TransmissionCounters:
         """Return a copy of the totals that also includes the given open connections."""
         total = dataclasses.replace(self)
         for connection in connections:
             total._add(connection)
         return total
 
-    def _add(self, connection: Connection) -> None:
+    def _add(self, connection: ConnectionCounters) -> None:
         self.connections += 1
         self.requests += connection.requests
         self.errors += connection.errors

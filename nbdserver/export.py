@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol, get_args
+from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
 from nbdserver.protocol import (
     NBD_FLAG_CAN_MULTI_CONN,
@@ -26,9 +26,19 @@ from nbdserver.protocol import (
     Reply,
 )
 
+# The type of a backend's `connection` parameter: `Responder`, or `Connection` for a backend that
+# needs more of it. The default keeps a plain `Backend` valid as an annotation. Only type checkers
+# see it, because `typing.TypeVar` takes no default before Python 3.13.
 if TYPE_CHECKING:
-    from nbdserver.connection import Connection
-    from nbdserver.requests import Request
+    from typing_extensions import TypeVar
+
+    from nbdserver.requests import Request, Responder
+
+    _ResponderT = TypeVar("_ResponderT", bound=Responder, contravariant=True, default=Any)
+else:
+    from typing import TypeVar
+
+    _ResponderT = TypeVar("_ResponderT", contravariant=True)
 
 SIZE_BYTES_MAX = (1 << 63) - 1
 MINIMUM_BLOCK_BYTES_MAX = 64 << 10
@@ -105,7 +115,7 @@ class Refusal:
     message: str
 
 
-class Backend(Protocol):
+class Backend(Protocol[_ResponderT]):
     """The executor of requests. Its methods run on the event loop thread and must not block.
 
     `submit` gets requests in the order of their arrival. The backend may complete them in any
@@ -121,8 +131,8 @@ class Backend(Protocol):
     `release()`.
     """
 
-    def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
+    def submit(self, connection: _ResponderT, requests: Sequence[Request]) -> None:
         """Accept `requests`. The backend must complete them even if the connection closes first."""
 
-    def disconnected(self, connection: Connection) -> None:
+    def disconnected(self, connection: _ResponderT) -> None:
         """Handle the close of `connection`. Called once, even if requests are still in flight."""

@@ -25,13 +25,12 @@ import stat
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.files.allocation import cut
-from nbdserver.files.blocking_io import FileWork
+from nbdserver.files.blocking_io import FileThreads, FileWork, Outcome
 from nbdserver.files.range_lock import Overlaps
-from nbdserver.files.threads import FileThreads, Outcome
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import (
     NBD_CMD_BLOCK_STATUS,
@@ -43,13 +42,9 @@ from nbdserver.protocol import (
     NBD_CMD_WRITE,
     NBD_CMD_WRITE_ZEROES,
 )
-from nbdserver.requests import StatusRequest
+from nbdserver.requests import Request, Responder, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from nbdserver.wire.replies import IOVECS_MAX
-
-if TYPE_CHECKING:
-    from nbdserver.connection import Connection
-    from nbdserver.requests import Request
 
 INLINE_REQUEST_BYTES_MAX: Final = 1 << 20
 INLINE_TURN_BYTES_MAX: Final = 4 << 20
@@ -95,7 +90,7 @@ class FileBackend:
         self._held: set[Request] = set()
         #: The connections with queued READ replies that were copied from the page cache and not yet
         #: checked for writeback errors.
-        self._from_cache: set[Connection] = set()
+        self._from_cache: set[Responder] = set()
         self._sync_waiting: list[Request] = []
         self._syncing: list[Request] = []
         self._read_pool = ChunkPool(
@@ -109,12 +104,12 @@ class FileBackend:
         self._page_cache.close()
         os.close(self._descriptor)
 
-    def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
+    def submit(self, connection: Responder, requests: Sequence[Request]) -> None:
         """Execute the requests of one turn; see `Backend`."""
         self._carry_out(requests)
         connection.send_replies()
 
-    def disconnected(self, connection: Connection) -> None:
+    def disconnected(self, connection: Responder) -> None:
         """Cancel the requests of `connection` that are still waiting for a zeroing.
 
         This is safe because they were never acknowledged. It is needed because new clients wait
@@ -373,7 +368,7 @@ class FileBackend:
             connection.send_replies()
 
 
-def _fail(connection: Connection | None, request: Request, bug: Exception) -> None:
+def _fail(connection: Responder | None, request: Request, bug: Exception) -> None:
     """Close the connection whose request hit a server bug."""
     assert connection is not None
     connection.fail(bug, [request] if request.connection is connection else ())

@@ -1,14 +1,21 @@
-"""The package's logger, which keeps each message on one printable line.
+"""The package's logger, which keeps each message on one printable line, and its rate limit.
 
 Clients choose export names and the names in their certificates, and a `Lookup` may repeat them in a
 refusal. Escaping is done by a filter on the logger, so it applies to every handler and format that
 the embedding program sets up.
+
+`client_log` is for client behaviour. It is rate-limited, so that clients cannot fill a disk with
+log lines. A burst of up to `BURST_LINES` is logged in full. After that, `LINES_PER_S` lines a
+second are logged, with a count of the lines suppressed in between. The rate limit does not affect
+counters. The server's own errors go to `log` directly.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 import traceback
+from collections.abc import Callable
 from typing import Final
 
 
@@ -36,3 +43,46 @@ def _escape(record: logging.LogRecord) -> bool:
 
 log: Final = logging.getLogger("nbdserver")
 log.addFilter(_escape)
+
+
+#: The token bucket: its size in lines, and its refill rate.
+BURST_LINES: Final = 500
+LINES_PER_S: Final = 5.0
+
+
+class ClientLog:
+    """A token-bucket rate limiter in front of `log`. Not thread-safe."""
+
+    def __init__(self, log: logging.Logger, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._log = log
+        self._clock_s = clock_s
+        self._lines_left = float(BURST_LINES)
+        self._counted_s = clock_s()
+        self._left_out = 0
+
+    def warning(self, text: str, *values: object) -> None:
+        """Log that a client violated the protocol or hit a limit."""
+        self._write(logging.WARNING, text, values)
+
+    def info(self, text: str, *values: object) -> None:
+        """Log that a client did not get what it asked for."""
+        self._write(logging.INFO, text, values)
+
+    def _write(self, level: int, text: str, values: tuple[object, ...]) -> None:
+        if not self._log.isEnabledFor(level):
+            return
+        now_s = self._clock_s()
+        earned = (now_s - self._counted_s) * LINES_PER_S
+        self._lines_left = min(self._lines_left + earned, float(BURST_LINES))
+        self._counted_s = now_s
+        if self._lines_left < 1:
+            self._left_out += 1
+            return
+        self._lines_left -= 1
+        if self._left_out:
+            self._log.log(level, "%d lines about clients were left out here", self._left_out)
+            self._left_out = 0
+        self._log.log(level, text, *values)
+
+
+client_log: Final = ClientLog(log)

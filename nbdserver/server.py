@@ -26,13 +26,12 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from nbdserver.admission import Credentials, TlsMode
-from nbdserver.client_log import client_log
 from nbdserver.counters import HandshakeCounters
 from nbdserver.errors import ClientError, HandshakeLimit
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, Ended, ExportAsked, Handshake, ListAsked, State, TlsAsked
 from nbdserver.limits import Limits
-from nbdserver.logs import log
+from nbdserver.logs import client_log, log
 from nbdserver.net.handshake_slots import Crowd
 from nbdserver.net.listeners import (
     UNIX_SOCKET_MODE,

@@ -8,36 +8,220 @@ Invalid requests never reach a backend. They are collected in `refusals`, and th
 them. Input that breaks the framing raises TransmissionViolation.
 
 For speed there is no logging, task or f-string per request, and the parsing loop binds attributes
-to locals. `ExtendedRequestReader` parses extended headers, and shares everything but that loop.
+to locals. `ReceiveWindow` manages the buffer, and `RequestReader` parses compact headers.
+`ExtendedRequestReader` parses extended headers, and shares everything but the parsing loop.
 
-Spec: proto.md, "Transmission phase", "Request types", "Command flags".
+Spec: proto.md, "Transmission phase", "Request types", "Command flags"; its branch
+extension-ext-header, "Extended request message".
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from nbdserver.buffers import ChunkPool
+from nbdserver.buffers import CHUNK_BYTES, Chunk, ChunkPool
 from nbdserver.errors import TransmissionViolation
 from nbdserver.export import ExportInfo
 from nbdserver.protocol import (
+    EXTENDED_REQUEST,
+    EXTENDED_REQUEST_BYTES,
     NBD_CMD_BLOCK_STATUS,
     NBD_CMD_DISC,
     NBD_CMD_FLAG_FUA,
+    NBD_CMD_FLAG_PAYLOAD_LEN,
     NBD_CMD_READ,
     NBD_CMD_WRITE,
+    NBD_EINVAL,
+    NBD_EXTENDED_REQUEST_MAGIC,
     NBD_REQUEST_MAGIC,
     REQUEST,
     REQUEST_BYTES,
+    U32,
+    U64,
 )
-from nbdserver.requests import Request, StatusRequest
+from nbdserver.requests import Request, Responder, StatusRequest
 from nbdserver.terms import Terms
-from nbdserver.wire.receiving import ReceiveWindow
-from nbdserver.wire.validation import Fault, Legality
+from nbdserver.wire.validation import COMMAND_NAMES, Fault, Legality
 
-if TYPE_CHECKING:
-    from nbdserver.connection import Connection
+# With less free space than this, the system call would dominate the cost of a receive, so the next
+# chunk is started.
+ROOM_BYTES_MIN: Final = 32 << 10
+# For requests of at least this size, it pays to end a receive at a request boundary, so that the
+# next request does not straddle the end of the chunk.
+LARGE_REQUEST_BYTES: Final = 64 << 10
+# At a request boundary, the next request is assumed to be as large as the last one, up to this
+# size.
+EXPECTED_REQUEST_BYTES_MAX: Final = 4 << 20
+
+
+class ReceiveWindow:
+    """The received but unparsed bytes of one connection, from `_start` to `_end` in `_chunk`.
+
+    The kernel receives directly into chunks, and payloads are slices of them. Python copies only
+    the received part of a request that would straddle the end of a chunk, and copies it once.
+
+    `_wanted_bytes` is the length of the request at `_start`, or at a request boundary the expected
+    length of the next one. `_skip_bytes` is the number of incoming bytes to discard. `header_bytes`
+    is the minimum size of a request.
+    """
+
+    __slots__ = (
+        "_chunk",
+        "_end",
+        "_header_bytes",
+        "_pool",
+        "_skip_bytes",
+        "_start",
+        "_wanted_bytes",
+    )
+
+    def __init__(self, pool: ChunkPool, header_bytes: int) -> None:
+        self._pool = pool
+        self._header_bytes = header_bytes
+        self._chunk: Chunk | None = None
+        self._start = 0
+        self._end = 0
+        self._wanted_bytes = header_bytes
+        self._skip_bytes = 0
+        pool.on_shortage = self._give_up_unused
+
+    @property
+    def in_mid_request(self) -> bool:
+        """True if the bytes received so far end inside a request."""
+        return self._start != self._end or self._skip_bytes > 0
+
+    @property
+    def waits_for_large_payload(self) -> bool:
+        """True while a chunk larger than `CHUNK_BYTES` is held for an incomplete payload."""
+        return (
+            self._start != self._end
+            and self._chunk is not None
+            and self._chunk.capacity > CHUNK_BYTES
+        )
+
+    def room(self) -> memoryview | None:
+        """Return a non-empty buffer to receive into, or None if the pool's limits allow none.
+
+        If a limit has left complete requests unparsed, take those before calling this.
+        """
+        chunk, wanted = self._chunk, self._wanted_bytes
+        if chunk is None or not self._fits(chunk, wanted):
+            chunk = self._make_room(chunk, wanted)
+            if chunk is None:
+                return None
+        start, end = self._start, self._end
+        # Cap the receive so that the unparsed bytes either fit into an ordinary chunk, or are a
+        # single request that fits into this one. `_give_up_unused` relies on that to move them when
+        # other clients need memory.
+        most = start + (CHUNK_BYTES if start == end else max(wanted, CHUNK_BYTES))
+        if wanted >= LARGE_REQUEST_BYTES and start + 2 * wanted > chunk.capacity:
+            # A second request of this size would straddle the end of the chunk and need copying.
+            most = min(most, start + wanted)
+        return chunk.view[end:most]
+
+    def received(self, count_bytes: int) -> None:
+        """Record that `count_bytes` were received into the start of the last `room()`."""
+        self._end += count_bytes
+
+    def close(self) -> None:
+        """Release the current chunk and discard all unparsed input."""
+        self._let_go()
+        self._skip_bytes = 0
+
+    def _let_go(self) -> None:
+        """Release the window's reference to the chunk. Requests in it keep their own references."""
+        chunk, self._chunk = self._chunk, None
+        self._start = self._end = 0
+        if chunk is not None:
+            chunk.release()
+
+    def _give_up_unused(self) -> None:
+        """Release a chunk that is charged to the shared budget, because other clients need memory.
+
+        The chunk is kept if a parsed request still refers to it, or if it is receiving a large
+        request that fits into it. A partial request that needs only an ordinary chunk, or a larger
+        chunk than this one, is moved to a chunk that is not charged to the budget.
+        """
+        chunk = self._chunk
+        if chunk is None or not chunk.charged_bytes or chunk.holders != 1:
+            return
+        start, end = self._start, self._end
+        pending = end - start
+        if not pending:
+            self._wanted_bytes = self._header_bytes
+            self._let_go()
+        elif pending <= CHUNK_BYTES and not CHUNK_BYTES < self._wanted_bytes <= chunk.capacity:
+            fresh = self._pool.exchange(chunk)
+            if fresh is not None:
+                fresh.view[:pending] = chunk.view[start:end]
+                self._chunk, self._start, self._end = fresh, 0, pending
+
+    def _fits(self, chunk: Chunk, wanted: int) -> bool:
+        if self._start == self._end and chunk.holders == 1:
+            # All received requests are parsed and replied to, so reuse the chunk from its start.
+            self._start = self._end = 0
+        capacity = chunk.capacity
+        if self._start + wanted > capacity:
+            return False
+        if capacity - self._end >= ROOM_BYTES_MIN:
+            return True
+        return self._start != self._end and wanted > ROOM_BYTES_MIN
+
+    def _make_room(self, chunk: Chunk | None, wanted: int) -> Chunk | None:
+        """Move the incomplete request, if any, to a place where `wanted` bytes fit.
+
+        Returns the chunk to receive into, or None if the pool's limits allow none.
+        """
+        start, end = self._start, self._end
+        pending = end - start
+        if chunk is not None:
+            if chunk.holders == 1 and wanted <= chunk.capacity:
+                # No request refers to this chunk, so reuse it. The two slices may overlap.
+                chunk.view[:pending] = chunk.view[start:end]
+                self._start, self._end = 0, pending
+                return chunk
+            if not pending:
+                # Release the chunk first: it may be the only one that the pool can hand out.
+                self._let_go()
+                chunk = None
+        fresh = self._pool.take(wanted)
+        if fresh is None and not pending:
+            # `wanted` is only a prediction here. The next request may fit into a smaller chunk.
+            fresh = self._pool.take(self._header_bytes)
+        if fresh is None:
+            return None
+        chunk = self._chunk  # `take` may have exchanged it through `_give_up_unused`
+        if chunk is not None:
+            fresh.view[:pending] = chunk.view[self._start : self._end]
+            chunk.release()
+        self._chunk = fresh
+        self._start, self._end = 0, pending
+        return fresh
+
+    def _rest_at(self, position: int, wanted: int) -> None:
+        """Record that parsing stopped at `position`.
+
+        `wanted` is the length of the request there, or at a request boundary the expected length.
+        """
+        self._start = position
+        if position == self._end and wanted > EXPECTED_REQUEST_BYTES_MAX:
+            # Do not keep a very large buffer just in case another such request follows.
+            wanted = self._header_bytes
+            self._let_go()
+        self._wanted_bytes = wanted
+        if self._pool.budget.contended:
+            # A waiting client has already asked for unused buffers, but this one was in use then.
+            self._give_up_unused()
+
+    def _skip(self) -> bool:
+        """Discard received bytes up to `_skip_bytes`. Return True once all have been skipped."""
+        skipped = min(self._skip_bytes, self._end - self._start)
+        self._start += skipped
+        self._skip_bytes -= skipped
+        self._wanted_bytes = self._header_bytes
+        return not self._skip_bytes
+
 
 #: The annotated return types let the compiled build use native arithmetic on the fields.
 _unpack: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
@@ -78,7 +262,7 @@ class RequestReader(ReceiveWindow):
         self,
         export: ExportInfo,
         pool: ChunkPool,
-        connection: Connection | None = None,
+        connection: Responder | None = None,
         terms: Terms | None = None,
         header_bytes: int = REQUEST_BYTES,
     ) -> None:
@@ -240,3 +424,167 @@ class RequestReader(ReceiveWindow):
         self.refusals.append(self._refused)
         self._refused = None
         return True
+
+
+#: The largest payload of a refused request that is skipped. A client that announces more is
+#: disconnected.
+SKIPPED_PAYLOAD_BYTES_MAX: Final = (1 << 32) - 1
+#: The largest accepted BLOCK_STATUS payload: a length and 1024 context ids.
+STATUS_PAYLOAD_BYTES_MAX: Final = U64.size + 1024 * U32.size
+_STATUS_PAYLOAD_BYTES_MIN: Final = U64.size + U32.size
+
+
+class ExtendedRequestReader(RequestReader):
+    """The `RequestReader` for extended headers: 32 bytes each, with 64-bit lengths.
+
+    With these headers, the PAYLOAD_LEN flag alone says whether a payload follows. The server can
+    therefore skip any command, even an unknown one. Besides WRITE, only BLOCK_STATUS may have a
+    payload, which names a subset of the selected contexts.
+
+    No client in Debian 12 supports this extension, so the tests check exact bytes instead.
+    """
+
+    __slots__ = ()
+
+    def __init__(
+        self,
+        export: ExportInfo,
+        pool: ChunkPool,
+        connection: Responder | None = None,
+        terms: Terms | None = None,
+    ) -> None:
+        super().__init__(export, pool, connection, terms, EXTENDED_REQUEST_BYTES)
+
+    def take_requests(self, count_max: int, bytes_max: int, read_bytes_max: int) -> list[Request]:
+        """Return the complete requests that fit the limits; see `RequestReader.take_requests`."""
+        requests: list[Request] = []
+        self.stopped_early, self.taken_bytes, self.taken_read_bytes = False, 0, 0
+        self.stopped_by_reads = False
+        chunk = self._chunk
+        if chunk is None or (self._skip_bytes and not self._skip_refused()):
+            return requests
+        view, position, end = chunk.view, self._start, self._end
+        wanted = self._wanted_bytes if position == end else EXTENDED_REQUEST_BYTES
+        while end - position >= EXTENDED_REQUEST_BYTES:
+            magic, flags, command, cookie, offset, length = EXTENDED_REQUEST.unpack_from(
+                view, position
+            )
+            if magic != NBD_EXTENDED_REQUEST_MAGIC:
+                self._reject(f"request magic 0x{magic:08x} is wrong", bool(requests))
+                break
+            payload_bytes = length if flags & NBD_CMD_FLAG_PAYLOAD_LEN else 0
+            if payload_bytes > SKIPPED_PAYLOAD_BYTES_MAX:
+                self._reject(f"a payload of {payload_bytes} bytes is announced", bool(requests))
+                break
+            if self._turn_is_full(len(requests), count_max):
+                break
+            self._start = position
+            if self._passed_over(command, flags, cookie, offset, length, payload_bytes):
+                position = self._start
+                continue
+            if not self._has_room(command, length, bytes_max, read_bytes_max):
+                self.stopped_early = True
+                break
+            body = position + EXTENDED_REQUEST_BYTES
+            wanted = EXTENDED_REQUEST_BYTES + payload_bytes
+            if end - body < payload_bytes:
+                break
+            position = body + payload_bytes
+            wanted = wanted if command == NBD_CMD_WRITE else EXTENDED_REQUEST_BYTES
+            flags &= ~NBD_CMD_FLAG_PAYLOAD_LEN
+            if command == NBD_CMD_WRITE:
+                chunk.holders += 1
+                payload = view[body:position]
+                self.taken_bytes += length
+                request = Request(
+                    self._connection, command, flags, cookie, offset, length, payload, chunk
+                )
+            elif command == NBD_CMD_BLOCK_STATUS:
+                self._start = body
+                found = self._asked_status(flags, cookie, offset, length, view[body:position])
+                if found is None:
+                    continue
+                request = found
+            else:
+                if command == NBD_CMD_READ:
+                    self.taken_bytes += length
+                    self.taken_read_bytes += length
+                request = Request(self._connection, command, flags, cookie, offset, length)
+            requests.append(request)
+        self._rest_at(position, wanted)
+        return requests
+
+    def _has_room(self, command: int, length: int, bytes_max: int, read_bytes_max: int) -> bool:
+        if command not in (NBD_CMD_READ, NBD_CMD_WRITE):
+            return True
+        if self.taken_bytes + length > bytes_max:
+            return False
+        self.stopped_by_reads = (
+            command == NBD_CMD_READ and self.taken_read_bytes + length > read_bytes_max
+        )
+        return not self.stopped_by_reads
+
+    def _passed_over(
+        self,
+        command: int,
+        flags: int,
+        cookie: bytes,
+        offset: int,
+        length: int,
+        payload_bytes: int,
+    ) -> bool:
+        """Handle the request at `_start` here if it does not need the backend.
+
+        Returns True if it was handled. `_start` has then been advanced past the request.
+        """
+        announced = bool(flags & NBD_CMD_FLAG_PAYLOAD_LEN)
+        fault = None
+        if command == NBD_CMD_WRITE:
+            if not announced:
+                fault = Fault(NBD_EINVAL, "WRITE without PAYLOAD_LEN, which its data needs")
+            flags &= ~NBD_CMD_FLAG_PAYLOAD_LEN
+        elif announced and command != NBD_CMD_DISC:
+            name = COMMAND_NAMES.get(command, f"command {command}")
+            if command != NBD_CMD_BLOCK_STATUS or not self._contexts:
+                fault = Fault(NBD_EINVAL, f"{name} with a payload, which it does not take here")
+            elif not _STATUS_PAYLOAD_BYTES_MIN <= payload_bytes <= STATUS_PAYLOAD_BYTES_MAX:
+                fault = Fault(NBD_EINVAL, f"{name} with a payload of {payload_bytes} bytes")
+            else:
+                # The range and the contexts are in the payload. `_asked_status` validates them once
+                # it has arrived.
+                return False
+        if fault is None:
+            return self._settled_here(command, flags, cookie, offset, length, payload_bytes)
+        self._refuse(
+            Request(self._connection, command, flags, cookie, offset, length), fault, payload_bytes
+        )
+        return True
+
+    def _asked_status(
+        self, flags: int, cookie: bytes, offset: int, length: int, payload: memoryview
+    ) -> StatusRequest | None:
+        """Build a BLOCK_STATUS request from its header and `payload`, which may be empty.
+
+        If the payload is invalid, queues a refusal and returns None.
+        """
+        request = self._status(flags, cookie, offset, length)
+        if not payload:
+            return request
+        (request.length,) = U64.unpack_from(payload)
+        ids = [each for (each,) in U32.iter_unpack(payload[U64.size : _whole_ids_end(payload)])]
+        fault: Fault | None = Fault(
+            NBD_EINVAL, "BLOCK_STATUS: its payload is not a length and ids of selected contexts"
+        )
+        well_formed = _whole_ids_end(payload) == len(payload) and len(set(ids)) == len(ids)
+        if well_formed and all(each in self._contexts for each in ids):
+            request.contexts = {each: self._contexts[each] for each in ids}
+            fault = self._legality.judge(NBD_CMD_BLOCK_STATUS, flags, offset, request.length)
+        if fault is None:
+            return request
+        self.refusals.append((request, fault))
+        return None
+
+
+def _whole_ids_end(payload: memoryview) -> int:
+    """Return the offset in `payload` at which the last complete context id ends."""
+    return len(payload) - (len(payload) - U64.size) % U32.size

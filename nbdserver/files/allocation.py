@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from nbdserver.protocol import NBD_STATE_HOLE, NBD_STATE_ZERO
-from nbdserver.wire.replies import Part
+from nbdserver.requests import Part
 
 HOLE: Final = NBD_STATE_HOLE | NBD_STATE_ZERO
 #: A token bucket for lookups on the event loop thread: the fraction of the time that they may take,

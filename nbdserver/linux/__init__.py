@@ -1,1 +1,1 @@
-"""Linux system calls for holes, zeroing and write-back errors."""
+"""Linux system calls that Python lacks. Nothing here knows NBD, so other packages may use it."""

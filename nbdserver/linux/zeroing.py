@@ -1,13 +1,11 @@
 """Stepwise zeroing of a file range, by the cheapest method that the file system offers.
 
-This module wraps fallocate(2), which Python does not expose, and falls back to writing zeroes. Each
-step blocks on the disk, so run it in a thread. Other work can run between steps. No byte outside
-the range is changed.
+It tries fallocate(2), and falls back to writing zeroes. Each step blocks on the disk, so run it in
+a thread. Other work can run between steps. No byte outside the range is changed.
 """
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import stat
@@ -15,12 +13,14 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from nbdserver.linux.fallocate import (
+    FALLOC_FL_KEEP_SIZE,
+    FALLOC_FL_PUNCH_HOLE,
+    FALLOC_FL_ZERO_RANGE,
+    fallocate,
+)
 from nbdserver.linux.holes import file_system_magic
 from nbdserver.linux.writeback import write_range_out
-
-FALLOC_FL_KEEP_SIZE: Final = 0x01
-FALLOC_FL_PUNCH_HOLE: Final = 0x02
-FALLOC_FL_ZERO_RANGE: Final = 0x10
 
 # The alignment for zeroing a block device without writing. Every sector size divides it.
 DEVICE_GRANULARITY_BYTES: Final = 4096
@@ -36,10 +36,6 @@ _NOT_POSSIBLE_HERE: Final = frozenset(
     (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV, errno.EPERM)
 )
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
-_libc.fallocate.restype = ctypes.c_int
-
 
 class Aim(Enum):
     """The result that a `Zeroing` must achieve."""
@@ -47,14 +43,6 @@ class Aim(Enum):
     ZEROES = auto()  # zero the range, by writing if necessary
     FAST_ZEROES = auto()  # zero the range, or change nothing if that is as slow as writing
     TRIM = auto()  # free as much space as possible; only a hint, so doing nothing is allowed
-
-
-def fallocate(descriptor: int, mode: int, offset: int, length: int) -> None:
-    """Call fallocate(2), retrying on EINTR. Raises OSError."""
-    while _libc.fallocate(descriptor, mode, offset, length):
-        error = ctypes.get_errno()
-        if error != errno.EINTR:
-            raise OSError(error, os.strerror(error))
 
 
 def punching_zeroes(descriptor: int) -> bool:

@@ -1,1 +1,1 @@
-"""Listening sockets and client sockets."""
+"""Sockets and the event loop: listening, handshake slots, TCP state, sendfile and watchdogs."""

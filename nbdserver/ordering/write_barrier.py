@@ -32,8 +32,8 @@ import itertools
 from dataclasses import dataclass
 from typing import Final
 
-from nbdserver.client_log import client_log
 from nbdserver.connection import Connection
+from nbdserver.logs import client_log
 from nbdserver.net.tcp_progress import KEEPALIVE_AFTER_S, FastKeepalive, TcpProgress
 
 #: The kernel does not signal TCP acknowledgements, so the barrier polls for them. The first

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from nbdserver.admission import Credentials
-from nbdserver.signals import IGNORED_BY_PROXIES
+from nbdserver.linux.signals import IGNORED_BY_PROXIES
 from nbdserver.tls import TlsRefused, TlsServerFiles
 
 #: The largest packet on the channel to a proxy. The server sends a request number with the client's

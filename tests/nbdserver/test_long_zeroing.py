@@ -11,7 +11,7 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.connection import Connection
-from nbdserver.files.threads import FileThreads
+from nbdserver.files.blocking_io import FileThreads
 from nbdserver.linux import zeroing
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write

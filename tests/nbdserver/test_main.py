@@ -15,8 +15,8 @@ from pathlib import Path
 import nbd
 import pytest
 
-from nbdserver.__main__ import uris_of
 from nbdserver.admission import TlsMode
+from nbdserver.cli.main import uris_of
 from nbdserver.protocol import Option, Reply
 from tests.nbdserver.raw_client import RawClient, go, option, request, write
 from tests.nbdserver.serving import ROOT, ServerProcess, wait_for

@@ -20,8 +20,8 @@ from cryptography import x509
 
 from nbdserver.admission import Credentials
 from nbdserver.proxy.pool import TlsProxies
+from nbdserver.proxy.process import Proxy
 from nbdserver.tls import TlsRefused, TlsServerFiles
-from nbdserver.tls_proxy import Proxy
 from tests.nbdserver.tls_client import TlsEnd, client_context
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 
@@ -333,7 +333,7 @@ def test_client_that_finds_no_place_in_the_proxy_gets_an_answer(
         near, wire = socket.socketpair()
         with ours, its, near, wire:
             proxy = Proxy(loop, its, json.dumps(asdict(files) | {"handshake_s": 10.0}))
-            monkeypatch.setattr("nbdserver.tls_proxy.socket.socketpair", none_left)
+            monkeypatch.setattr("nbdserver.proxy.process.socket.socketpair", none_left)
             ours.setblocking(False)
             socket.send_fds(ours, [b"7"], [wire.fileno()])
             wire.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from nbdserver.watch import Watch
+from nbdserver.net.watchdog import Watch
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.raw_client import eventually
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from nbdserver.cli import service
-from nbdserver.cli.service import FileService
+from nbdserver import file_service
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import INLINE_REQUEST_BYTES_MAX, FileBackend
+from nbdserver.file_service import FileService
 from nbdserver.limits import Limits
 from nbdserver.protocol import NBD_CMD_WRITE_ZEROES, Option, Reply
 from tests.nbdserver.conftest import Run
@@ -115,7 +115,7 @@ def test_abandoned_zeroing_holds_up_nobody_for_its_whole_length(
 ) -> None:
     async def scenario() -> None:
         steps = Steps(monkeypatch)
-        monkeypatch.setattr(service, "DRAIN_S", 0.05)
+        monkeypatch.setattr(file_service, "DRAIN_S", 0.05)
         serving = Serving(tmp_path, "", limits=Limits(leave_s=0.05))
         old = await serving.begun()
         await old.send(write(0, b"o" * SIZE))

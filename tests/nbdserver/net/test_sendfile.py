@@ -21,8 +21,7 @@ from nbdserver.errors import LocalError
 from nbdserver.net import sendfile
 from nbdserver.net.sendfile import FileData, FileFailed, PageCache
 from nbdserver.requests import Request
-from nbdserver.wire.chunked_replies import StructuredReplies
-from nbdserver.wire.replies import ReplyQueue
+from nbdserver.wire.replies import ReplyQueue, StructuredReplies
 from tests.nbdserver.held_backend import Served
 from tests.nbdserver.raw_client import read as nbd_read
 

@@ -8,9 +8,8 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.errors import LocalError
-from nbdserver.requests import Request
-from nbdserver.wire.chunked_replies import ExtendedReplies, StructuredReplies
-from nbdserver.wire.replies import Part, ReplyQueue
+from nbdserver.requests import Part, Request
+from nbdserver.wire.replies import ExtendedReplies, ReplyQueue, StructuredReplies
 from tests.nbdserver.raw_client import Chunk, chunks, simple_reply
 from tests.nbdserver.wire.test_replies import StingySocket, a_chunk, send
 

@@ -14,7 +14,7 @@ from nbdserver.errors import TransmissionViolation
 from nbdserver.export import ExportInfo
 from nbdserver.requests import Request, StatusRequest
 from nbdserver.terms import ReplyStyle, Terms
-from nbdserver.wire.extended_headers import ExtendedRequestReader
+from nbdserver.transmission import ExtendedRequestReader
 from tests.nbdserver.raw_client import extended_request, read
 
 MIB = 1 << 20

@@ -11,8 +11,8 @@ import pytest
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.errors import LocalError
 from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_WRITE, NBD_EIO, NBD_ENOSPC
-from nbdserver.requests import Request
-from nbdserver.wire.replies import IOVECS_MAX, Data, ReplyQueue
+from nbdserver.requests import Data, Request
+from nbdserver.wire.replies import IOVECS_MAX, ReplyQueue
 from tests.nbdserver.raw_client import simple_reply
 
 COOKIE = 0x3132333435363738
