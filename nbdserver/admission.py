@@ -67,8 +67,8 @@ def refusal(client: Credentials, allowed: Collection[str]) -> Refusal | None:
     if not allowed or client.local or not set(allowed).isdisjoint(client.names):
         return None
     if not client.encrypted:
-        return Refusal(Reply.ERR_TLS_REQD, "this export is only for clients with a certificate")
+        return Refusal(Reply.ERR_TLS_REQD, "this export requires TLS with a client certificate")
     return Refusal(
         Reply.ERR_POLICY,
-        f"this export is not for the certificate of {client.shown or 'nobody'}",
+        f"access denied for the client's certificate names: {client.shown or 'none'}",
     )

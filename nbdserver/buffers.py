@@ -105,7 +105,7 @@ class ByteBudget:
             if self._waiting:
                 # Pools keep no unused buffers while a client waits, so there is nothing to reclaim.
                 return False
-            self._collect()
+            self._reclaim_unused()
             if count_bytes > self.free_bytes(pool):
                 return False
         self.used_bytes += count_bytes
@@ -118,7 +118,7 @@ class ByteBudget:
     def give(self, count_bytes: int) -> None:
         """Release `count_bytes` and let the first client in the queue retry."""
         self.used_bytes -= count_bytes
-        self._call_next()
+        self._wake_first_waiter()
 
     def wait(self, pool: ChunkPool, try_again: Callable[[], None]) -> None:
         """Queue the client of `pool` until `served` is called for it.
@@ -130,18 +130,18 @@ class ByteBudget:
         if pool not in self._waiting:
             self._waiting[pool] = try_again
             if len(self._waiting) == 1:
-                self._collect()
+                self._reclaim_unused()
 
     def served(self, pool: ChunkPool) -> None:
         """Remove the client of `pool` from the queue and let the next one retry."""
         if self._waiting.pop(pool, None) is not None:
-            self._call_next()
+            self._wake_first_waiter()
 
-    def _call_next(self) -> None:
+    def _wake_first_waiter(self) -> None:
         if self._waiting:
             next(iter(self._waiting.values()))()
 
-    def _collect(self) -> None:
+    def _reclaim_unused(self) -> None:
         for pool in self._pools:
             pool.drop_unused()
 
@@ -200,7 +200,7 @@ class ChunkPool:
         `CHUNK_BYTES_MAX`, so the caller must first check any length that comes from a client.
         """
         if capacity > CHUNK_BYTES_MAX:
-            raise LocalError(f"asked for a chunk of {capacity} bytes")
+            raise LocalError(f"a chunk of {capacity} bytes exceeds the maximum size")
         capacity = max(capacity, CHUNK_BYTES)
         # Try the most recently returned spare first: it is the most likely to be in the CPU cache.
         for index in range(len(self._spares) - 1, -1, -1):
@@ -219,9 +219,9 @@ class ChunkPool:
             charged = capacity - allowance
             if not charged or self.budget.take(charged, self):
                 break
-            came_back = self._allowance_bytes
+            reclaimed = self._allowance_bytes
             self._allowance_bytes += allowance
-            if not came_back:
+            if not reclaimed:
                 self.short_of = "total_bytes"
                 return None
             # `budget.take` freed a chunk of this pool that held the allowance. Retry, because the

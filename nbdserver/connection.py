@@ -33,7 +33,7 @@ from nbdserver.limits import Limits
 from nbdserver.logs import client_log, log
 from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
 from nbdserver.net.tcp_progress import TcpProgress, progress_of
-from nbdserver.net.watchdog import ClientWatches, Watch
+from nbdserver.net.watchdog import ClientWatchdogs, Watchdog
 from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Data, Extents, Part, Request, Responder
 from nbdserver.terms import ReplyStyle, Terms
@@ -52,7 +52,7 @@ _QUEUES: Final[Mapping[ReplyStyle, type[ReplyQueue]]] = {
     ReplyStyle.EXTENDED: ExtendedReplies,
 }
 
-LAST_LOOK_BYTES: Final = 64 << 10  # read and discarded before closing
+DISCARD_AT_CLOSE_BYTES: Final = 64 << 10  # read and discarded before closing
 #: Linux's SO_MEMINFO, which the socket module does not export. The first two fields of its result
 #: are the bytes used in the receive buffer and that buffer's size. The other fields are skipped.
 _SO_MEMINFO: Final = 55
@@ -61,7 +61,7 @@ _MEMINFO: Final = Struct("=II28x")
 #: struct linger: on, 0 seconds. The last close of the socket then sends a reset.
 _RESET_ON_CLOSE: Final = Struct("ii").pack(1, 0)
 
-_GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+_HANGUP_EVENTS: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 
 class State(Enum):
@@ -87,7 +87,7 @@ class Connection(Responder):
 
     __slots__ = (
         "_backend",
-        "_backend_broke",
+        "_backend_failed",
         "_budget",
         "_charged_bytes",
         "_closed",
@@ -107,7 +107,7 @@ class Connection(Responder):
         "_replies",
         "_sock",
         "_state",
-        "_watches",
+        "_watchdogs",
         "_wire",
         "_writing",
         "bytes_in_flight",
@@ -168,9 +168,9 @@ class Connection(Responder):
         )
         self._reader = _READERS[terms.style](export, self._pool, self, terms)
         self._state = State.OPEN
-        self._backend_broke = self._in_turn = False
+        self._backend_failed = self._in_turn = False
         self._continue_scheduled = self._in_budget_queue = False
-        self._watches = self._make_watches()
+        self._watchdogs = self._make_watchdogs()
 
     # State, as the owner and the barriers see it.
 
@@ -190,7 +190,7 @@ class Connection(Responder):
     @property
     def client_has_left(self) -> bool:
         """Whether the client will send nothing more, even if some of its data is still unread."""
-        return self._state is not State.OPEN or self._peer_is_gone()
+        return self._state is not State.OPEN or self._has_peer_closed()
 
     @property
     def disconnect_asked(self) -> bool:
@@ -227,11 +227,11 @@ class Connection(Responder):
         """Return whether more data from a TCP client may be in transit, with a FIN behind it.
 
         That is possible if the socket has unread data, or if data arrived less than `quiet_s` ago.
-        Returns False if a disconnect would be seen at once anyway (`_shows_its_end`).
+        Returns False if a disconnect would be seen at once anyway (`_is_close_visible`).
         """
-        if self._shows_its_end() or not self._is_tcp():
+        if self._is_close_visible() or not self._is_tcp():
             return False
-        if self._unread_share() > 0:
+        if self._unread_fraction() > 0:
             return True
         # If the client has sent no request yet, its latest data was only the handshake.
         asked = self.bytes_received > 0 or self._is_readable()
@@ -245,11 +245,11 @@ class Connection(Responder):
         """
         # Linux never closes the window before half of the receive buffer is used. With the large
         # segments of a loopback interface, it does so soon after that.
-        return not self._shows_its_end() and self._unread_share() > 0.5
+        return not self._is_close_visible() and self._unread_fraction() > 0.5
 
-    def _shows_its_end(self) -> bool:
+    def _is_close_visible(self) -> bool:
         """Return whether the connection is closed, or a disconnect would be seen at once."""
-        return self._closed or self._is_owed_answers()
+        return self._closed or self._is_send_buffer_full()
 
     # Commands of the owner and the barriers.
 
@@ -259,17 +259,17 @@ class Connection(Responder):
             return
         self._sock.setblocking(False)
         if self._limits.idle_s:
-            self._watches.idle.start()
+            self._watchdogs.idle.start()
         if self._leftover:
             self._schedule_continue()
         else:
-            self._read_on()
+            self._resume_reading()
 
     def finish(self) -> None:
         """Stop reading, reply to the requests already received, then close."""
         if self._state is State.OPEN:
             self._state = State.FINISHING
-            self._read_off()
+            self._pause_reading()
             self._close_if_finished()
 
     def reset(self, reason: str, limit: str = "") -> None:
@@ -283,7 +283,7 @@ class Connection(Responder):
             self._submit_held()
             self._send_replies()
         except Exception as bug:  # a server bug: close only this client
-            self._guard(bug)
+            self._on_bug(bug)
 
     def send_reply_byte_early(self) -> bool:
         """Send a byte of the next reply now, for the client's TCP to acknowledge.
@@ -295,7 +295,7 @@ class Connection(Responder):
         try:
             return self._replies.send_byte_early(self._sock)
         except OSError as error:
-            self._broke("sending", error)
+            self._on_socket_error("sending", error)
             return False
 
     # The `Responder` interface, which is documented there.
@@ -314,7 +314,7 @@ class Connection(Responder):
         at: int | None = None,
     ) -> None:
         if request.connection is not self:
-            raise LocalError("a request was answered twice, or on another connection")
+            raise LocalError("a second reply to a request, or a reply on the wrong connection")
         try:
             if self._closed or error:
                 if hold is not None:
@@ -328,11 +328,11 @@ class Connection(Responder):
             else:
                 self._replies.add_success(request)
         finally:
-            self._done(request)
+            self._complete(request)
 
     def reply_done(self, requests: Sequence[Request], first: int = 0) -> int:
         if requests[first].connection is not self:
-            raise LocalError("a request was answered twice, or on another connection")
+            raise LocalError("a second reply to a request, or a reply on the wrong connection")
         replies, closed = self._replies, self._closed
         for index in range(first, len(requests)):
             request = requests[index]
@@ -340,63 +340,63 @@ class Connection(Responder):
                 return index
             if not closed:
                 replies.add_success(request)
-            self._done(request)
+            self._complete(request)
         return len(requests)
 
     def reply_sparse(
         self, request: Request, parts: Sequence[Part], hold: Chunk | None = None
     ) -> None:
         if request.connection is not self:
-            raise LocalError("a request was answered twice, or on another connection")
+            raise LocalError("a second reply to a request, or a reply on the wrong connection")
         try:
             if not self._closed:
                 self._replies.add_parts(request, parts, hold)
             elif hold is not None:
                 hold.release()
         finally:
-            self._done(request)
+            self._complete(request)
 
     def reply_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
         if request.connection is not self:
-            raise LocalError("a request was answered twice, or on another connection")
+            raise LocalError("a second reply to a request, or a reply on the wrong connection")
         try:
             if not self._closed:
                 self._replies.add_status(request, statuses)
         finally:
-            self._done(request)
+            self._complete(request)
 
     def sends_at_once(self, length: int) -> bool:
         return not self._writing and self._replies.unsent_bytes + length <= FILE_DATA_TURN_BYTES_MAX
 
     def reply_file(self, request: Request, data: FileData) -> None:
         if request.connection is not self or self._writing:
-            raise LocalError("a request was answered twice, or on another connection, or too early")
+            raise LocalError("a second reply, a reply on the wrong connection, or a full socket")
         try:
             if not self._closed:
                 self._replies.add_file(request, data)
         finally:
-            self._done(request)
+            self._complete(request)
 
     def send_replies(self) -> None:
         try:
             self._send_replies()
         except Exception as bug:  # a server bug: close only this client
-            self._guard(bug)
+            self._on_bug(bug)
 
     def abandon(self, reason: str = "abandoned", limit: str = "") -> None:
         if limit and not self._closed:
-            self._met(limit)
+            self._count_limit(limit)
         self._close(reason, End.ABANDONED)
 
     def fail(self, bug: Exception, requests: Sequence[Request] = ()) -> None:
-        log.error("%s: closed by an error of this server", self.peer_name, exc_info=bug)
-        self._close(f"an error of this server: {bug}", End.BUG)
+        log.error("%s: closed after an internal error", self.peer_name, exc_info=bug)
+        self._close(f"internal error: {bug}", End.BUG)
         for request in requests:
-            self._done(request)
+            self._complete(request)
 
     # Accounting of requests in flight and of limits.
 
-    def _done(self, request: Request) -> None:
+    def _complete(self, request: Request) -> None:
         """Take `request` out of flight, because it has its reply or will never get one."""
         request.connection = None
         self.requests_in_flight -= 1
@@ -408,9 +408,9 @@ class Connection(Responder):
             self.bytes_in_flight -= request.length
             self._read_bytes_in_flight -= request.length
         if self._closed and not self.requests_in_flight:
-            self._idle()
+            self._notify_idle()
 
-    def _recharge(self) -> None:
+    def _update_charge(self) -> None:
         """Update this client's charge on the shared budget: READs in flight plus unsent replies."""
         held = self._read_bytes_in_flight + self._replies.unsent_bytes
         change = held - self._charged_bytes
@@ -420,12 +420,12 @@ class Connection(Responder):
         elif change:
             self._budget.give(-change)
 
-    def _waits(self, limit: str) -> None:
+    def _count_pause(self, limit: str) -> None:
         """Count that reading from the client is paused by the limit named `limit`."""
         self.limit_waits += 1
-        self._met(limit)
+        self._count_limit(limit)
 
-    def _met(self, limit: str) -> None:
+    def _count_limit(self, limit: str) -> None:
         if self._counters is not None:
             self._counters.limits[limit] += 1
 
@@ -436,45 +436,45 @@ class Connection(Responder):
         try:
             self._receive()
         except Exception as bug:  # a server bug: close only this client
-            self._guard(bug)
+            self._on_bug(bug)
 
-    def _guard(self, bug: Exception) -> None:
+    def _on_bug(self, bug: Exception) -> None:
         """Handle an unexpected exception by closing this connection.
 
         An exception from the backend is re-raised instead, for the backend's owner to handle.
         """
-        if self._backend_broke:
+        if self._backend_failed:
             raise bug
         self.fail(bug)
 
     def _receive(self) -> None:
-        room = self._reader.room()
-        if room is None:
+        buffer = self._reader.room()
+        if buffer is None:
             self._wait_for_buffer()
             return
         try:
-            count = self._receive_into(room)
+            count = self._receive_into(buffer)
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
-            self._broke("receiving", error)
+            self._on_socket_error("receiving", error)
             return
         if not count:
-            self._end_of_stream()
+            self._on_end_of_stream()
             return
         self.bytes_received += count
         self._reader.received(count)
         self._turn()
 
-    def _receive_into(self, room: memoryview) -> int:
-        """Receive into `room` and return the byte count, which is 0 at the end of the stream.
+    def _receive_into(self, buffer: memoryview) -> int:
+        """Receive into `buffer` and return the byte count, which is 0 at the end of the stream.
 
         Raises BlockingIOError if no data is available, and other OSErrors if the socket failed.
         """
         if not self._leftover:
-            return self._sock.recv_into(room)
-        count = min(len(self._leftover), len(room))
-        room[:count] = self._leftover[:count]
+            return self._sock.recv_into(buffer)
+        count = min(len(self._leftover), len(buffer))
+        buffer[:count] = self._leftover[:count]
         self._leftover = self._leftover[count:]
         return count
 
@@ -482,12 +482,12 @@ class Connection(Responder):
         """Parse the buffered requests, submit them, and send the replies that are ready."""
         reader, limits = self._reader, self._limits
         # Even if the shared budget is exhausted, each client may have `CHUNK_BYTES` of READs.
-        read_room = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
+        read_bytes_max = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
         try:
             requests = reader.take_requests(
                 limits.in_flight_requests - self.requests_in_flight,
                 limits.in_flight_bytes - self.bytes_in_flight,
-                read_room,
+                read_bytes_max,
             )
         except ClientError as error:
             self._drop(error)
@@ -495,7 +495,7 @@ class Connection(Responder):
         refusals = reader.refusals
         progressed = bool(requests or refusals)
         if refusals:
-            self._answer_refused()
+            self._reply_to_refused()
         if requests:
             self._submit(requests)
         if self._replies.pieces and not self._writing:
@@ -506,11 +506,11 @@ class Connection(Responder):
             self._leftover = b""
             self.finish()
         else:
-            self._arrange(progressed)
+            self._choose_next_step(progressed)
         if self._state is State.FINISHING:
             self._close_if_finished()
 
-    def _answer_refused(self) -> None:
+    def _reply_to_refused(self) -> None:
         refusals, replies = self._reader.refusals, self._replies
         self.requests += len(refusals)
         for request, fault in refusals:
@@ -531,10 +531,10 @@ class Connection(Responder):
         self.bytes_written += reader.taken_bytes - read_bytes
         if read_bytes:
             self._read_bytes_in_flight += read_bytes
-            self._recharge()
+            self._update_charge()
         gate = self.write_gate
         if gate is None:
-            self._to_backend(requests)
+            self._submit_to_backend(requests)
         elif self._held:
             self._held += requests
         else:
@@ -545,9 +545,9 @@ class Connection(Responder):
     def _submit_held(self) -> None:
         requests, self._held = self._held, []
         if requests:
-            self._to_backend(requests)
+            self._submit_to_backend(requests)
 
-    def _to_backend(self, requests: list[Request]) -> None:
+    def _submit_to_backend(self, requests: list[Request]) -> None:
         self._in_turn = True
         try:
             self._backend.submit(self, requests)
@@ -555,20 +555,20 @@ class Connection(Responder):
             # The backend has a bug, and it is unknown which requests it accepted. Close without
             # replying, so that the client resends them on another connection. The exception
             # propagates to the event loop.
-            self._backend_broke = True
+            self._backend_failed = True
             self._close("the backend failed", End.BUG)
             raise
         finally:
             self._in_turn = False
 
-    def _arrange(self, progressed: bool) -> None:
+    def _choose_next_step(self, progressed: bool) -> None:
         """Choose the next step: read more, parse buffered data, or wait for a limit to clear."""
         if self._closed:
             return
         reader, limits, budget = self._reader, self._limits, self._budget
         if self._writing:
             # Replies to BLOCK_STATUS and to refused requests were not charged in advance.
-            self._recharge()
+            self._update_charge()
         blocked = (
             (self.requests_in_flight >= limits.in_flight_requests and "in_flight_requests")
             or (self.bytes_in_flight >= limits.in_flight_bytes and "in_flight_bytes")
@@ -576,22 +576,22 @@ class Connection(Responder):
             or (self._writing and budget.used_bytes > budget.limit_bytes and "total_bytes")
         )
         if reader.stopped_early or blocked or self._leftover:
-            self._read_off()
+            self._pause_reading()
             if blocked:
-                self._waits(blocked)
+                self._count_pause(blocked)
                 return
             if progressed or (self._leftover and not reader.stopped_early):
                 self._schedule_continue()
                 return
             # The next request would exceed a byte limit, together with those in flight.
-            self._waits("total_bytes" if reader.stopped_by_reads else "in_flight_bytes")
+            self._count_pause("total_bytes" if reader.stopped_by_reads else "in_flight_bytes")
             if not self.requests_in_flight and not self._replies.pieces:
                 self._wait_for_budget()
         elif self._state is State.OPEN:
             if not self._reading:
-                self._read_on()
+                self._resume_reading()
             if reader.waits_for_large_payload:
-                self._watches.payload.start()
+                self._watchdogs.payload.start()
 
     def _schedule_continue(self) -> None:
         if not self._continue_scheduled and not self._closed:
@@ -601,11 +601,11 @@ class Connection(Responder):
     def _continue(self) -> None:
         """Resume where a limit stopped the last turn. The event loop calls this."""
         try:
-            self._go_on()
+            self._resume_turn()
         except Exception as bug:  # a server bug: close only this client
-            self._guard(bug)
+            self._on_bug(bug)
 
-    def _go_on(self) -> None:
+    def _resume_turn(self) -> None:
         self._continue_scheduled = False
         if self._closed:
             return
@@ -618,14 +618,14 @@ class Connection(Responder):
         elif waited and self._state is State.OPEN and self._reader.room() is None:
             self._wait_for_buffer()
         else:
-            self._arrange(progressed=True)
+            self._choose_next_step(progressed=True)
         if waited and not self._in_budget_queue:
             self._budget.served(self._pool)
 
     def _wait_for_buffer(self) -> None:
         """Pause reading until a chunk of this pool returns or the shared budget has free bytes."""
-        self._read_off()
-        self._waits(self._pool.short_of)
+        self._pause_reading()
+        self._count_pause(self._pool.short_of)
         self._pool.on_return = self._schedule_continue
         if self._pool.short_of == "total_bytes":
             self._wait_for_budget()
@@ -634,39 +634,39 @@ class Connection(Responder):
         self._in_budget_queue = True
         self._budget.wait(self._pool, self._schedule_continue)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         self._reading = True
         self._loop.add_reader(self._descriptor, self._on_readable)
 
-    def _read_off(self) -> None:
+    def _pause_reading(self) -> None:
         if self._reading:
             self._reading = False
             self._loop.remove_reader(self._descriptor)
 
     # Stall and idle timeouts.
 
-    def _make_watches(self) -> ClientWatches:
+    def _make_watchdogs(self) -> ClientWatchdogs:
         loop, limits = self._loop, self._limits
 
         def stalled(limit: str, what: str) -> Callable[[], None]:
             period_s = getattr(limits, limit)
 
             def end() -> None:
-                self._met(limit)
+                self._count_limit(limit)
                 self._drop(ClientStalled(f"{what} for {period_s:g} s"), End.STALLED)
 
             return end
 
         def idle() -> None:
-            self._met("idle_s")
+            self._count_limit("idle_s")
             self._close("idle", End.IDLE)
 
-        no_payload = stalled("payload_stall_s", "hardly a byte of an announced payload")
-        none_taken = stalled("reply_stall_s", "took hardly any of its replies")
-        return ClientWatches(
-            Watch(loop, limits.payload_stall_s, self._payload_progress, no_payload),
-            Watch(loop, limits.reply_stall_s, self._reply_progress, none_taken),
-            Watch(loop, limits.idle_s, self._progress, idle),
+        no_payload = stalled("payload_stall_s", "stalled while sending a payload")
+        no_reading = stalled("reply_stall_s", "stalled while reading its replies")
+        return ClientWatchdogs(
+            Watchdog(loop, limits.payload_stall_s, self._payload_progress, no_payload),
+            Watchdog(loop, limits.reply_stall_s, self._reply_progress, no_reading),
+            Watchdog(loop, limits.idle_s, self._progress, idle),
         )
 
     def _payload_progress(self) -> object | None:
@@ -694,22 +694,24 @@ class Connection(Responder):
         if self._in_turn:
             return
         if not self._reading:
-            self._arrange(progressed=True)
+            self._choose_next_step(progressed=True)
         if self._state is State.FINISHING:
             self._close_if_finished()
 
     def _send(self) -> None:
         try:
             if self._send_queued():
-                self._watches.replies.start()
+                self._watchdogs.replies.start()
         except FileFailed as error:  # the reply has begun, so it is too late to send an error
-            log.error("%s: closed: its data cannot be read: %s", self.peer_name, error.strerror)
+            log.error(
+                "%s: closed: the data for a READ cannot be read: %s", self.peer_name, error.strerror
+            )
             self._close(f"reading failed: {error.strerror}", End.FILE_FAILED)
         except OSError as error:
-            self._broke("sending", error)
+            self._on_socket_error("sending", error)
         else:
             if self._charged_bytes or self._replies.pieces:
-                self._recharge()
+                self._update_charge()
 
     def _send_queued(self) -> bool:
         """Send replies until the queue is empty or the socket is full. Raises OSError.
@@ -734,24 +736,24 @@ class Connection(Responder):
         try:
             self._send()
             if not self._reading:
-                self._arrange(progressed=True)
+                self._choose_next_step(progressed=True)
             if self._state is State.FINISHING:
                 self._close_if_finished()
         except Exception as bug:  # a server bug: close only this client
-            self._guard(bug)
+            self._on_bug(bug)
 
     # Queries of the socket.
 
-    def _peer_is_gone(self) -> bool:
+    def _has_peer_closed(self) -> bool:
         """Return whether the client has closed or half-closed, even if unread data remains."""
         poll = select.poll()
-        poll.register(self._descriptor, _GONE)
+        poll.register(self._descriptor, _HANGUP_EVENTS)
         if self._wire is not None:
             # The TLS proxy may still be relaying the data of a client that has disconnected.
-            poll.register(self._wire.fileno(), _GONE)
+            poll.register(self._wire.fileno(), _HANGUP_EVENTS)
         return bool(poll.poll(0))
 
-    def _is_owed_answers(self) -> bool:
+    def _is_send_buffer_full(self) -> bool:
         """Return whether the send buffer of the client's socket is full of replies.
 
         A client that closes with unread replies sends a reset, which the server sees at once. If
@@ -761,7 +763,7 @@ class Connection(Responder):
         poll.register(self._sock if self._wire is None else self._wire, select.POLLOUT)
         return not poll.poll(0)
 
-    def _unread_share(self) -> float:
+    def _unread_fraction(self) -> float:
         """Return the fraction of the TCP receive buffer that unread data occupies.
 
         Returns 0 for a Unix socket, where unread data never hides that the client has closed.
@@ -769,8 +771,10 @@ class Connection(Responder):
         if not self._is_tcp():
             return 0.0
         wire = self._sock if self._wire is None else self._wire
-        held, most = _MEMINFO.unpack(wire.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
-        return float(held / most)
+        held, capacity = _MEMINFO.unpack(
+            wire.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
+        )
+        return float(held / capacity)
 
     def _is_readable(self) -> bool:
         poll = select.poll()
@@ -783,10 +787,10 @@ class Connection(Responder):
 
     # Closing.
 
-    def _end_of_stream(self) -> None:
+    def _on_end_of_stream(self) -> None:
         if self._reader.in_mid_request:
             client_log.info(
-                "%s: left in the middle of a request; nothing of it is applied", self.peer_name
+                "%s: disconnected in the middle of a request, which is discarded", self.peer_name
             )
         self.finish()
 
@@ -802,10 +806,10 @@ class Connection(Responder):
         self._shut_down()
         self._close("finished", End.FINISHED)
 
-    def _broke(self, what: str, error: OSError) -> None:
+    def _on_socket_error(self, what: str, error: OSError) -> None:
         if error.errno == errno.ETIMEDOUT:
             # The kernel gave up because the client acknowledged nothing for `half_open_s`.
-            self._met("half_open_s")
+            self._count_limit("half_open_s")
         self._close(f"{what} failed: {error.strerror}", End.HUNG_UP)
 
     def _drop(self, error: ClientError, end: End = End.VIOLATION) -> None:
@@ -824,7 +828,7 @@ class Connection(Responder):
         """
         try:
             self._sock.shutdown(socket.SHUT_WR)
-            self._sock.recv(LAST_LOOK_BYTES)
+            self._sock.recv(DISCARD_AT_CLOSE_BYTES)
         except OSError:
             pass  # The client has already disconnected, or there is no unread input.
 
@@ -833,10 +837,10 @@ class Connection(Responder):
             return
         held, self._held = self._held, []
         for request in held:
-            self._done(request)
+            self._complete(request)
         self._closed = True
         self._state = State.CLOSED
-        self._watches.stop()
+        self._watchdogs.stop()
         self._close_socket()
         self._reader.close()
         self._pool.close()
@@ -847,10 +851,10 @@ class Connection(Responder):
             self._counters.ended(self, end)
         self._backend.disconnected(self)
         if not self.requests_in_flight:
-            self._idle()
+            self._notify_idle()
 
     def _close_socket(self) -> None:
-        self._read_off()
+        self._pause_reading()
         if self._writing:
             self._loop.remove_writer(self._descriptor)
             self._writing = False
@@ -860,7 +864,7 @@ class Connection(Responder):
         self._leftover = b""
         self._replies.discard()
 
-    def _idle(self) -> None:
+    def _notify_idle(self) -> None:
         """Handle the moment when the connection is closed and no request is in flight any more."""
         on_idle, self.on_idle = self.on_idle, None
         if on_idle is not None:

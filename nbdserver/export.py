@@ -57,7 +57,7 @@ class ExportInfo:
     contexts that BLOCK_STATUS supports.
 
     With `writers="one"`, the newest connection that writes evicts the previous writer, and
-    multi-conn is not advertised. `Succession` enforces that through its `WriteBarrier`.
+    multi-conn is not advertised. `ReconnectBarrier` enforces that through its `WriteBarrier`.
     """
 
     name: str
@@ -74,23 +74,25 @@ class ExportInfo:
 
     def __post_init__(self) -> None:
         if self.writers not in WRITERS:
-            raise ValueError(f'writers is "many" or "one", not {self.writers!r}')
+            raise ValueError(f'writers must be "many" or "one", not {self.writers!r}')
         if not 0 <= self.size_bytes <= SIZE_BYTES_MAX:
             raise ValueError(f"size of {self.size_bytes} bytes is not within 0…2⁶³-1")
         for text in (self.name, self.description, *self.contexts):
             if "\0" in text or len(text.encode()) > STRING_BYTES_MAX:
-                raise ValueError(f"a text is over {STRING_BYTES_MAX} bytes or has a NUL")
+                raise ValueError(f"a string exceeds {STRING_BYTES_MAX} bytes or contains a NUL")
         if not all(":" in name for name in self.contexts):
-            raise ValueError("a metadata context's name is namespace:leaf")
+            raise ValueError("a metadata context's name must have the form namespace:leaf")
         minimum, preferred = self.minimum_block_bytes, self.preferred_block_bytes
         if minimum & (minimum - 1) or not 1 <= minimum <= MINIMUM_BLOCK_BYTES_MAX:
-            raise ValueError(f"minimum block of {minimum} bytes is no power of two up to 64 KiB")
+            raise ValueError(f"minimum block of {minimum} bytes is not a power of two <= 64 KiB")
         if preferred & (preferred - 1) or preferred < max(minimum, 512):
-            raise ValueError(f"preferred block of {preferred} bytes is no power of two >= minimum")
+            raise ValueError(
+                f"preferred block of {preferred} bytes is too small or not a power of two"
+            )
         if not preferred <= self.maximum_block_bytes <= PAYLOAD_BYTES_MAX:
             raise ValueError(f"maximum block of {self.maximum_block_bytes} bytes is out of range")
         if self.size_bytes % minimum:
-            raise ValueError(f"size of {self.size_bytes} bytes is no multiple of {minimum}")
+            raise ValueError(f"size of {self.size_bytes} bytes is not a multiple of {minimum}")
 
     @property
     def transmission_flags(self) -> int:

@@ -30,7 +30,7 @@ from typing import Final
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.files.allocation import cut
 from nbdserver.files.blocking_io import FileThreads, FileWork, Outcome
-from nbdserver.files.range_lock import Overlaps
+from nbdserver.files.range_lock import RangeLock
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import (
     NBD_CMD_BLOCK_STATUS,
@@ -85,8 +85,8 @@ class FileBackend:
         self._page_cache = PageCache(self._descriptor, self.size_bytes)
         self._work = FileWork(self._descriptor, path, self.size_bytes, block_bytes, device=device)
         self._threads = FileThreads(loop, self._deliver)
-        self._overlaps = Overlaps()
-        #: The requests that wait in `_overlaps` for a zeroing.
+        self._range_lock = RangeLock()
+        #: The requests that wait in `_range_lock` for a zeroing.
         self._held: set[Request] = set()
         #: The connections with queued READ replies that were copied from the page cache and not yet
         #: checked for writeback errors.
@@ -106,7 +106,7 @@ class FileBackend:
 
     def submit(self, connection: Responder, requests: Sequence[Request]) -> None:
         """Execute the requests of one turn; see `Backend`."""
-        self._carry_out(requests)
+        self._execute(requests)
         connection.send_replies()
 
     def disconnected(self, connection: Responder) -> None:
@@ -122,7 +122,7 @@ class FileBackend:
 
     # These methods run on the event loop thread.
 
-    def _carry_out(self, requests: Sequence[Request], *, held: bool = False) -> None:
+    def _execute(self, requests: Sequence[Request], *, held: bool = False) -> None:
         """Execute or start `requests`.
 
         `held` means that they have already waited for everything that they overlap.
@@ -130,9 +130,9 @@ class FileBackend:
         run: list[Request] = []
         run_end = -1
         inline_bytes_left = INLINE_TURN_BYTES_MAX
-        overlaps = self._overlaps
+        range_lock = self._range_lock
         for request in requests:
-            if not held and overlaps.busy and overlaps.must_wait(request):
+            if not held and range_lock.busy and range_lock.must_wait(request):
                 self._held.add(request)
                 continue
             command, length, connection = request.command, request.length, request.connection
@@ -172,11 +172,11 @@ class FileBackend:
         if run:
             self._write_run(run)
         if self._from_cache:
-            self._look_for_old_data()
+            self._check_cached_reads()
         if self._sync_waiting and not self._syncing:
             self._start_sync()
 
-    def _look_for_old_data(self) -> None:
+    def _check_cached_reads(self) -> None:
         """Close the connections in `_from_cache` without replying if a writeback has failed.
 
         After a failed writeback the disk holds stale data, and any process's readahead may have
@@ -185,15 +185,17 @@ class FileBackend:
         readers, self._from_cache = self._from_cache, set()
         if self._work.lost.look():
             for connection in readers:
-                connection.abandon("something could not be written to the file")
+                connection.abandon("the file had a writeback error")
 
     def _begin_other(self, request: Request) -> None:
         command = request.command
         if command in _ZEROING:
-            self._overlaps.begin(request)
+            self._range_lock.begin(request)
             self._work.allocation.forget()
             zeroing, step = self._work.zeroing(request)
-            self._threads.run_steps(request, step, lambda: self._zeroed(request, zeroing.position))
+            self._threads.run_steps(
+                request, step, lambda: self._on_zeroing_step(request, zeroing.position)
+            )
         elif command == NBD_CMD_CACHE:
             self._threads.run(request, partial(self._work.cache, request))
         else:
@@ -287,7 +289,7 @@ class FileBackend:
             return False
         try:
             if os.preadv(self._descriptor, (data,), offset, flags or 0) == len(data):
-                return True  # `_look_for_old_data` checks it before the reply is sent
+                return True  # `_check_cached_reads` checks it before the reply is sent
         except BlockingIOError:
             pass
         except OSError as error:
@@ -303,32 +305,32 @@ class FileBackend:
 
     def _start_sync(self) -> None:
         self._syncing, self._sync_waiting = self._sync_waiting, []
-        self._threads.sync(self._work.sync, self._after_sync)
+        self._threads.sync(self._work.sync, self._on_synced)
 
-    def _after_sync(self, outcome: Outcome) -> None:
-        answered, self._syncing = self._syncing, []
-        self._answer([(request, outcome) for request in answered])
+    def _on_synced(self, outcome: Outcome) -> None:
+        synced, self._syncing = self._syncing, []
+        self._reply_all([(request, outcome) for request in synced])
         if self._sync_waiting:
             self._start_sync()
 
-    def _zeroed(self, request: Request, position: int) -> None:
+    def _on_zeroing_step(self, request: Request, position: int) -> None:
         """Release the requests that waited only for the part of a zeroing before `position`."""
-        self._release(self._overlaps.advance(request, position))
+        self._release(self._range_lock.advance(request, position))
 
     def _deliver(self, batch: Sequence[tuple[Request, Outcome]]) -> None:
         """Reply to requests that the threads completed, and release those that waited for them."""
-        answers = []
+        outcomes = []
         released: list[Request] = []
         for request, outcome in batch:
             if request.command in _ZEROING:
                 self._work.allocation.forget()
-                released += self._overlaps.end(request)
+                released += self._range_lock.end(request)
             done = outcome.error or outcome.bug is not None
             if not done and request.flags & NBD_CMD_FLAG_FUA and request.command in _WRITING:
                 self._sync_waiting.append(request)
             else:
-                answers.append((request, outcome))
-        self._answer(answers)
+                outcomes.append((request, outcome))
+        self._reply_all(outcomes)
         self._release(released)
 
     def _release(self, requests: Sequence[Request]) -> None:
@@ -337,19 +339,19 @@ class FileBackend:
         for request in released:
             if request.connection is None and request.command in _ZEROING:
                 # This zeroing was cancelled by a disconnect. Release the requests behind it too.
-                released += self._overlaps.end(request)
+                released += self._range_lock.end(request)
         self._held.difference_update(released)
         wanted = [request for request in released if request.connection is not None]
         connections = {request.connection for request in wanted}
-        self._carry_out(wanted, held=True)
+        self._execute(wanted, held=True)
         for connection in connections:
             assert connection is not None
             connection.send_replies()
 
-    def _answer(self, answers: Sequence[tuple[Request, Outcome]]) -> None:
-        """Queue and send the replies for `answers`, which may belong to several connections."""
+    def _reply_all(self, outcomes: Sequence[tuple[Request, Outcome]]) -> None:
+        """Queue and send the replies for `outcomes`, which may belong to several connections."""
         connections = set()
-        for request, outcome in answers:
+        for request, outcome in outcomes:
             connection = request.connection
             assert connection is not None
             connections.add(connection)

@@ -2,8 +2,8 @@
 
 `FileService` ties together a `Server`, its `Connection`s and one `FileBackend` per export. It
 replies to NBD_OPT_GO only when all requests of the export's disconnected clients have completed.
-This reconnect barrier (`Succession`) keeps a write of an abandoned connection from overwriting data
-that the same client writes on a new one.
+This `ReconnectBarrier` keeps a write of an abandoned connection from overwriting data that the same
+client writes on a new one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from nbdserver.export import ExportInfo, Refusal
 from nbdserver.file_backend import FileBackend
 from nbdserver.handshake import Agreed
 from nbdserver.limits import Limits
-from nbdserver.ordering.reconnect_barrier import Succession
+from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
@@ -30,13 +30,13 @@ from nbdserver.tls import TlsServerFiles
 DRAIN_S: Final = 10.0  # how long clients have to read their last replies at shutdown
 
 
-class _Exported:
+class _ExportState:
     """One export, its file, and its clients."""
 
-    def __init__(self, export: ExportInfo, backend: FileBackend, succession: Succession) -> None:
+    def __init__(self, export: ExportInfo, backend: FileBackend, barrier: ReconnectBarrier) -> None:
         self.export = export
         self.backend = backend
-        self.succession = succession
+        self.barrier = barrier
 
 
 class FileService:
@@ -57,22 +57,22 @@ class FileService:
     ) -> None:
         self._limits = limits or Limits()
         self._clients = clients or {}
-        self.server = Server(self, self._begin, self._limits, tls, tls_files)
+        self.server = Server(self, self._on_agreed, self._limits, tls, tls_files)
         self.counters = TransmissionCounters()
         self._budget = ByteBudget(self._limits.total_bytes)
         self._changed = asyncio.Event()
         loop = asyncio.get_running_loop()
-        self._exports: dict[str, _Exported] = {}
+        self._exports: dict[str, _ExportState] = {}
         for export, backend in exports:
             if export.name in self._exports:
                 raise ValueError(f"two exports are called {export.name!r}")
-            succession = Succession(loop, self._limits.leave_s, self._ended)
-            self._exports[export.name] = _Exported(export, backend, succession)
+            barrier = ReconnectBarrier(loop, self._limits.leave_s, self._on_connection_ended)
+            self._exports[export.name] = _ExportState(export, backend, barrier)
 
     @property
     def connections(self) -> set[Connection]:
         """All open connections, and the closed ones that still have requests in flight."""
-        each = (exported.succession.connections for exported in self._exports.values())
+        each = (exported.barrier.connections for exported in self._exports.values())
         return set().union(*each)
 
     async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
@@ -86,12 +86,12 @@ class FileService:
             (exported,) = self._exports.values()
         if exported is None:
             names = ", ".join(ascii(each) for each, _ in await self.list(client))
-            return Refusal(Reply.ERR_UNKNOWN, f"no export {name!a} is here; there are: {names}")
+            return Refusal(Reply.ERR_UNKNOWN, f"unknown export {name!a}; available: {names}")
         refused = refusal(client, self._clients.get(exported.export.name, ()))
         if refused is not None:
             return refused
         if option in (Option.GO, Option.EXPORT_NAME):
-            await exported.succession.clear()
+            await exported.barrier.clear()
         return exported.export
 
     async def list(self, client: Credentials) -> Sequence[tuple[str, str]]:
@@ -108,7 +108,7 @@ class FileService:
         server = self.server
         return {
             "handshakes": dataclasses.asdict(server.counters),
-            "transmission": dataclasses.asdict(self.counters.with_living(self._living())),
+            "transmission": dataclasses.asdict(self.counters.with_living(self._open_connections())),
             "now": {
                 "clients": server.clients,
                 "handshakes": server.handshakes,
@@ -127,16 +127,16 @@ class FileService:
                 await self._wait_until(lambda: not self.connections)
         except TimeoutError:
             for connection in self.connections:
-                connection.abandon("it did not take its last replies")
+                connection.abandon("it did not read its last replies before shutdown")
             await self._wait_until(lambda: not self.connections)
         for exported in self._exports.values():
             exported.backend.close()
         await self.server.end_tls()
 
-    def _living(self) -> Iterable[Connection]:
+    def _open_connections(self) -> Iterable[Connection]:
         return (each for each in self.connections if not each.closed)
 
-    def _begin(
+    def _on_agreed(
         self, sock: socket.socket, agreed: Agreed, peer_name: str, wire: socket.socket | None
     ) -> None:
         exported = self._exports[agreed.export.name]
@@ -153,14 +153,14 @@ class FileService:
             self.counters,
             wire,
         )
-        exported.succession.begin(connection)
+        exported.barrier.begin(connection)
 
-    def _ended(self, connection: Connection) -> None:
+    def _on_connection_ended(self, connection: Connection) -> None:
         self.server.client_gone()
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    async def _wait_until(self, holds: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until `holds()` is true. It is checked again only when a connection ends."""
-        while not holds():
+        while not condition():
             await self._changed.wait()

@@ -127,7 +127,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
+class _PendingOption:
     """A parsed option that is waiting for the caller's answer."""
 
     option: Option
@@ -178,7 +178,7 @@ class Handshake:
         )
         self._events: deque[Event] = deque()
         self._state = State.CLIENT_FLAGS
-        self._question: _Question | None = None
+        self._pending: _PendingOption | None = None
         self._fixed_newstyle = False
         self._no_zeroes = False
         self._options_seen = 0
@@ -196,7 +196,7 @@ class Handshake:
         LocalError if called in `State.TLS` or `State.OVER`.
         """
         if self._state in (State.OVER, State.TLS):
-            raise LocalError(f"bytes given to a handshake in state {self._state.name}")
+            raise LocalError(f"data passed to a handshake in state {self._state.name}")
         self._received += received
         self._advance()
 
@@ -217,13 +217,13 @@ class Handshake:
 
         GO and EXPORT_NAME end the handshake. After any other option, negotiation continues.
         """
-        question = self._answered(*_EXPORT_OPTIONS)
-        option = question.option
+        pending = self._take_pending(*_EXPORT_OPTIONS)
+        option = pending.option
         if option in (Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT):
-            self._answer_contexts(question, export)
+            self._answer_contexts(pending, export)
             self._advance()
             return
-        terms = self._negotiated.terms(question.name, export)
+        terms = self._negotiated.terms(pending.name, export)
         flags = terms.transmission_flags(export)
         if option is Option.EXPORT_NAME:
             self._outgoing += EXPORT_NAME_REPLY.pack(export.size_bytes, flags)
@@ -231,7 +231,7 @@ class Handshake:
                 self._outgoing += bytes(EXPORT_NAME_ZEROES_BYTES)
             self._agree(export, terms)
             return
-        for info in info_replies(export, flags, question.infos):
+        for info in info_replies(export, flags, pending.infos):
             self._reply(option, Reply.INFO, info)
         self._reply(option, Reply.ACK)
         if option is Option.GO:
@@ -239,45 +239,45 @@ class Handshake:
         else:
             self._advance()
 
-    def _answer_contexts(self, question: _Question, export: ExportInfo) -> None:
-        if question.option is Option.SET_META_CONTEXT:
-            names = contexts.selected(export.contexts, question.queries)
-            self._negotiated.contexts_export = question.name
+    def _answer_contexts(self, pending: _PendingOption, export: ExportInfo) -> None:
+        if pending.option is Option.SET_META_CONTEXT:
+            names = contexts.selected(export.contexts, pending.queries)
+            self._negotiated.contexts_export = pending.name
             self._negotiated.contexts = tuple(names)
             # This numbering must match `Terms.context_ids`.
             numbers: Sequence[int] = range(1, len(names) + 1)
         else:
-            names = contexts.listed(export.contexts, question.queries)
+            names = contexts.listed(export.contexts, pending.queries)
             numbers = [0] * len(names)
         for number, name in zip(numbers, names, strict=True):
-            self._reply(question.option, Reply.META_CONTEXT, U32.pack(number) + name.encode())
-        self._reply(question.option, Reply.ACK)
+            self._reply(pending.option, Reply.META_CONTEXT, U32.pack(number) + name.encode())
+        self._reply(pending.option, Reply.ACK)
 
     def refuse(self, refusal: Refusal) -> None:
         """Answer `ExportAsked` or `ListAsked` with an error.
 
         The client may then send another option, unless the refused one was EXPORT_NAME.
         """
-        question = self._answered(Option.LIST, *_EXPORT_OPTIONS)
-        if question.option is Option.EXPORT_NAME:
+        pending = self._take_pending(Option.LIST, *_EXPORT_OPTIONS)
+        if pending.option is Option.EXPORT_NAME:
             # EXPORT_NAME has no error reply. The protocol requires closing the connection.
-            self._end(f"refused export {printable(question.name)}: {refusal.message}")
+            self._end(f"refused export {printable(pending.name)}: {refusal.message}")
             return
-        self._refuse(question.option, refusal.option_error, refusal.message)
+        self._refuse(pending.option, refusal.option_error, refusal.message)
         self._advance()
 
     def listed(self, exports: Sequence[tuple[str, str]]) -> None:
         """Answer `ListAsked` with (name, description) of every export the client may see."""
-        question = self._answered(Option.LIST)
+        pending = self._take_pending(Option.LIST)
         for name, description in exports:
-            self._reply(question.option, Reply.SERVER, server_reply(name, description))
-        self._reply(question.option, Reply.ACK)
+            self._reply(pending.option, Reply.SERVER, server_reply(name, description))
+        self._reply(pending.option, Reply.ACK)
         self._advance()
 
     def secured(self) -> None:
         """Answer `TlsAsked`: TLS is established, and all further input arrives through it."""
         if self._state is not State.TLS:
-            raise LocalError("TLS that the client did not ask for")
+            raise LocalError("secured() was called without a pending STARTTLS")
         assert not self._received, "plaintext is never carried over the upgrade"
         self._secured = True
         self._negotiated = _Negotiated()
@@ -291,7 +291,7 @@ class Handshake:
         while self._state is State.OPTION and self._take_option():
             pass
         if self._state is State.ANSWER and len(self._received) > self._limits.waiting_bytes:
-            text = f"sent over {self._limits.waiting_bytes} bytes without waiting for an answer"
+            text = f"sent over {self._limits.waiting_bytes} bytes without waiting for a reply"
             raise HandshakeLimit("waiting_bytes", text)
 
     def _take_client_flags(self) -> None:
@@ -337,14 +337,14 @@ class Handshake:
     def _demand_tls(self, number: int) -> None:
         """Refuse an option that arrived in plaintext although TLS is required."""
         if number == Option.EXPORT_NAME:
-            self._end("named an export without TLS, which is required")
+            self._end("sent NBD_OPT_EXPORT_NAME without the required TLS")
         else:
             self._refuse(number, Reply.ERR_TLS_REQD, "this server requires TLS")
 
     def _export_name(self, option: Option, option_data: bytes) -> None:
         if self._negotiated.style is ReplyStyle.EXTENDED:
             raise HandshakeViolation("NBD_OPT_EXPORT_NAME after extended headers")
-        self._ask(_Question(option, name_from(option_data)))
+        self._ask(_PendingOption(option, name_from(option_data)))
 
     def _abort(self, option: Option, option_data: bytes) -> None:
         self._reply(option, Reply.ACK)
@@ -352,19 +352,19 @@ class Handshake:
 
     def _list(self, option: Option, option_data: bytes) -> None:
         if self._has_no_data(option, option_data):
-            self._ask(_Question(option))
+            self._ask(_PendingOption(option))
 
     def _starttls(self, option: Option, option_data: bytes) -> None:
         if not self._has_no_data(option, option_data):
             return
         if self._secured:
-            self._refuse(option, Reply.ERR_INVALID, "TLS has begun already")
+            self._refuse(option, Reply.ERR_INVALID, "TLS is already active")
         elif self._tls is TlsMode.OFF:
             self._refuse(option, Reply.ERR_UNSUP, "this listener does not offer TLS")
         elif self._received:
             # A man in the middle may have injected these bytes, so that they would be treated as
             # the client's after the upgrade.
-            raise HandshakeViolation("sent plaintext behind NBD_OPT_STARTTLS")
+            raise HandshakeViolation("sent plaintext after NBD_OPT_STARTTLS")
         else:
             self._reply(option, Reply.ACK)
             self._state = State.TLS
@@ -377,7 +377,7 @@ class Handshake:
             # The framing is intact, so the protocol requires an error reply, not a disconnect.
             self._refuse(option, Reply.ERR_INVALID, str(violation))
             return
-        self._ask(_Question(option, name, infos))
+        self._ask(_PendingOption(option, name, infos))
 
     def _structured_reply(self, option: Option, option_data: bytes) -> None:
         if not self._has_no_data(option, option_data):
@@ -408,7 +408,7 @@ class Handshake:
             message = "metadata contexts need structured replies or extended headers first"
             self._refuse(option, Reply.ERR_INVALID, message)
             return
-        self._ask(_Question(option, name, queries=queries))
+        self._ask(_PendingOption(option, name, queries=queries))
 
     # Shared steps.
 
@@ -418,22 +418,22 @@ class Handshake:
             self._refuse(option, Reply.ERR_INVALID, f"NBD_OPT_{option.name} takes no data")
         return not option_data
 
-    def _ask(self, question: _Question) -> None:
-        self._question = question
+    def _ask(self, pending: _PendingOption) -> None:
+        self._pending = pending
         self._state = State.ANSWER
         self._events.append(
             ListAsked()
-            if question.option is Option.LIST
-            else ExportAsked(question.name, question.option)
+            if pending.option is Option.LIST
+            else ExportAsked(pending.name, pending.option)
         )
 
-    def _answered(self, *options: Option) -> _Question:
-        question = self._question
-        if question is None or question.option not in options:
-            raise LocalError("an answer to a question that the client did not ask")
-        self._question = None
+    def _take_pending(self, *options: Option) -> _PendingOption:
+        pending = self._pending
+        if pending is None or pending.option not in options:
+            raise LocalError("the client has no such option pending")
+        self._pending = None
         self._state = State.OPTION
-        return question
+        return pending
 
     def _agree(self, export: ExportInfo, terms: Terms) -> None:
         self._state = State.OVER

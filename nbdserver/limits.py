@@ -32,19 +32,21 @@ class Limits:
     """Per-client and server-wide limits. Raises LimitInvalid for a value out of range."""
 
     # All clients of a server.
-    clients: int = _limit(256, 1, 65536, "clients that are served at once")
-    handshakes: int = _limit(128, 1, 65536, "clients in the middle of their handshake at once")
-    held: int = _limit(256, 1, 65536, "clients that wait until their export may be served")
+    clients: int = _limit(256, 1, 65536, "clients in the transmission phase at once")
+    handshakes: int = _limit(128, 1, 65536, "clients in the handshake at once")
+    held: int = _limit(256, 1, 65536, "clients waiting for their export to become available")
     total_bytes: int = _limit(
-        256 << 20, 64 << 20, 1 << 40, "payloads, reads and unsent replies of all clients together"
+        256 << 20, 64 << 20, 1 << 40, "memory for payloads, reads and unsent replies of all clients"
     )
-    tls_proxies: int = _limit(2, 1, 64, "processes that encrypt, each for its share of clients")
+    tls_proxies: int = _limit(2, 1, 64, "TLS proxy processes, which share the TLS clients")
     # One client's handshake.
-    handshake_deadline_s: float = _limit(10.0, 0.05, 3600, "for a handshake, its waits aside")
+    handshake_deadline_s: float = _limit(
+        10.0, 0.05, 3600, "time for a handshake, not counting waits for the export"
+    )
     options: int = _limit(1000, 8, 1_000_000, "options in one handshake")
     option_bytes: int = _limit(64 << 10, 8 << 10, 16 << 20, "length of one option's data")
     waiting_bytes: int = _limit(
-        256 << 10, 512, 16 << 20, "bytes sent ahead while the client waits for an answer"
+        256 << 10, 512, 16 << 20, "data that a client may send while an option's reply is pending"
     )
     # One client in transmission.
     in_flight_requests: int = _limit(128, 1, 65536, "requests of one client in flight")
@@ -52,29 +54,35 @@ class Limits:
         64 << 20, PAYLOAD_BYTES_MAX, 1 << 40, "payloads and reads of one client in flight"
     )
     unsent_bytes: int = _limit(
-        16 << 20, 1, 1 << 40, "replies that a client does not take before it is not read further"
+        16 << 20, 1, 1 << 40, "unsent replies of one client, above which reading from it pauses"
     )
     buffer_bytes: int = _limit(
         128 << 20, 2 * PAYLOAD_BYTES_MAX, 1 << 40, "receive buffers of one client"
     )
     spare_buffer_bytes: int = _limit(
-        20 << 20, 0, 1 << 30, "receive buffers that one client keeps for its next requests"
+        20 << 20, 0, 1 << 30, "unused receive buffers that one client keeps for reuse"
     )
     # Timeouts for one client.
     payload_stall_s: float = _limit(
-        *(30.0, 0.01, 86400),
-        "without a byte of a payload that holds a large buffer; a MiB while others wait for bytes",
+        30.0,
+        0.01,
+        86400,
+        "time a large payload may stall; under 1 MiB is a stall while others wait for memory",
     )
     reply_stall_s: float = _limit(
-        30.0, 0.01, 86400, "without taking a MiB of its replies while others wait for bytes"
+        30.0, 0.01, 86400, "time for a client to read 1 MiB of replies while others wait for memory"
     )
-    idle_s: float = _limit(0.0, 0, 30 * 86400, "without any request; 0: never")
+    idle_s: float = _limit(
+        0.0, 0, 30 * 86400, "time without a request until a client is closed; 0: never"
+    )
     half_open_s: float = _limit(
-        60.0, 0, 86400, "until a TCP client that acknowledges nothing is gone; 0: the kernel's time"
+        60.0, 0, 86400, "time without a TCP ACK until a client is closed; 0: kernel default"
     )
     leave_s: float = _limit(
-        *(5.0, 0.01, 3600),
-        "for a client that left to take its replies, or a silent one to answer a probe",
+        5.0,
+        0.01,
+        3600,
+        "time for a closing client to read its replies, or for a silent one to answer a probe",
     )
 
     def __post_init__(self) -> None:
@@ -155,7 +163,7 @@ def table() -> str:
 def _known(name: str) -> dataclasses.Field[Any]:
     found = _FIELDS.get(name)
     if found is None:
-        raise LimitInvalid(f"there is no limit {name!r}; there are: {', '.join(_FIELDS)}")
+        raise LimitInvalid(f"unknown limit {name!r}; the limits are: {', '.join(_FIELDS)}")
     return found
 
 

@@ -56,9 +56,9 @@ class ClientLog:
     def __init__(self, log: logging.Logger, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._log = log
         self._clock_s = clock_s
-        self._lines_left = float(BURST_LINES)
-        self._counted_s = clock_s()
-        self._left_out = 0
+        self._tokens = float(BURST_LINES)
+        self._refilled_s = clock_s()
+        self._suppressed = 0
 
     def warning(self, text: str, *values: object) -> None:
         """Log that a client violated the protocol or hit a limit."""
@@ -72,16 +72,16 @@ class ClientLog:
         if not self._log.isEnabledFor(level):
             return
         now_s = self._clock_s()
-        earned = (now_s - self._counted_s) * LINES_PER_S
-        self._lines_left = min(self._lines_left + earned, float(BURST_LINES))
-        self._counted_s = now_s
-        if self._lines_left < 1:
-            self._left_out += 1
+        earned = (now_s - self._refilled_s) * LINES_PER_S
+        self._tokens = min(self._tokens + earned, float(BURST_LINES))
+        self._refilled_s = now_s
+        if self._tokens < 1:
+            self._suppressed += 1
             return
-        self._lines_left -= 1
-        if self._left_out:
-            self._log.log(level, "%d lines about clients were left out here", self._left_out)
-            self._left_out = 0
+        self._tokens -= 1
+        if self._suppressed:
+            self._log.log(level, "%d messages about clients were suppressed", self._suppressed)
+            self._suppressed = 0
         self._log.log(level, text, *values)
 
 

@@ -32,7 +32,7 @@ from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, Ended, ExportAsked, Handshake, ListAsked, State, TlsAsked
 from nbdserver.limits import Limits
 from nbdserver.logs import client_log, log
-from nbdserver.net.handshake_slots import Crowd
+from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import (
     UNIX_SOCKET_MODE,
     client_address,
@@ -90,7 +90,7 @@ class Server:
         If a proxy ends unexpectedly, `proxy_lost` is called with a message. Without that callback
         the message is logged.
         """
-        assert (tls is TlsMode.OFF) == (tls_files is None), "TLS and its files come together"
+        assert (tls is TlsMode.OFF) == (tls_files is None), "tls and tls_files must be set together"
         self.counters = HandshakeCounters()
         self.handshakes = 0
         self.held = 0
@@ -101,17 +101,17 @@ class Server:
         self._tasks: set[asyncio.Task[None]] = set()
         #: The handshake slots. A client that waits for the lookup gives up its slot and counts
         #: against `Limits.held` instead.
-        self._crowd: Crowd[_Negotiation] = Crowd(self._limits.handshakes)
+        self._slots: HandshakeSlots[_Negotiation] = HandshakeSlots(self._limits.handshakes)
         #: The listening sockets.
         self.sockets: list[socket.socket] = []
         self._unix_paths: list[tuple[Path, int]] = []
         self.tls = tls
-        self._tell_lost = proxy_lost or partial(log.error, "%s")
+        self._report_proxy_lost = proxy_lost or partial(log.error, "%s")
         self._proxies: TlsProxies | None = None
         if tls_files is not None:
             processes = self._limits.tls_proxies
             deadline_s = self._limits.handshake_deadline_s
-            self._proxies = TlsProxies(tls_files, deadline_s, processes, self._proxy_lost)
+            self._proxies = TlsProxies(tls_files, deadline_s, processes, self._on_proxy_lost)
             self._proxies.start()
 
     def listen_unix(self, path: Path, mode: int = UNIX_SOCKET_MODE) -> None:
@@ -169,17 +169,17 @@ class Server:
         """The process ids of the running TLS proxies."""
         return self._proxies.pids if self._proxies is not None else []
 
-    def _proxy_lost(self, why: str) -> None:
+    def _on_proxy_lost(self, why: str) -> None:
         self.counters.tls_proxies_lost += 1
-        self._tell_lost(why)
+        self._report_proxy_lost(why)
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             # A bug in the server or in the lookup. It has ended only one client's handshake, so
@@ -209,33 +209,33 @@ class Server:
             try:
                 negotiation = _Negotiation(self, sock, client_address(sock))
             except Exception:  # a bug must end only this client, not the listener
-                log.exception("closed a new client because of an error of this server")
+                log.exception("closed a new client after an internal error")
                 sock.close()
                 continue
             # Count here rather than in the task, so that a burst of clients cannot exceed the limit
             # before their tasks start.
             self.handshakes += 1
             negotiation.task = self._start(self._negotiate(negotiation))
-            negotiation.task.add_done_callback(partial(self._never_begun, negotiation))
-            goes = self._crowd.enter(negotiation, negotiation.origin, loop.time())
-            if goes is not None:
-                self._turn_away(goes)
+            negotiation.task.add_done_callback(partial(self._clean_up_unstarted, negotiation))
+            evicted = self._slots.enter(negotiation, negotiation.origin, loop.time())
+            if evicted is not None:
+                self._evict(evicted)
 
-    def _turn_away(self, negotiation: _Negotiation) -> None:
+    def _evict(self, negotiation: _Negotiation) -> None:
         self.counters.turned_away("handshakes")
         text = "%s: closed: too many handshakes at once"
         client_log.warning(text, negotiation.peer_name)
         assert negotiation.task is not None
         negotiation.task.cancel()
 
-    def _never_begun(self, negotiation: _Negotiation, _task: asyncio.Task[None]) -> None:
+    def _clean_up_unstarted(self, negotiation: _Negotiation, _task: asyncio.Task[None]) -> None:
         """Clean up after a task that was cancelled before it started.
 
         Such a task never runs the `finally` block of `_negotiate`.
         """
         if not negotiation.begun:
             self.handshakes -= 1
-            self._crowd.leave(negotiation)
+            self._slots.leave(negotiation)
             negotiation.close()
 
     async def _negotiate(self, negotiation: _Negotiation) -> None:
@@ -247,7 +247,7 @@ class Server:
         except TimeoutError:
             self.counters.timed_out += 1
             self.counters.limits["handshake_deadline_s"] += 1
-            client_log.warning("%s: dropped: the handshake took too long", negotiation.peer_name)
+            client_log.warning("%s: dropped: the handshake timed out", negotiation.peer_name)
         except TlsRefused as error:
             self.counters.tls_refused += 1
             client_log.warning("%s: dropped: %s", negotiation.peer_name, error)
@@ -258,10 +258,10 @@ class Server:
             client_log.warning("%s: dropped: %s", negotiation.peer_name, error)
         except (ClientLeft, OSError) as error:
             self.counters.ended += 1
-            log.debug("%s: left during the handshake: %s", negotiation.peer_name, error)
+            log.debug("%s: disconnected during the handshake: %s", negotiation.peer_name, error)
         finally:
             self.handshakes -= 1
-            self._crowd.leave(negotiation)
+            self._slots.leave(negotiation)
             if agreed is None:
                 negotiation.close()
         if agreed is not None:
@@ -288,7 +288,7 @@ class _Negotiation:
         self._credentials = Credentials(local)
         self._loop = asyncio.get_running_loop()
         self._handshake = Handshake(self._limits, server.tls.towards(local=local))
-        self._left_s = self._limits.handshake_deadline_s
+        self._remaining_s = self._limits.handshake_deadline_s
 
     async def run(self) -> Agreed | None:
         """Run the handshake. Return `Agreed`, or None if it ended cleanly without an export.
@@ -302,13 +302,13 @@ class _Negotiation:
             if isinstance(event, ExportAsked):
                 await self._answer_export(event)
             elif isinstance(event, ListAsked):
-                question = self._server._lookup.list(self._credentials)
-                handshake.listed(await self._while_connected(question))
+                lookup_call = self._server._lookup.list(self._credentials)
+                handshake.listed(await self._while_connected(lookup_call))
             if handshake.state is not State.OVER:
                 # Take a handshake slot again after a lookup. A finished handshake takes none, so a
                 # new client cannot evict it while its last reply is being sent.
-                spent_s = self._limits.handshake_deadline_s - self._left_s
-                self._server._crowd.come_back(self, self.origin, self._loop.time() - spent_s)
+                spent_s = self._limits.handshake_deadline_s - self._remaining_s
+                self._server._slots.reenter(self, self.origin, self._loop.time() - spent_s)
             await self._send()
             if isinstance(event, TlsAsked):
                 await self._begin_tls()
@@ -329,9 +329,9 @@ class _Negotiation:
 
     async def _begin_tls(self) -> None:
         proxies = self._server._proxies
-        assert proxies is not None, "the handshake offers TLS only where there is some"
+        assert proxies is not None, "TLS is offered only if there are proxies"
         try:
-            plain, credentials = await self._in_time(proxies.secure(self.sock))
+            plain, credentials = await self._with_deadline(proxies.secure(self.sock))
         except (TimeoutError, asyncio.CancelledError):
             # The proxy also has a descriptor for this socket. The shutdown lets it give up now
             # instead of at its own deadline.
@@ -348,14 +348,14 @@ class _Negotiation:
     async def _answer_export(self, asked: ExportAsked) -> None:
         server = self._server
         find = server._lookup.find(asked.name, asked.option, self._credentials)
-        question = self._loop.create_task(find)
-        if server.held >= self._limits.held and not await _answered_at_once(question):
+        lookup_call = self._loop.create_task(find)
+        if server.held >= self._limits.held and not await _completes_at_once(lookup_call):
             server.counters.turned_away("held")
             answer: ExportInfo | Refusal = Refusal(
-                Reply.ERR_POLICY, f"{server.held} clients are waiting already; try again later"
+                Reply.ERR_POLICY, f"{server.held} clients are already waiting; try again later"
             )
         else:
-            answer = await self._while_connected(question)
+            answer = await self._while_connected(lookup_call)
         begins = asked.option in (Option.GO, Option.EXPORT_NAME)
         if begins and isinstance(answer, ExportInfo) and server.clients >= self._limits.clients:
             server.counters.turned_away("clients")
@@ -368,36 +368,36 @@ class _Negotiation:
             client_log.info("%s: refused %s: %s", self.peer_name, ascii(asked.name), answer.message)
             self._handshake.refuse(answer)
 
-    async def _while_connected(self, question: asyncio.Task[T] | Coroutine[Any, Any, T]) -> T:
-        """Await the lookup `question` while watching the client's socket.
+    async def _while_connected(self, lookup_call: asyncio.Task[T] | Coroutine[Any, Any, T]) -> T:
+        """Await the lookup `lookup_call` while watching the client's socket.
 
         If the client disconnects or breaks the protocol first, cancel the lookup and raise
         ClientLeft, ClientError or OSError.
         """
-        task = asyncio.ensure_future(question)
-        trouble: list[Exception] = []
+        task = asyncio.ensure_future(lookup_call)
+        failures: list[Exception] = []
 
         def on_readable() -> None:
             try:
                 received = self.sock.recv(RECEIVE_BYTES)
                 if not received:
-                    raise ClientLeft("it hung up before its export was there")
+                    raise ClientLeft("it disconnected while waiting for its export")
                 self._handshake.receive_data(received)
             except (BlockingIOError, InterruptedError):
                 return
             except (ClientLeft, ClientError, OSError) as error:
-                trouble.append(error)
+                failures.append(error)
                 self._loop.remove_reader(self.sock.fileno())
                 task.cancel()
 
         self._server.held += 1
-        self._server._crowd.leave(self)
+        self._server._slots.leave(self)
         self._loop.add_reader(self.sock.fileno(), on_readable)
         try:
             return await task
         except asyncio.CancelledError:
-            if trouble:
-                raise trouble[0] from None
+            if failures:
+                raise failures[0] from None
             raise
         finally:
             self._server.held -= 1
@@ -414,7 +414,7 @@ class _Negotiation:
         # Avoid `loop.sock_recv`: it can lose received bytes when the deadline cancels it.
         self._loop.add_reader(self.sock.fileno(), on_readable)
         try:
-            await self._in_time(readable)
+            await self._with_deadline(readable)
         finally:
             self._loop.remove_reader(self.sock.fileno())
         try:
@@ -428,21 +428,21 @@ class _Negotiation:
     async def _send(self) -> None:
         outgoing = self._handshake.data_to_send()
         if outgoing:
-            await self._in_time(self._loop.sock_sendall(self.sock, outgoing))
+            await self._with_deadline(self._loop.sock_sendall(self.sock, outgoing))
 
-    async def _in_time(self, step: asyncio.Future[T] | Coroutine[Any, Any, T]) -> T:
+    async def _with_deadline(self, step: asyncio.Future[T] | Coroutine[Any, Any, T]) -> T:
         """Await `step` and charge the time to the handshake deadline. Raises TimeoutError."""
         begun_s = self._loop.time()
-        async with asyncio.timeout(self._left_s):
+        async with asyncio.timeout(self._remaining_s):
             done = await step
-        self._left_s -= self._loop.time() - begun_s
+        self._remaining_s -= self._loop.time() - begun_s
         return done
 
 
-async def _answered_at_once(question: asyncio.Task[Any]) -> bool:
+async def _completes_at_once(lookup_call: asyncio.Task[Any]) -> bool:
     """Return whether the lookup finishes within one loop iteration. Cancel it if it does not."""
     try:
         await asyncio.sleep(0)
-        return question.done()
+        return lookup_call.done()
     finally:
-        question.cancel()
+        lookup_call.cancel()

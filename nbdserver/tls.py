@@ -59,7 +59,7 @@ def problem_of(files: TlsServerFiles) -> str:
         if files.authority:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(files.authority)
     except OSError:
-        return f"{files.authority} holds no certificate in PEM form"
+        return f"{files.authority} contains no PEM certificate"
     try:
         server_context(files)
     except OSError as error:

@@ -42,7 +42,7 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Request, Responder, StatusRequest
 from nbdserver.terms import Terms
-from nbdserver.wire.validation import COMMAND_NAMES, Fault, Legality
+from nbdserver.wire.validation import COMMAND_NAMES, Fault, RequestValidator
 
 # With less free space than this, the system call would dominate the cost of a receive, so the next
 # chunk is started.
@@ -84,7 +84,7 @@ class ReceiveWindow:
         self._end = 0
         self._wanted_bytes = header_bytes
         self._skip_bytes = 0
-        pool.on_shortage = self._give_up_unused
+        pool.on_shortage = self._release_unused
 
     @property
     def in_mid_request(self) -> bool:
@@ -107,18 +107,18 @@ class ReceiveWindow:
         """
         chunk, wanted = self._chunk, self._wanted_bytes
         if chunk is None or not self._fits(chunk, wanted):
-            chunk = self._make_room(chunk, wanted)
+            chunk = self._make_space(chunk, wanted)
             if chunk is None:
                 return None
         start, end = self._start, self._end
         # Cap the receive so that the unparsed bytes either fit into an ordinary chunk, or are a
-        # single request that fits into this one. `_give_up_unused` relies on that to move them when
+        # single request that fits into this one. `_release_unused` relies on that to move them when
         # other clients need memory.
-        most = start + (CHUNK_BYTES if start == end else max(wanted, CHUNK_BYTES))
+        limit = start + (CHUNK_BYTES if start == end else max(wanted, CHUNK_BYTES))
         if wanted >= LARGE_REQUEST_BYTES and start + 2 * wanted > chunk.capacity:
             # A second request of this size would straddle the end of the chunk and need copying.
-            most = min(most, start + wanted)
-        return chunk.view[end:most]
+            limit = min(limit, start + wanted)
+        return chunk.view[end:limit]
 
     def received(self, count_bytes: int) -> None:
         """Record that `count_bytes` were received into the start of the last `room()`."""
@@ -126,17 +126,17 @@ class ReceiveWindow:
 
     def close(self) -> None:
         """Release the current chunk and discard all unparsed input."""
-        self._let_go()
+        self._release_chunk()
         self._skip_bytes = 0
 
-    def _let_go(self) -> None:
+    def _release_chunk(self) -> None:
         """Release the window's reference to the chunk. Requests in it keep their own references."""
         chunk, self._chunk = self._chunk, None
         self._start = self._end = 0
         if chunk is not None:
             chunk.release()
 
-    def _give_up_unused(self) -> None:
+    def _release_unused(self) -> None:
         """Release a chunk that is charged to the shared budget, because other clients need memory.
 
         The chunk is kept if a parsed request still refers to it, or if it is receiving a large
@@ -150,7 +150,7 @@ class ReceiveWindow:
         pending = end - start
         if not pending:
             self._wanted_bytes = self._header_bytes
-            self._let_go()
+            self._release_chunk()
         elif pending <= CHUNK_BYTES and not CHUNK_BYTES < self._wanted_bytes <= chunk.capacity:
             fresh = self._pool.exchange(chunk)
             if fresh is not None:
@@ -168,7 +168,7 @@ class ReceiveWindow:
             return True
         return self._start != self._end and wanted > ROOM_BYTES_MIN
 
-    def _make_room(self, chunk: Chunk | None, wanted: int) -> Chunk | None:
+    def _make_space(self, chunk: Chunk | None, wanted: int) -> Chunk | None:
         """Move the incomplete request, if any, to a place where `wanted` bytes fit.
 
         Returns the chunk to receive into, or None if the pool's limits allow none.
@@ -183,7 +183,7 @@ class ReceiveWindow:
                 return chunk
             if not pending:
                 # Release the chunk first: it may be the only one that the pool can hand out.
-                self._let_go()
+                self._release_chunk()
                 chunk = None
         fresh = self._pool.take(wanted)
         if fresh is None and not pending:
@@ -191,7 +191,7 @@ class ReceiveWindow:
             fresh = self._pool.take(self._header_bytes)
         if fresh is None:
             return None
-        chunk = self._chunk  # `take` may have exchanged it through `_give_up_unused`
+        chunk = self._chunk  # `take` may have exchanged it through `_release_unused`
         if chunk is not None:
             fresh.view[:pending] = chunk.view[self._start : self._end]
             chunk.release()
@@ -199,7 +199,7 @@ class ReceiveWindow:
         self._start, self._end = 0, pending
         return fresh
 
-    def _rest_at(self, position: int, wanted: int) -> None:
+    def _stop_at(self, position: int, wanted: int) -> None:
         """Record that parsing stopped at `position`.
 
         `wanted` is the length of the request there, or at a request boundary the expected length.
@@ -208,11 +208,11 @@ class ReceiveWindow:
         if position == self._end and wanted > EXPECTED_REQUEST_BYTES_MAX:
             # Do not keep a very large buffer just in case another such request follows.
             wanted = self._header_bytes
-            self._let_go()
+            self._release_chunk()
         self._wanted_bytes = wanted
         if self._pool.budget.contended:
             # A waiting client has already asked for unused buffers, but this one was in use then.
-            self._give_up_unused()
+            self._release_unused()
 
     def _skip(self) -> bool:
         """Discard received bytes up to `_skip_bytes`. Return True once all have been skipped."""
@@ -246,10 +246,10 @@ class RequestReader(ReceiveWindow):
         "_connection",
         "_contexts",
         "_fast_command_max",
-        "_legality",
         "_payload_bytes_max",
         "_refused",
         "_size_bytes",
+        "_validator",
         "disconnect_asked",
         "refusals",
         "stopped_by_reads",
@@ -269,7 +269,7 @@ class RequestReader(ReceiveWindow):
         super().__init__(pool, header_bytes)
         terms = terms or Terms()
         self._connection = connection
-        self._legality = Legality(export, terms)
+        self._validator = RequestValidator(export, terms)
         self._contexts = terms.context_ids()
         self._size_bytes = export.size_bytes
         self._payload_bytes_max = export.maximum_block_bytes
@@ -317,12 +317,14 @@ class RequestReader(ReceiveWindow):
                 if magic != NBD_REQUEST_MAGIC:
                     self._reject(f"request magic 0x{magic:08x} is wrong", bool(requests))
                     break
-                if self._turn_is_full(len(requests), count_max):
+                if self._stop_if_turn_is_full(len(requests), count_max):
                     break
                 self._start = position
                 # Only a WRITE has a payload, regardless of the length field of other commands.
                 payload_bytes = length if command == NBD_CMD_WRITE else 0
-                if self._settled_here(command, flags, cookie, offset, length, payload_bytes):
+                if self._handle_without_backend(
+                    command, flags, cookie, offset, length, payload_bytes
+                ):
                     position = self._start
                     continue
             if len(requests) >= count_max:
@@ -355,7 +357,7 @@ class RequestReader(ReceiveWindow):
             requests.append(Request(connection, command, flags, cookie, offset, length))
         self.taken_bytes = bytes_max - bytes_left
         self.taken_read_bytes = read_bytes_max - read_bytes_left
-        self._rest_at(position, wanted)
+        self._stop_at(position, wanted)
         return requests
 
     def _status(self, flags: int, cookie: bytes, offset: int, length: int) -> StatusRequest:
@@ -374,7 +376,7 @@ class RequestReader(ReceiveWindow):
             raise TransmissionViolation(violation)
         self.stopped_early = True
 
-    def _turn_is_full(self, taken: int, count_max: int) -> bool:
+    def _stop_if_turn_is_full(self, taken: int, count_max: int) -> bool:
         """Return whether this turn has taken or refused `count_max` requests, and if so stop it.
 
         Refusals count because each costs more time than an accepted request, and other clients wait
@@ -385,7 +387,7 @@ class RequestReader(ReceiveWindow):
         self.stopped_early = True
         return True
 
-    def _settled_here(
+    def _handle_without_backend(
         self,
         command: int,
         flags: int,
@@ -402,7 +404,7 @@ class RequestReader(ReceiveWindow):
             self.disconnect_asked = True
             self._start = self._end
             return True
-        fault = self._legality.judge(command, flags, offset, length)
+        fault = self._validator.validate(command, flags, offset, length)
         if fault is None:
             return False
         request = Request(self._connection, command, flags, cookie, offset, length)
@@ -474,15 +476,17 @@ class ExtendedRequestReader(RequestReader):
                 break
             payload_bytes = length if flags & NBD_CMD_FLAG_PAYLOAD_LEN else 0
             if payload_bytes > SKIPPED_PAYLOAD_BYTES_MAX:
-                self._reject(f"a payload of {payload_bytes} bytes is announced", bool(requests))
+                self._reject(f"a payload of {payload_bytes} bytes is too large", bool(requests))
                 break
-            if self._turn_is_full(len(requests), count_max):
+            if self._stop_if_turn_is_full(len(requests), count_max):
                 break
             self._start = position
-            if self._passed_over(command, flags, cookie, offset, length, payload_bytes):
+            if self._handle_extended_without_backend(
+                command, flags, cookie, offset, length, payload_bytes
+            ):
                 position = self._start
                 continue
-            if not self._has_room(command, length, bytes_max, read_bytes_max):
+            if not self._fits_limits(command, length, bytes_max, read_bytes_max):
                 self.stopped_early = True
                 break
             body = position + EXTENDED_REQUEST_BYTES
@@ -501,7 +505,7 @@ class ExtendedRequestReader(RequestReader):
                 )
             elif command == NBD_CMD_BLOCK_STATUS:
                 self._start = body
-                found = self._asked_status(flags, cookie, offset, length, view[body:position])
+                found = self._parse_status(flags, cookie, offset, length, view[body:position])
                 if found is None:
                     continue
                 request = found
@@ -511,10 +515,10 @@ class ExtendedRequestReader(RequestReader):
                     self.taken_read_bytes += length
                 request = Request(self._connection, command, flags, cookie, offset, length)
             requests.append(request)
-        self._rest_at(position, wanted)
+        self._stop_at(position, wanted)
         return requests
 
-    def _has_room(self, command: int, length: int, bytes_max: int, read_bytes_max: int) -> bool:
+    def _fits_limits(self, command: int, length: int, bytes_max: int, read_bytes_max: int) -> bool:
         if command not in (NBD_CMD_READ, NBD_CMD_WRITE):
             return True
         if self.taken_bytes + length > bytes_max:
@@ -524,7 +528,7 @@ class ExtendedRequestReader(RequestReader):
         )
         return not self.stopped_by_reads
 
-    def _passed_over(
+    def _handle_extended_without_backend(
         self,
         command: int,
         flags: int,
@@ -541,26 +545,28 @@ class ExtendedRequestReader(RequestReader):
         fault = None
         if command == NBD_CMD_WRITE:
             if not announced:
-                fault = Fault(NBD_EINVAL, "WRITE without PAYLOAD_LEN, which its data needs")
+                fault = Fault(NBD_EINVAL, "WRITE requires the PAYLOAD_LEN flag")
             flags &= ~NBD_CMD_FLAG_PAYLOAD_LEN
         elif announced and command != NBD_CMD_DISC:
             name = COMMAND_NAMES.get(command, f"command {command}")
             if command != NBD_CMD_BLOCK_STATUS or not self._contexts:
-                fault = Fault(NBD_EINVAL, f"{name} with a payload, which it does not take here")
+                fault = Fault(NBD_EINVAL, f"{name} takes no payload on this connection")
             elif not _STATUS_PAYLOAD_BYTES_MIN <= payload_bytes <= STATUS_PAYLOAD_BYTES_MAX:
-                fault = Fault(NBD_EINVAL, f"{name} with a payload of {payload_bytes} bytes")
+                fault = Fault(NBD_EINVAL, f"{name}: invalid payload of {payload_bytes} bytes")
             else:
-                # The range and the contexts are in the payload. `_asked_status` validates them once
+                # The range and the contexts are in the payload. `_parse_status` validates them once
                 # it has arrived.
                 return False
         if fault is None:
-            return self._settled_here(command, flags, cookie, offset, length, payload_bytes)
+            return self._handle_without_backend(
+                command, flags, cookie, offset, length, payload_bytes
+            )
         self._refuse(
             Request(self._connection, command, flags, cookie, offset, length), fault, payload_bytes
         )
         return True
 
-    def _asked_status(
+    def _parse_status(
         self, flags: int, cookie: bytes, offset: int, length: int, payload: memoryview
     ) -> StatusRequest | None:
         """Build a BLOCK_STATUS request from its header and `payload`, which may be empty.
@@ -573,12 +579,12 @@ class ExtendedRequestReader(RequestReader):
         (request.length,) = U64.unpack_from(payload)
         ids = [each for (each,) in U32.iter_unpack(payload[U64.size : _whole_ids_end(payload)])]
         fault: Fault | None = Fault(
-            NBD_EINVAL, "BLOCK_STATUS: its payload is not a length and ids of selected contexts"
+            NBD_EINVAL, "BLOCK_STATUS: the payload must be a length and selected context ids"
         )
         well_formed = _whole_ids_end(payload) == len(payload) and len(set(ids)) == len(ids)
         if well_formed and all(each in self._contexts for each in ids):
             request.contexts = {each: self._contexts[each] for each in ids}
-            fault = self._legality.judge(NBD_CMD_BLOCK_STATUS, flags, offset, request.length)
+            fault = self._validator.validate(NBD_CMD_BLOCK_STATUS, flags, offset, request.length)
         if fault is None:
             return request
         self.refusals.append((request, fault))

@@ -25,7 +25,7 @@ from nbdserver.tls import TlsServerFiles
 EXIT_USAGE: Final = 2
 
 #: Maps the option names of other NBD servers to this server's equivalents.
-_ELSEWHERE: Final = {
+_OTHER_SERVERS_OPTIONS: Final = {
     "-r": "--read-only",
     "--readonly": "--read-only",
     "-p": "--listen",
@@ -56,24 +56,24 @@ class HelpfulParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Print the error and a suggested next step, then exit with status 2."""
         words = message.removeprefix("unrecognized arguments: ")
-        meant = self._meant(words.split()) if words != message else ""
-        if meant:
-            next_step = f"perhaps {meant} is meant; {self.prog} --help explains it"
+        closest = self._closest_option(words.split()) if words != message else ""
+        if closest:
+            next_step = f"did you mean {closest}? See {self.prog} --help"
         else:
             next_step = f"{self.prog} --help, or try: {self.prog} {self.example}"
         print(
-            f"nbdserver: the command line cannot be used\nWhy   {message}\nNext  {next_step}",
+            f"nbdserver: invalid command line\nWhy   {message}\nNext  {next_step}",
             file=sys.stderr,
         )
         raise SystemExit(EXIT_USAGE)
 
-    def _meant(self, unknown: list[str]) -> str:
+    def _closest_option(self, unknown: list[str]) -> str:
         """Return the known option closest to the first unknown one, or "" if none is close."""
         known = list(self._option_string_actions)
         for word in unknown:
             name = word.partition("=")[0]
-            if name in _ELSEWHERE:
-                return _ELSEWHERE[name]
+            if name in _OTHER_SERVERS_OPTIONS:
+                return _OTHER_SERVERS_OPTIONS[name]
             if name.startswith("-"):
                 return next(iter(difflib.get_close_matches(name, known, 1)), "")
         return ""
@@ -81,34 +81,34 @@ class HelpfulParser(argparse.ArgumentParser):
 
 DESCRIPTION: Final = """\
 Serve files and block devices over NBD, the network block device protocol. Each FILE becomes one
-export, which clients attach by its name. A single FILE is the default export, with the empty name,
-unless it is given one; of several, each is called by its NAME or else by the file's base name.
+export, which clients select by name. A single FILE without a NAME is the default export, whose name
+is empty. With several files, NAME defaults to the file's base name.
 """
 EPILOG: Final = """\
 examples:
   truncate -s 1G disk.img
   python -m nbdserver disk.img --socket /tmp/nbd.sock
-      a file on a Unix socket; in another terminal, one of
+      serve a file on a Unix socket; check it from another terminal with one of
       nbdinfo 'nbd+unix:///?socket=/tmp/nbd.sock'
       qemu-img info 'nbd+unix:///?socket=/tmp/nbd.sock'
   python -m nbdserver data=/dev/vg0/data --ro iso=debian.iso --listen 127.0.0.1
-      two exports over TCP: nbd://127.0.0.1/data and, never written, nbd://127.0.0.1/iso
+      serve two exports over TCP: nbd://127.0.0.1/data and the read-only nbd://127.0.0.1/iso
   nbd-client 127.0.0.1 /dev/nbd0 -N data -C 4
-      the first of them as a block device, over four connections
+      attach the first of them as a block device, over four connections
   systemd-socket-activate -l 10809 python -m nbdserver disk.img
-      listening sockets may be inherited instead (LISTEN_FDS)
+      inherit the listening sockets (LISTEN_FDS)
   python -m nbdserver disk.img --listen 0.0.0.0 --tls required --tls-certificates /etc/nbd \\
                       --tls-verify-clients --client backup
-      TLS 1.3 only, and only for clients with a certificate of backup:
+      require TLS 1.3 and a client certificate with the name "backup"; connect with
       nbdinfo 'nbds://server.example/?tls-certificates=/home/backup/certificates'
 
-Without --tls nothing is encrypted, and whoever reaches a socket can use what is exported there: use
---listen on loopback or on a network that you trust. A Unix socket is open to the user and the group
-that started this; clients may begin TLS there, but are never made to.
+Without --tls nothing is encrypted, and any client that can connect can use every export. In that
+case use --listen only on loopback or on a trusted network. A Unix socket is accessible to the
+server's user and group. TLS is never required on a Unix socket.
 
-signals: SIGTERM and SIGINT answer what was received and end; SIGUSR1 prints counters; SIGHUP,
-SIGUSR2 and SIGPIPE change nothing.
-exit status: 0 stopped, 2 usage, 8 a file or an address cannot be used, 9 permission.
+signals: on SIGTERM or SIGINT the server completes the requests it has received and exits. SIGUSR1
+prints counters. SIGHUP, SIGUSR2 and SIGPIPE are ignored.
+exit status: 0 stopped, 2 usage error, 8 unusable file or address, 9 permission denied.
 """
 
 #: The files in the --tls-certificates directory: the server's certificate, the server's key, and
@@ -165,7 +165,7 @@ def parse_address(text: str) -> tuple[str, int]:
     """
     if text.isdecimal():
         raise argparse.ArgumentTypeError(
-            f"{text} is no host; its port {text}, for this machine alone, is 127.0.0.1:{text}"
+            f"{text} is not a host; for port {text} on loopback, use 127.0.0.1:{text}"
         )
     if text.count(":") > 1 and not text.startswith("["):
         # ::1:8000 is a valid address, but the user most likely meant port 8000 of ::1.
@@ -181,11 +181,11 @@ def parse_address(text: str) -> tuple[str, int]:
     host = host.removeprefix("[").removesuffix("]")
     if not host:
         raise argparse.ArgumentTypeError(
-            f"{text!r} names no host: 127.0.0.1 is this machine alone, 0.0.0.0 every IPv4 address "
-            "of it, [::] or * every address"
+            f"{text!r} has no host: use 127.0.0.1 for loopback, 0.0.0.0 for every IPv4 address, "
+            "or [::] or * for every address"
         )
     if not port.isdecimal() or int(port) > 65535:
-        raise argparse.ArgumentTypeError(f"{port!r} is not a port, a number from 0 to 65535")
+        raise argparse.ArgumentTypeError(f"{port!r} is not a port number from 0 to 65535")
     return "" if host == "*" else host, int(port)
 
 
@@ -202,7 +202,7 @@ def parse_block_sizes(text: str) -> BlockSizes:
     parts = text.split(",")
     if len(parts) > 3 or not all(part.isdecimal() and int(part) for part in parts):
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not one to three numbers of bytes, like 512,4096,1048576"
+            f"{text!r} is not one to three sizes in bytes, like 512,4096,1048576"
         )
     numbers = [int(part) for part in parts]
     preferred = max(4096, numbers[0])
@@ -238,69 +238,69 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.example = "disk.img --socket /tmp/nbd.sock"
     parser.add_argument("files", metavar="[NAME=]FILE", nargs="*", type=parse_file)
-    what = parser.add_argument_group("what is served")
+    what = parser.add_argument_group("exports")
     what.add_argument(
         "--ro", metavar="[NAME=]FILE", action="append", default=[], type=parse_file,
-        help="one more file, which no client may write; may be repeated",
+        help="export another file, read-only; may be repeated",
     )  # fmt: skip
-    what.add_argument("--read-only", action="store_true", help="no client may write any file")
-    what.add_argument("--name", help="the name of a single FILE, in place of NAME=")
-    what.add_argument("--description", default="", help="a text about the exports, for people")
+    what.add_argument("--read-only", action="store_true", help="export all files read-only")
+    what.add_argument("--name", help="the export name of a single FILE, instead of NAME=")
+    what.add_argument("--description", default="", help="a description that clients can display")
     what.add_argument(
         "--block-size", metavar="MIN[,PREF[,MAX]]", type=parse_block_sizes, default=BlockSizes(),
-        help="block sizes in bytes: other requests are refused; default 1,4096,33554432",
+        help="block size constraints in bytes, which are enforced; default 1,4096,33554432",
     )  # fmt: skip
     what.add_argument(
         "--writers", choices=WRITERS, default="many",
         help="one: the newest connection that writes to an export evicts the previous writer, and "
         "multi-conn is not offered; default many",
     )  # fmt: skip
-    where = parser.add_argument_group("where clients connect")
+    where = parser.add_argument_group("listeners")
     where.add_argument(
         "--socket", metavar="PATH", action="append", default=[], type=Path,
-        help="a Unix socket; may be repeated",
+        help="listen on a Unix socket; may be repeated",
     )  # fmt: skip
     where.add_argument(
         "--listen", metavar="HOST:PORT", action="append", default=[], type=parse_address,
-        help=f"TCP; port 0 chooses one, the default is {NBD_DEFAULT_PORT}; [::] is every address, "
-        "IPv4 too; may be repeated",
+        help=f"listen on TCP; the default port is {NBD_DEFAULT_PORT}, and 0 picks a free one; "
+        "[::] is every IPv6 and IPv4 address; may be repeated",
     )  # fmt: skip
     _add_encryption(parser)
-    bounds = parser.add_argument_group("what clients may have")
+    bounds = parser.add_argument_group("limits")
     bounds.add_argument(
         "--limit", metavar="NAME=VALUE", action="append", default=[], type=parse_limit,
         help="change a limit, like clients=16 or total_bytes=64MiB; may be repeated",
     )  # fmt: skip
     bounds.add_argument(
-        "--limits", action="store_true", help="print all limits with their defaults, and end"
+        "--limits", action="store_true", help="print all limits with their defaults, and exit"
     )
     parser.add_argument("--verbose", action="store_true", help="log every client")
     return parser
 
 
 def _add_encryption(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("encryption (TLS 1.3) and who may use what")
+    group = parser.add_argument_group("TLS 1.3 and access control")
     group.add_argument(
         "--tls", choices=[mode.value for mode in TlsMode], default=TlsMode.OFF.value,
-        help="whether clients may begin TLS, or must if they come by TCP; default off",
+        help="whether TLS is offered, or required of TCP clients; default off",
     )  # fmt: skip
     group.add_argument(
         "--tls-certificates", metavar="DIR", type=Path,
-        help=f"a folder with {', '.join(CERTIFICATE_FILES)}, as qemu and nbdkit have it",
+        help=f"a directory with {', '.join(CERTIFICATE_FILES)}, as for qemu and nbdkit",
     )  # fmt: skip
     for name, text in (
-        ("cert", "this server's certificate"),
-        ("key", "its key"),
-        ("ca", "the certificate of the authority that clients' certificates are of"),
+        ("cert", "the server's certificate"),
+        ("key", "the server's private key"),
+        ("ca", "the CA certificate that verifies clients"),
     ):
         group.add_argument(f"--tls-{name}", metavar="FILE", type=Path, help=f"{text} (PEM)")
     group.add_argument(
         "--tls-verify-clients", action="store_true",
-        help="every client that begins TLS must show a certificate of the authority",
+        help="require every TLS client to present a certificate signed by the CA",
     )  # fmt: skip
     group.add_argument(
         "--client", metavar="[EXPORT=]NAME", action="append", default=[], type=parse_client,
-        help="an export, or each, is only for clients with a certificate of NAME (an alternative "
+        help="restrict EXPORT, or all exports, to certificates with NAME (a subject alternative "
         "name, or the common name if there is none); may be repeated",
     )  # fmt: skip
 
@@ -319,7 +319,7 @@ def _encryption(
     given = [parsed.tls_cert, parsed.tls_key, parsed.tls_ca]
     if mode is TlsMode.OFF:
         if any(given) or parsed.tls_certificates or parsed.tls_verify_clients or parsed.client:
-            parser.error("certificates and clients' names need --tls allowed or --tls required")
+            parser.error("certificate options and --client need --tls allowed or --tls required")
         return Encryption()
     if parsed.tls_certificates is not None:
         found = [parsed.tls_certificates / name for name in CERTIFICATE_FILES]
@@ -330,13 +330,13 @@ def _encryption(
     if parsed.tls_verify_clients and authority is None:
         parser.error("--tls-verify-clients needs --tls-ca or --tls-certificates")
     if parsed.client and not parsed.tls_verify_clients:
-        parser.error("--client needs --tls-verify-clients: a name that is not verified is nobody's")
+        parser.error("--client needs --tls-verify-clients: an unverified name proves nothing")
     asked = str(authority) if parsed.tls_verify_clients else ""
     files = TlsServerFiles(str(certificate), str(key), asked)
     clients: dict[str, list[str]] = {}
     for export, name in parsed.client:
         if export is not None and export not in names:
-            parser.error(f"--client is for the export {export!r}, which is not served")
+            parser.error(f"--client refers to the unknown export {export!r}")
         for each in names if export is None else [export]:
             clients.setdefault(each, []).append(name)
     return Encryption(mode, files, clients)
@@ -358,13 +358,13 @@ def parse_arguments(
     given = [(name, path, parsed.read_only) for name, path in parsed.files]
     given += [(name, path, True) for name, path in parsed.ro]
     if not given:
-        parser.error("it does not say what to serve: [NAME=]FILE")
+        parser.error("no file to serve: specify [NAME=]FILE")
     if parsed.name is not None:
         if len(given) > 1 or given[0][0] is not None:
             parser.error("--name is for a single FILE; otherwise write NAME=FILE")
         given = [(parsed.name, *given[0][1:])]
     if not parsed.socket and not parsed.listen and "LISTEN_FDS" not in environment:
-        parser.error("it does not say where to listen: --socket PATH, --listen HOST:PORT, or both")
+        parser.error("no address to listen on: specify --socket PATH, --listen HOST:PORT, or both")
     unnamed = "" if len(given) == 1 else None
     files = []
     for name, path, read_only in given:
@@ -373,12 +373,12 @@ def parse_arguments(
         files.append(Served(name, path, read_only))
     names = [each.name for each in files]
     if len(set(names)) < len(names):
-        parser.error("two exports have one name; write NAME=FILE")
+        parser.error("two exports have the same name; write NAME=FILE")
     for text in (parsed.description, *names):
         if any("\udc80" <= each <= "\udcff" for each in text):
-            parser.error(f"names and --description are UTF-8, which {text!a} is not")
+            parser.error(f"names and --description must be UTF-8, and {text!a} is not")
         if len(text.encode(errors="surrogateescape")) > STRING_BYTES_MAX:
-            parser.error(f"--name and --description have up to {STRING_BYTES_MAX} bytes")
+            parser.error(f"names and --description are limited to {STRING_BYTES_MAX} bytes")
     try:
         chosen = limits.make(dict(parsed.limit))
     except LimitInvalid as error:

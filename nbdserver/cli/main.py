@@ -54,14 +54,16 @@ def open_backend(
     loop: asyncio.AbstractEventLoop, path: Path, *, read_only: bool, block_bytes: int = 1
 ) -> FileBackend:
     """Open a file or block device as a backend. Raises CannotServe."""
-    what, other = f"cannot serve {path}", "name a file or a block device"
+    what, other = f"cannot serve {path}", "specify a file or a block device"
     try:
         mode = path.stat().st_mode
         if stat.S_ISDIR(mode):
             raise CannotServe(what, "it is a directory", other, EXIT_CANNOT_SERVE)
         if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
             # Opening a FIFO or a character device could block forever.
-            raise CannotServe(what, "it is neither", other, EXIT_CANNOT_SERVE)
+            raise CannotServe(
+                what, "it is neither a regular file nor a block device", other, EXIT_CANNOT_SERVE
+            )
         return FileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
     except FileNotFoundError as error:
         create = f"create it: {_truncate_command(path)}"
@@ -71,7 +73,7 @@ def open_backend(
             raise CannotServe(
                 what,
                 error.strerror or "not permitted",
-                "run as a user that may write it, or serve it with --read-only",
+                "run as a user with write access, or serve it with --read-only",
                 EXIT_PERMISSION,
             ) from error
         raise CannotServe(what, error.strerror or str(error), other, EXIT_CANNOT_SERVE) from error
@@ -109,7 +111,7 @@ def check_certificates(settings: Settings) -> None:
     files = settings.encryption.files
     problem = problem_of(files) if files is not None else ""
     if problem:
-        next_step = "name a certificate with its key, and an authority, in PEM files"
+        next_step = "specify PEM files with a certificate, its key and a CA certificate"
         raise CannotServe("cannot offer TLS", problem, next_step, EXIT_CANNOT_SERVE)
 
 
@@ -127,46 +129,44 @@ def open_listeners(service: FileService, settings: Settings) -> list[socket.sock
             # If another --listen has the same port, bind [::] for IPv6 only.
             server.listen_tcp(host, port, dual_stack=not port or ports.count(port) == 1)
     except ListenError as error:
-        next_step, exit_status = _after_no_listener(error)
+        next_step, exit_status = _listen_advice(error)
         raise CannotServe(
             f"cannot listen on {error.address}", error.why, next_step, exit_status
         ) from error
     if not server.sockets:
         raise CannotServe(
-            "cannot listen anywhere",
+            "there is no socket to listen on",
             "the inherited sockets (LISTEN_FDS) are for another process",
-            "name a --socket or a --listen",
+            "specify --socket or --listen",
             EXIT_CANNOT_SERVE,
         )
     return list(server.sockets)
 
 
-def _after_no_listener(error: ListenError) -> tuple[str, int]:
+def _listen_advice(error: ListenError) -> tuple[str, int]:
     """Return the advice for the operator and the exit status for a failure to listen."""
     if error.address == INHERITED:
-        next_step = "pass sockets that listen (ListenStream= a path or an address, Accept=no)"
-        return f"{next_step}, or name one", EXIT_CANNOT_SERVE
+        next_step = "pass listening sockets (ListenStream= a path or an address, Accept=no)"
+        return f"{next_step}, or specify --socket or --listen", EXIT_CANNOT_SERVE
     cause = error.__cause__
     number = cause.errno if isinstance(cause, OSError) else None
     if isinstance(cause, socket.gaierror) or number == errno.EADDRNOTAVAIL:
-        return "name an address of this machine: `ip address` shows them", EXIT_CANNOT_SERVE
+        return "specify an address of this machine; `ip address` lists them", EXIT_CANNOT_SERVE
     if number == errno.ENAMETOOLONG:
         return "choose a shorter path for --socket", EXIT_CANNOT_SERVE
     if number == errno.ENOTSOCK:
         return "remove that file, or choose another --socket", EXIT_CANNOT_SERVE
     if number in (errno.ENOENT, errno.ENOTDIR):
-        return "create the folder of the socket, or choose another one", EXIT_CANNOT_SERVE
+        return "create the socket's directory, or choose another path", EXIT_CANNOT_SERVE
     if number in (errno.EACCES, errno.EPERM):
-        return "choose another --socket or --listen, or run as a user who may", EXIT_PERMISSION
+        return "choose another --socket or --listen, or run as a privileged user", EXIT_PERMISSION
     return "stop the other program, or choose another --socket or --listen", EXIT_CANNOT_SERVE
 
 
-def remark_on(path: Path, size_bytes: int) -> str:
+def size_warning(path: Path, size_bytes: int) -> str:
     """Return a warning if the file is empty or ends in a partial block, else an empty string."""
     if not size_bytes:
-        return (
-            f"{path} is empty: nothing can be stored there before, say, {_truncate_command(path)}"
-        )
+        return f"{path} is empty, so its export has size 0; try: {_truncate_command(path)}"
     try:
         status = path.stat()
     except OSError:
@@ -175,7 +175,7 @@ def remark_on(path: Path, size_bytes: int) -> str:
         return ""
     left = status.st_size - size_bytes
     if stat.S_ISREG(status.st_mode) and left > 0:
-        return f"the last {left} bytes of {path} are no whole block and are not served"
+        return f"the last {left} bytes of {path} are less than a block and are not served"
     return ""
 
 
@@ -208,7 +208,7 @@ def _zone_name(index: int) -> str:
         return str(index)
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     """Print a status line to stderr and flush it, because scripts wait for these lines.
 
     The line is lost if stderr has no reader.
@@ -218,12 +218,12 @@ def say(text: str) -> None:
 
 
 @contextmanager
-def _saying_on(number: signal.Signals, text: Callable[[], str]) -> Iterator[None]:
+def _printing_on(number: signal.Signals, text: Callable[[], str]) -> Iterator[None]:
     """Print `text()` on each signal `number` while in the context; ignore the signal afterwards."""
     loop = asyncio.get_running_loop()
     # Avoid `add_signal_handler`: closing the loop would restore the default action, which
     # terminates the process.
-    signal.signal(number, lambda *_: loop.call_soon_threadsafe(lambda: say(text())))
+    signal.signal(number, lambda *_: loop.call_soon_threadsafe(lambda: print_status(text())))
     try:
         yield
     finally:
@@ -250,8 +250,8 @@ async def serve(settings: Settings) -> None:
     tls = settings.encryption
     service = FileService(exports, settings.limits, tls.mode, tls.files, tls.clients)
     with (
-        _saying_on(signal.SIGUSR1, lambda: json.dumps(service.totals())),
-        _saying_on(signal.SIGHUP, lambda: "SIGHUP ignored: there is nothing to reload"),
+        _printing_on(signal.SIGUSR1, lambda: json.dumps(service.totals())),
+        _printing_on(signal.SIGHUP, lambda: "SIGHUP ignored: there is nothing to reload"),
     ):
         try:
             sockets = open_listeners(service, settings)
@@ -266,13 +266,15 @@ def _announce(
 ) -> None:
     for export in exports:
         uris = " ".join(uris_of(export.name, sockets, settings.encryption.mode))
-        say(f"ready {uris} ({export.size_bytes} bytes)")
+        print_status(f"ready {uris} ({export.size_bytes} bytes)")
     for served, export in zip(settings.files, exports, strict=True):
-        if remark := remark_on(served.path, export.size_bytes):
-            say(remark)
+        if warning := size_warning(served.path, export.size_bytes):
+            print_status(warning)
     for sock in filter(waits_for_address, sockets):
         host = sock.getsockname()[0]
-        say(f"{host} is not an address of this machine yet; clients can connect once it is")
+        print_status(
+            f"{host} is not an address of this machine yet; clients can connect once it is"
+        )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -292,6 +294,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(serve(settings))
     except CannotServe as error:
-        say(str(error))
+        print_status(str(error))
         return error.exit_status
     return 0

@@ -4,7 +4,7 @@ A hole always reads as zeroes, and data may too. If the file system cannot tell,
 reported as data, which is always safe.
 
 A lookup takes two lseek calls. Some file systems answer them at once, but others scan the file's
-pages. Lookups on the event loop thread are therefore limited to `LOOK_SHARE` of the time.
+pages. Lookups on the event loop thread are therefore limited to `LOOKUP_SHARE` of the time.
 
 The last data extent found is cached. A stale entry cannot corrupt a READ: if the range has become a
 hole, reading it as data still returns the right bytes.
@@ -24,8 +24,8 @@ from nbdserver.requests import Part
 HOLE: Final = NBD_STATE_HOLE | NBD_STATE_ZERO
 #: A token bucket for lookups on the event loop thread: the fraction of the time that they may take,
 #: and the most seconds of credit that can accumulate.
-LOOK_SHARE: Final = 0.25
-LOOK_SAVED_S_MAX: Final = 0.25
+LOOKUP_SHARE: Final = 0.25
+LOOKUP_CREDIT_S_MAX: Final = 0.25
 #: The limit on the parts of one READ reply. The rest of the range is sent as data.
 PARTS_MAX: Final = 64
 #: The most extents in one BLOCK_STATUS reply. The client asks again for the rest.
@@ -55,8 +55,8 @@ class Allocation:
         self._block_bytes = block_bytes
         self._hole_status = hole_status
         self._known_start = self._known_end = 0
-        self._saved_s = LOOK_SAVED_S_MAX
-        self._looked_s = time.monotonic()
+        self._credit_s = LOOKUP_CREDIT_S_MAX
+        self._last_lookup_s = time.monotonic()
 
     def is_known_data(self, offset: int, length: int) -> bool:
         """Return whether the range lies inside the cached data extent."""
@@ -75,17 +75,17 @@ class Allocation:
         if self.is_known_data(offset, length):
             return None
         begun_s = time.monotonic()
-        saved_s = self._saved_s + (begun_s - self._looked_s) * LOOK_SHARE
-        self._looked_s = begun_s
-        self._saved_s = min(saved_s, LOOK_SAVED_S_MAX)
-        if self._saved_s <= 0:
+        credit_s = self._credit_s + (begun_s - self._last_lookup_s) * LOOKUP_SHARE
+        self._last_lookup_s = begun_s
+        self._credit_s = min(credit_s, LOOKUP_CREDIT_S_MAX)
+        if self._credit_s <= 0:
             return None
         try:
-            found = _doubted(self.extents(offset, length, PARTS_MAX), offset, hidden)
+            found = _with_hidden_data(self.extents(offset, length, PARTS_MAX), offset, hidden)
         except OSError:
             return None  # The read will hit the same error and report it.
-        self._looked_s = time.monotonic()
-        self._saved_s -= self._looked_s - begun_s
+        self._last_lookup_s = time.monotonic()
+        self._credit_s -= self._last_lookup_s - begun_s
         del found[PARTS_MAX:]
         _append(found, length - sum(part for part, _ in found), 0)
         return None if len(found) == 1 and not found[0][1] else found
@@ -120,7 +120,7 @@ class Allocation:
         return found
 
 
-def _doubted(
+def _with_hidden_data(
     extents: Sequence[tuple[int, int]], offset: int, hidden: Hidden
 ) -> list[tuple[int, int]]:
     """Return `extents` with the parts of holes that `hidden` reports changed to data."""

@@ -32,9 +32,9 @@ from typing import Final
 
 from nbdserver.buffers import Chunk
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData, cut
-from nbdserver.linux.holes import LookForData, next_data, next_data_now
+from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites
-from nbdserver.linux.zeroing import Aim, Zeroing, punching_zeroes
+from nbdserver.linux.zeroing import Zeroing, ZeroMode, punching_zeroes
 from nbdserver.logs import log
 from nbdserver.protocol import (
     NBD_CMD_FLAG_FAST_ZERO,
@@ -172,31 +172,31 @@ class FileWork:
         self.lost = LostWrites.of(str(path))
         #: For the event loop thread. It never blocks, but may report data that is only in the page
         #: cache as a hole.
-        self.allocation = Allocation(self._refusing(next_data_now, size_bytes), block_bytes)
-        self._allocation = Allocation(self._refusing(next_data, size_bytes), block_bytes)
+        self.allocation = Allocation(self._checked_lookup(next_data_now, size_bytes), block_bytes)
+        self._allocation = Allocation(self._checked_lookup(next_data, size_bytes), block_bytes)
         self.sync_failed = False
 
     def close(self) -> None:
         """Close the writeback error watch, `lost`. The caller's descriptor stays open."""
         self.lost.close()
 
-    def _refusing(self, look: LookForData, size_bytes: int) -> NextData:
+    def _checked_lookup(self, find_data: FindData, size_bytes: int) -> NextData:
         def find(offset: int) -> tuple[int, int] | None:
-            found = look(self._descriptor, size_bytes, offset)
+            found = find_data(self._descriptor, size_bytes, offset)
             if found is None or found[0] > offset:
-                self._refuse_old_data()
+                self._check_writeback()
             return found
 
         return find
 
-    def _refuse_old_data(self) -> None:
+    def _check_writeback(self) -> None:
         """Raise OSError if a writeback has failed, because the disk may then hold stale data.
 
         Call this before an operation that may read the disk, and again after getting a result that
         may not have come from the page cache.
         """
         if self.lost.look():
-            raise OSError(errno.EIO, "something could not be written before")
+            raise OSError(errno.EIO, "the file had a writeback error")
 
     def failed(self, operation: str, error: OSError, at: int | None = None) -> Outcome:
         """Return the outcome for a disk error, and log the error if it is the first of its kind."""
@@ -212,7 +212,7 @@ class FileWork:
         data, offset = request.payload, request.offset
         self.lost.look_before_write(offset, request.length)  # an error found here fails later reads
         try:
-            self._refuse_after_failed_sync()
+            self._check_no_failed_sync()
             while data:
                 written = os.pwrite(self._descriptor, data, offset)
                 data = data[written:]
@@ -252,13 +252,13 @@ class FileWork:
     def _fill(self, data: memoryview, offset: int) -> Outcome:
         position = 0
         try:
-            self._refuse_old_data()
+            self._check_writeback()
             while position < len(data):
                 count = os.preadv(self._descriptor, (data[position:],), offset + position)
                 if not count:
                     raise OSError(errno.EIO, "the file is shorter than when it was opened")
                 position += count
-            self._refuse_old_data()
+            self._check_writeback()
         except OSError as error:
             return self.failed("read", error, offset + position)
         return Outcome()
@@ -267,13 +267,13 @@ class FileWork:
         """Prepare a TRIM or WRITE_ZEROES. Return its state and a function that runs one step."""
         trims = request.command == NBD_CMD_TRIM
         fast = bool(request.flags & NBD_CMD_FLAG_FAST_ZERO)
-        aim = Aim.TRIM if trims else Aim.FAST_ZEROES if fast else Aim.ZEROES
+        mode = ZeroMode.TRIM if trims else ZeroMode.FAST_ZEROES if fast else ZeroMode.ZEROES
         may_punch = self._punching_zeroes and not request.flags & NBD_CMD_FLAG_NO_HOLE
         zeroing = Zeroing(
             self._descriptor,
             request.offset,
             request.length,
-            aim,
+            mode,
             may_punch=trims or may_punch,
             device=self._device,
         )
@@ -281,7 +281,7 @@ class FileWork:
         def step() -> Outcome | None:
             self.lost.look_before_write(request.offset, request.length)
             try:
-                self._refuse_after_failed_sync()
+                self._check_no_failed_sync()
                 return Outcome() if zeroing.step() else None
             except OSError as error:
                 if error.errno == errno.ENOTSUP and fast:
@@ -300,7 +300,7 @@ class FileWork:
         try:
             os.posix_fadvise(self._descriptor, request.offset, length, os.POSIX_FADV_WILLNEED)
         except OSError as error:
-            log.debug("%s: reading ahead failed: %s", self._path, error.strerror)
+            log.debug("%s: readahead failed: %s", self._path, error.strerror)
         return Outcome()
 
     def status(self, request: StatusRequest) -> Outcome:
@@ -309,22 +309,22 @@ class FileWork:
         try:
             extents: Extents = self._allocation.extents(request.offset, request.length, count_max)
         except OSError as error:
-            return self.failed("looking for holes", error)
+            return self.failed("hole lookup", error)
         return Outcome(statuses=dict.fromkeys(request.contexts, extents))
 
     def sync(self) -> Outcome:
         """Make all completed writes durable."""
         try:
-            self._refuse_after_failed_sync()
+            self._check_no_failed_sync()
             os.fdatasync(self._descriptor)
             # The kernel reports a writeback error once per open file. Another call on this
             # descriptor may have consumed it, so that fdatasync succeeded.
-            self._refuse_old_data()
+            self._check_writeback()
         except OSError as error:
             self.sync_failed = True
             return self.failed("fdatasync", error)
         return Outcome()
 
-    def _refuse_after_failed_sync(self) -> None:
+    def _check_no_failed_sync(self) -> None:
         if self.sync_failed:
             raise OSError(errno.EIO, "an earlier fdatasync failed, so written data may be lost")

@@ -26,7 +26,7 @@ _LONG: Final = frozenset((NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES))
 class _Held:
     """A running or held request. Its range is finished up to `position`."""
 
-    __slots__ = ("behind", "end", "number", "position", "request", "start", "waits_for")
+    __slots__ = ("end", "number", "position", "request", "start", "waiters", "waits_for")
 
     def __init__(self, request: Request, number: int) -> None:
         self.request = request
@@ -37,10 +37,10 @@ class _Held:
         self.waits_for = 0
         #: Heap of the requests that wait for this one, as (end offset, arrival number, request).
         #: The operation advances through its range, so it releases them in that order.
-        self.behind: list[tuple[int, int, _Held]] = []
+        self.waiters: list[tuple[int, int, _Held]] = []
 
 
-class Overlaps:
+class RangeLock:
     """The long operations on one export, and the requests that wait for them."""
 
     __slots__ = ("_count", "_ends", "_owners", "_starts", "_working")
@@ -66,7 +66,7 @@ class Overlaps:
         """
         if request not in self._working:
             held = self._new(request)
-            assert not self._owners_for(held), "two long operations on one range"
+            assert not self._blocking_owners(held), "two long operations on one range"
             self._claim(held)
             self._working[request] = held
 
@@ -76,12 +76,12 @@ class Overlaps:
         A later call of `advance` or `end` releases a held request.
         """
         held = self._new(request)
-        owners = self._owners_for(held)
+        owners = self._blocking_owners(held)
         if not owners:
             return False
         held.waits_for = len(owners)
         for owner in owners:
-            heappush(owner.behind, (held.end, held.number, held))
+            heappush(owner.waiters, (held.end, held.number, held))
         self._claim(held)
         return True
 
@@ -93,19 +93,19 @@ class Overlaps:
         """
         held = self._working[request]
         held.position = position
-        return self._given_out(held, position if position < held.end else None)
+        return self._release_waiters(held, position if position < held.end else None)
 
     def end(self, request: Request) -> Sequence[Request]:
         """Record that `request` is finished. Return the requests this releases; see `advance`."""
         held = self._working.pop(request)
         self._disown(held)
-        return self._given_out(held, None)
+        return self._release_waiters(held, None)
 
     def _new(self, request: Request) -> _Held:
         self._count += 1
         return _Held(request, self._count)
 
-    def _given_out(self, held: _Held, position: int | None) -> Sequence[Request]:
+    def _release_waiters(self, held: _Held, position: int | None) -> Sequence[Request]:
         """Release the requests that `held` no longer blocks, and return them in arrival order.
 
         `held` is finished up to `position`, or completely if that is None.
@@ -113,11 +113,11 @@ class Overlaps:
         ready: list[tuple[int, _Held]] = []
         _free(held, position, ready)
         heapify(ready)
-        given_out: list[Request] = []
+        released: list[Request] = []
         while ready:
             _, next_one = heappop(ready)
             request = next_one.request
-            given_out.append(request)
+            released.append(request)
             if request.command in _LONG:
                 self._working[request] = next_one
             else:
@@ -126,53 +126,53 @@ class Overlaps:
                 _free(next_one, None, freed)
                 for entry in freed:
                     heappush(ready, entry)
-        return given_out
+        return released
 
-    def _owners_for(self, held: _Held) -> set[_Held]:
+    def _blocking_owners(self, held: _Held) -> set[_Held]:
         """Return the owners that `held` must wait for."""
-        first, behind = self._met(held)
+        first, stop = self._overlapping(held)
         end = held.end
-        owners = self._owners[first:behind]
+        owners = self._owners[first:stop]
         return {each for each in owners if each.position < end and each.position < each.end}
 
-    def _met(self, held: _Held) -> tuple[int, int]:
+    def _overlapping(self, held: _Held) -> tuple[int, int]:
         """Return the slice bounds (first, last + 1) of the ranges that `held` overlaps."""
         first = bisect_right(self._ends, held.start)
         return first, max(first, bisect_left(self._starts, held.end))
 
     def _claim(self, held: _Held) -> None:
         """Make `held` the owner of its range. Previous owners keep their parts outside it."""
-        first, behind = self._met(held)
+        first, stop = self._overlapping(held)
         starts, ends, owners = [held.start], [held.end], [held]
-        if first < behind:
+        if first < stop:
             if self._starts[first] < held.start:
                 starts.insert(0, self._starts[first])
                 ends.insert(0, held.start)
                 owners.insert(0, self._owners[first])
-            if held.end < self._ends[behind - 1]:
+            if held.end < self._ends[stop - 1]:
                 starts.append(held.end)
-                ends.append(self._ends[behind - 1])
-                owners.append(self._owners[behind - 1])
-        self._replace(first, behind, starts, ends, owners)
+                ends.append(self._ends[stop - 1])
+                owners.append(self._owners[stop - 1])
+        self._replace(first, stop, starts, ends, owners)
 
     def _disown(self, held: _Held) -> None:
         """Remove the ranges that `held` still owns."""
-        first, behind = self._met(held)
-        kept = [index for index in range(first, behind) if self._owners[index] is not held]
+        first, stop = self._overlapping(held)
+        kept = [index for index in range(first, stop) if self._owners[index] is not held]
         self._replace(
             first,
-            behind,
+            stop,
             [self._starts[index] for index in kept],
             [self._ends[index] for index in kept],
             [self._owners[index] for index in kept],
         )
 
     def _replace(
-        self, first: int, behind: int, starts: list[int], ends: list[int], owners: list[_Held]
+        self, first: int, stop: int, starts: list[int], ends: list[int], owners: list[_Held]
     ) -> None:
-        self._starts[first:behind] = starts
-        self._ends[first:behind] = ends
-        self._owners[first:behind] = owners
+        self._starts[first:stop] = starts
+        self._ends[first:stop] = ends
+        self._owners[first:stop] = owners
 
 
 def _free(held: _Held, position: int | None, ready: list[tuple[int, _Held]]) -> None:
@@ -180,9 +180,9 @@ def _free(held: _Held, position: int | None, ready: list[tuple[int, _Held]]) -> 
 
     A waiter that has no other owner to wait for is appended to `ready`.
     """
-    behind = held.behind
-    while behind and (position is None or behind[0][0] <= position):
-        _, number, waiter = heappop(behind)
+    waiters = held.waiters
+    while waiters and (position is None or waiters[0][0] <= position):
+        _, number, waiter = heappop(waiters)
         waiter.waits_for -= 1
         if not waiter.waits_for:
             ready.append((number, waiter))

@@ -13,11 +13,11 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from nbdserver.linux.writeback import NOT_HERE, write_range_out
+from nbdserver.linux.writeback import UNAVAILABLE_ERRORS, write_range_out
 
 #: Errors which mean that the file system cannot report holes, or (ENXIO) that data which it has
 #: just reported is gone.
-_CANNOT_TELL = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENXIO}) | NOT_HERE
+_CANNOT_TELL = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENXIO}) | UNAVAILABLE_ERRORS
 #: Many OpenZFS versions can report data as a hole until it is written back (openzfs/zfs#15526,
 #: #15933). That can outlast two consecutive queries, so repeating the query does not help.
 ZFS_MAGIC: Final = 0x2FC12FC1
@@ -26,7 +26,7 @@ EXT4_MAGIC: Final = 0xEF53
 _STATFS_BYTES: Final = 512
 
 #: The signature of `next_data` and `next_data_now`: (descriptor, size, offset) → next data range.
-LookForData = Callable[[int, int, int], tuple[int, int] | None]
+FindData = Callable[[int, int, int], tuple[int, int] | None]
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -93,17 +93,17 @@ def may_hide_data(descriptor: int) -> bool:
     there is no way to detect that.
     """
     release = re.match(r"(\d+)\.(\d+)", os.uname().release)
-    mended = release is not None and tuple(map(int, release.groups())) >= (6, 8)
-    return not mended and file_system_magic(descriptor) == EXT4_MAGIC
+    fixed = release is not None and tuple(map(int, release.groups())) >= (6, 8)
+    return not fixed and file_system_magic(descriptor) == EXT4_MAGIC
 
 
 def file_system_magic(descriptor: int) -> int:
     """Return the file system's magic number; see statfs(2). Raises OSError."""
-    answer = ctypes.create_string_buffer(_STATFS_BYTES)
-    if _libc.fstatfs(descriptor, answer):
+    buffer = ctypes.create_string_buffer(_STATFS_BYTES)
+    if _libc.fstatfs(descriptor, buffer):
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
-    return ctypes.c_long.from_buffer(answer).value & 0xFFFFFFFF
+    return ctypes.c_long.from_buffer(buffer).value & 0xFFFFFFFF
 
 
 def _seek_data(descriptor: int, offset: int) -> int | None:

@@ -21,9 +21,9 @@ import threading
 _WAIT_BEFORE = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
 #: An offset beyond the end of any file, so that `sync_file_range` has nothing to wait for.
-_NOWHERE = 1 << 62
+_PAST_END_OFFSET = 1 << 62
 #: Errors which mean that the call is unavailable or did not run, rather than that a write failed.
-NOT_HERE = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.EPERM, errno.EINTR})
+UNAVAILABLE_ERRORS = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.EPERM, errno.EINTR})
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
@@ -47,12 +47,12 @@ class LostWrites:
         """
         self._fd = fd
         # Every read runs this check. Building the arguments each time would be a third of its cost.
-        self._question = (
-            *(ctypes.c_int(fd), ctypes.c_int64(_NOWHERE)),
+        self._arguments = (
+            *(ctypes.c_int(fd), ctypes.c_int64(_PAST_END_OFFSET)),
             *(ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)),
         )
         self.block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
-        self._looks = threading.Lock()
+        self._lock = threading.Lock()
         self.found = False
 
     @classmethod
@@ -67,9 +67,9 @@ class LostWrites:
         """
         # The kernel reports the error to only one caller. Without the lock, another thread could
         # return False before that caller has set `found`.
-        with self._looks:
-            if not self.found and _libc.sync_file_range(*self._question) != 0:
-                self.found = ctypes.get_errno() not in NOT_HERE
+        with self._lock:
+            if not self.found and _libc.sync_file_range(*self._arguments) != 0:
+                self.found = ctypes.get_errno() not in UNAVAILABLE_ERRORS
             return self.found
 
     def look_before_write(self, offset: int, length: int) -> bool:

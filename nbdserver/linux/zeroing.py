@@ -31,13 +31,13 @@ WRITE_STEP_BYTES: Final = 16 << 20
 FUSE_MAGIC: Final = 0x65735546
 
 _ZEROES: Final = bytes(1 << 20)
-_NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
-_NOT_POSSIBLE_HERE: Final = frozenset(
+_NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_UNSUPPORTED: Final = frozenset(
     (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV, errno.EPERM)
 )
 
 
-class Aim(Enum):
+class ZeroMode(Enum):
     """The result that a `Zeroing` must achieve."""
 
     ZEROES = auto()  # zero the range, by writing if necessary
@@ -83,18 +83,25 @@ class Zeroing:
     On a block device, fallocate is used only for whole multiples of `DEVICE_GRANULARITY_BYTES`. The
     unaligned edges are written, or left alone for a trim.
 
-    `Aim.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux drops the
-    range's dirty pages before it finds out that the device has no fast method.
+    `ZeroMode.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux
+    drops the range's dirty pages before it finds out that the device has no fast method.
     """
 
     def __init__(
-        self, descriptor: int, offset: int, length: int, aim: Aim, *, may_punch: bool, device: bool
+        self,
+        descriptor: int,
+        offset: int,
+        length: int,
+        zero_mode: ZeroMode,
+        *,
+        may_punch: bool,
+        device: bool,
     ) -> None:
         unit = DEVICE_GRANULARITY_BYTES if device else 1
         end = offset + length
         self._descriptor = descriptor
         self._device = device
-        self._aim = aim
+        self._zero_mode = zero_mode
         #: After each step, the range is finished up to this offset.
         self.position = -(-offset // unit) * unit
         self._end = end // unit * unit
@@ -104,24 +111,28 @@ class Zeroing:
             self._edges = [(offset, end)]
         self._changed = False
         self._modes = [FALLOC_FL_PUNCH_HOLE] if may_punch else []
-        if aim is not Aim.TRIM:  # ZERO_RANGE frees no space, so a trim gains nothing from it
+        if (
+            zero_mode is not ZeroMode.TRIM
+        ):  # ZERO_RANGE frees no space, so a trim gains nothing from it
             self._modes.append(FALLOC_FL_ZERO_RANGE)
-        if device and aim is Aim.FAST_ZEROES:
+        if device and zero_mode is ZeroMode.FAST_ZEROES:
             self._modes = []
 
     def step(self) -> bool:
         """Process the next part of the range. Return True when the whole range is finished.
 
         Raises OSError, after which any part of the range may have been zeroed. The exception is
-        ENOTSUP for `Aim.FAST_ZEROES`, which means that nothing was changed.
+        ENOTSUP for `ZeroMode.FAST_ZEROES`, which means that nothing was changed.
         """
-        if self._aim is Aim.ZEROES:
+        if self._zero_mode is ZeroMode.ZEROES:
             self._write_edges()
         if self.position < self._end:
             self._next_part()
-        elif self._aim is Aim.FAST_ZEROES:
-            raise OSError(errno.ENOTSUP, "nothing of it can be zeroed faster than by writing")
-        if self._aim is Aim.FAST_ZEROES:
+        elif self._zero_mode is ZeroMode.FAST_ZEROES:
+            raise OSError(
+                errno.ENOTSUP, "no part of the range can be zeroed faster than by writing"
+            )
+        if self._zero_mode is ZeroMode.FAST_ZEROES:
             # Write the edges only after the fast method has worked: ENOTSUP must change nothing.
             self._write_edges()
         return self.position >= self._end
@@ -139,28 +150,28 @@ class Zeroing:
             # Otherwise an error would expose the disk's old data. So would a power loss, even after
             # a concurrent sync that succeeded because it found no dirty pages.
             write_range_out(self._descriptor, self.position, length)
-            has_room = False
+            allocated = False
             try:
                 if not self._device and self._modes[0] == FALLOC_FL_ZERO_RANGE:
                     # Allocate first, so that a lack of space shows before any data is changed.
                     fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, self.position, length)
-                    has_room = True
+                    allocated = True
                 fallocate(self._descriptor, mode, self.position, length)
             except OSError as error:
-                if has_room and error.errno in _NO_ROOM:
+                if allocated and error.errno in _NO_SPACE:
                     # Only the metadata lacked space. The data blocks are allocated, so fall back to
                     # writing zeroes into them.
                     self._changed = True
-                elif error.errno not in _NOT_POSSIBLE_HERE:
+                elif error.errno not in _UNSUPPORTED:
                     raise
                 del self._modes[0]
             else:
                 self.position += length
                 self._changed = True
                 return
-        if self._aim is Aim.FAST_ZEROES and not self._changed:
-            raise OSError(errno.ENOTSUP, "there is no fast way to zero here")
-        if self._aim is Aim.TRIM:
+        if self._zero_mode is ZeroMode.FAST_ZEROES and not self._changed:
+            raise OSError(errno.ENOTSUP, "fast zeroing is not supported for this file")
+        if self._zero_mode is ZeroMode.TRIM:
             self.position = self._end
             return
         length = min(self._end - self.position, WRITE_STEP_BYTES)

@@ -43,13 +43,13 @@ def inherited_sockets(environment: MutableMapping[str, str]) -> list[socket.sock
                 socket.SOL_SOCKET, socket.SO_ACCEPTCONN
             )
         except OSError as error:
-            why = f"descriptor {descriptor} is no socket: {error.strerror}"
+            why = f"descriptor {descriptor} is not a socket: {error.strerror}"
             raise ListenError(INHERITED, why) from error
         if not listens:
-            why = f"descriptor {descriptor} does not listen (in a unit file: Accept=no)"
+            why = f"descriptor {descriptor} is not a listening socket (set Accept=no in the unit)"
             raise ListenError(INHERITED, why)
         if sock.family not in FAMILIES:
-            why = f"descriptor {descriptor} is of another kind than Unix, IPv4 or IPv6"
+            why = f"descriptor {descriptor} is not a Unix, IPv4 or IPv6 socket"
             raise ListenError(INHERITED, why)
         os.set_inheritable(descriptor, False)
     return sockets

@@ -8,8 +8,8 @@ handshakes then cannot lock out other origins, and a flood from one origin evict
 connections.
 
 There is one exception. If the newcomer's origin is among those with the most slots, and the client
-to evict is younger than `SHELTER_S`, the newcomer is rejected instead. A well-behaved client
-finishes its handshake in that time, so an older handshake is presumed abandoned.
+to evict is younger than `HANDSHAKE_GRACE_S`, the newcomer is rejected instead. A well-behaved
+client finishes its handshake in that time, so an older handshake is presumed abandoned.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Final, Generic, TypeVar
 
 #: The time in which a normal handshake completes. A slower one may continue until its slot is
 #: needed.
-SHELTER_S: Final = 1.0
+HANDSHAKE_GRACE_S: Final = 1.0
 
 Member = TypeVar("Member")
 
 
-class Crowd(Generic[Member]):
-    """The clients that hold a handshake slot: at most `limit`, unless `come_back` added more."""
+class HandshakeSlots(Generic[Member]):
+    """The clients that hold a handshake slot: at most `limit`, unless `reenter` added more."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -38,19 +38,19 @@ class Crowd(Generic[Member]):
 
     def enter(self, member: Member, origin: str, now_s: float) -> Member | None:
         """Add a new client. Return the client to evict, which may be the new one, or None."""
-        self.come_back(member, origin, now_s)
+        self.reenter(member, origin, now_s)
         if len(self) <= self._limit:
             return None
         most = max(map(len, self._origins.values()))
-        crowded = (members for members in self._origins.values() if len(members) == most)
-        oldest = (min(members.items(), key=_came_s) for members in crowded)
-        goes, came_s = min(oldest, key=_came_s)
-        if len(self._origins[origin]) == most and now_s - came_s < SHELTER_S:
-            goes = member
-        self.leave(goes)
-        return goes
+        largest = (members for members in self._origins.values() if len(members) == most)
+        oldest = (min(members.items(), key=_arrived_s) for members in largest)
+        evicted, arrived_s = min(oldest, key=_arrived_s)
+        if len(self._origins[origin]) == most and now_s - arrived_s < HANDSHAKE_GRACE_S:
+            evicted = member
+        self.leave(evicted)
+        return evicted
 
-    def come_back(self, member: Member, origin: str, now_s: float) -> None:
+    def reenter(self, member: Member, origin: str, now_s: float) -> None:
         """Give `member` a slot regardless of the limit, unless it already has one."""
         if member in self._origin_of:
             return
@@ -68,7 +68,7 @@ class Crowd(Generic[Member]):
             del self._origins[origin]
 
 
-def _came_s(one: tuple[Member, float]) -> float:
+def _arrived_s(one: tuple[Member, float]) -> float:
     return one[1]
 
 

@@ -107,7 +107,7 @@ def listen_on_tcp(host: str, port: int, *, dual_stack: bool = False) -> list[soc
     except socket.gaierror as error:
         raise ListenError(where, error.strerror or "the name cannot be resolved") from error
     except UnicodeError as error:
-        raise ListenError(where, "that is no host name") from socket.gaierror(str(error))
+        raise ListenError(where, "invalid host name") from socket.gaierror(str(error))
     places = list(dict.fromkeys((family, address) for family, _, _, _, address in found))
     sockets: list[socket.socket] = []
     try:
@@ -170,7 +170,7 @@ def client_address(sock: socket.socket) -> str:
     try:
         peer = sock.getpeername()
     except OSError:
-        return "gone client"
+        return "disconnected client"
     if sock.family == socket.AF_UNIX:
         credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
         return f"unix pid {int.from_bytes(credentials[:4], 'little')}"
@@ -180,7 +180,7 @@ def client_address(sock: socket.socket) -> str:
 
 
 def client_origin(sock: socket.socket) -> str:
-    """Return the origin under which `Crowd` counts this client's handshake slot."""
+    """Return the origin under which `HandshakeSlots` counts this client's handshake slot."""
     if sock.family == socket.AF_UNIX:
         return client_address(sock)
     try:
@@ -209,7 +209,7 @@ def _remove_stale(path: Path) -> None:
     except OSError as error:
         raise ListenError(str(path), error.strerror or str(error)) from error
     if not stat.S_ISSOCK(status.st_mode):
-        raise ListenError(str(path), "a file that is not a socket is there") from OSError(
+        raise ListenError(str(path), "the path exists and is not a socket") from OSError(
             errno.ENOTSOCK, "not a socket"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:

@@ -37,7 +37,7 @@ FILE_DATA_TURN_BYTES_MAX: Final = 4 << 20
 _PAGE_BYTES: Final = mmap.PAGESIZE
 _PAGES_MAX: Final = PAYLOAD_BYTES_MAX // _PAGE_BYTES + 1
 #: A distance past the end of a file that no page cache folio reaches.
-_BEHIND_BYTES: Final = 1 << 30
+_PAST_END_BYTES: Final = 1 << 30
 _PROT_NONE: Final = 0
 _MAP_FAILED: Final = ctypes.c_void_p(-1).value
 
@@ -60,7 +60,7 @@ class PageCache:
         self._present = (ctypes.c_ubyte * _PAGES_MAX)()
         self._descriptor = descriptor
         self._may_hide_data = may_hide_data(descriptor)
-        self._mapped_bytes = -(-size_bytes // _PAGE_BYTES) * _PAGE_BYTES + _BEHIND_BYTES
+        self._mapped_bytes = -(-size_bytes // _PAGE_BYTES) * _PAGE_BYTES + _PAST_END_BYTES
         length, start = ctypes.c_size_t(self._mapped_bytes), ctypes.c_long(0)
         address = self._libc.mmap(None, length, _PROT_NONE, mmap.MAP_PRIVATE, descriptor, start)
         if address == _MAP_FAILED:
@@ -126,21 +126,21 @@ class PageCache:
 class FileData:
     """A range of a file that remains to be sent. `skip` shortens it from the front."""
 
-    __slots__ = ("_descriptor", "_has_old", "_length", "_offset")
+    __slots__ = ("_descriptor", "_is_stale", "_length", "_offset")
 
     def __init__(
         self,
         descriptor: int,
         offset: int,
         length: int,
-        has_old: Callable[[], bool] = lambda: False,
+        is_stale: Callable[[], bool] = lambda: False,
     ) -> None:
         """Describe `length` bytes of the file, starting at `offset`.
 
-        `has_old` returns whether the file may hold stale data after a failed writeback. It is
+        `is_stale` returns whether the file may hold stale data after a failed writeback. It is
         called before any byte is sent.
         """
-        self._has_old = has_old
+        self._is_stale = is_stale
         self._descriptor = descriptor
         self._offset = offset
         self._length = length
@@ -150,7 +150,7 @@ class FileData:
 
     def send_to(self, sock: socket.socket) -> int:
         """Send as much as the non-blocking socket accepts and return the count. Raises OSError."""
-        self._refuse_old()
+        self._check_writeback()
         sent = os.sendfile(sock.fileno(), self._descriptor, self._offset, self._length)
         if not sent:
             raise OSError(errno.EIO, "the file is shorter than when it was opened")
@@ -173,9 +173,9 @@ class FileData:
             if not count:
                 raise FileFailed(errno.EIO, "the file is shorter than when it was opened")
             position += count
-        self._refuse_old()
+        self._check_writeback()
         return data
 
-    def _refuse_old(self) -> None:
-        if self._has_old():
-            raise FileFailed(errno.EIO, "something could not be written to the file")
+    def _check_writeback(self) -> None:
+        if self._is_stale():
+            raise FileFailed(errno.EIO, "the file had a writeback error")

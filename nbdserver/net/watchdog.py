@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Watch:
+class Watchdog:
     """A watchdog that calls `expired` if `progress()` does not change within `period_s`.
 
     `progress()` is sampled once per period, and may return any value that compares unequal after
@@ -34,7 +34,7 @@ class Watch:
         """Sample the progress now and check it after one period. Do nothing if already running."""
         if self._timer is None:
             self._mark = self._progress()
-            self._timer = self._loop.call_later(self._period_s, self._look)
+            self._timer = self._loop.call_later(self._period_s, self._check)
 
     def stop(self) -> None:
         """Cancel the pending check."""
@@ -42,7 +42,7 @@ class Watch:
             self._timer.cancel()
             self._timer = None
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         now = self._progress()
         if now is None:
@@ -53,17 +53,17 @@ class Watch:
             self.start()
 
 
-class ClientWatches:
+class ClientWatchdogs:
     """One client's watchdogs: for a stalled payload, for unread replies, and for idleness."""
 
     __slots__ = ("idle", "payload", "replies")
 
-    def __init__(self, payload: Watch, replies: Watch, idle: Watch) -> None:
+    def __init__(self, payload: Watchdog, replies: Watchdog, idle: Watchdog) -> None:
         self.payload = payload
         self.replies = replies
         self.idle = idle
 
     def stop(self) -> None:
         """Stop all three watchdogs. Called when the connection closes."""
-        for watch in (self.payload, self.replies, self.idle):
-            watch.stop()
+        for watchdog in (self.payload, self.replies, self.idle):
+            watchdog.stop()

@@ -40,23 +40,23 @@ from nbdserver.ordering.write_barrier import WriteBarrier
 #: The polling interval for a client whose close may be hidden, and the number of consecutive polls
 #: that must find it quiet. By then its FIN has arrived even if it was lost once: Linux retransmits
 #: it after 0.2 s (TCP_RTO_MIN) plus the round-trip time.
-LOOK_S: Final = 0.05
-LOOKS_TO_SHOW: Final = 6
-QUIET_S: Final = LOOK_S * LOOKS_TO_SHOW
+POLL_S: Final = 0.05
+QUIET_POLLS: Final = 6
+QUIET_S: Final = POLL_S * QUIET_POLLS
 
 
-class _Look:
+class _ClosePoll:
     """The polling state for one client whose close may be hidden, since a new client arrived."""
 
-    __slots__ = ("_given_bytes", "_quiet", "_received_bytes", "_with_room")
+    __slots__ = ("_given_bytes", "_quiet", "_received_bytes", "_window_open")
 
     def __init__(self, connection: Connection) -> None:
         begun = connection.tcp_progress()
         self._given_bytes = begun.given_bytes
         self._received_bytes = begun.received_bytes
-        self._quiet = self._with_room = 0
+        self._quiet = self._window_open = 0
 
-    def again(self, connection: Connection, *, late: bool) -> bool:
+    def check(self, connection: Connection, *, late: bool) -> bool:
         """Poll the client once, and return whether polling can stop.
 
         It can stop if the client has visibly left, has proved to be alive, or has stayed quiet.
@@ -68,14 +68,14 @@ class _Look:
         now = connection.tcp_progress()
         if now.acknowledged_bytes > self._given_bytes:
             return True
-        self._with_room = 0 if connection.may_hide_its_end else self._with_room + 1
-        came = now.received_bytes > self._received_bytes
-        self._quiet = 0 if came or not self._with_room else self._quiet + 1
+        self._window_open = 0 if connection.may_hide_its_end else self._window_open + 1
+        received = now.received_bytes > self._received_bytes
+        self._quiet = 0 if received or not self._window_open else self._quiet + 1
         self._received_bytes = now.received_bytes
-        return (self._with_room if late else self._quiet) >= LOOKS_TO_SHOW
+        return (self._window_open if late else self._quiet) >= QUIET_POLLS
 
 
-class Succession:
+class ReconnectBarrier:
     """The reconnect barrier for the connections to one export.
 
     `gone` is called once for each connection, when it is closed and has no request in flight.
@@ -92,13 +92,13 @@ class Succession:
         self.connections: set[Connection] = set()
         self._loop = loop
         self._leave_s = leave_s
-        self._gone = gone
+        self._on_gone = gone
         self._barrier = WriteBarrier(loop, leave_s)
         self._waiting: list[tuple[set[Connection], Callable[[], None]]] = []
 
     def begin(self, connection: Connection) -> None:
         """Start serving `connection` as soon as the clients that have left are finished."""
-        connection.on_idle = self._ended
+        connection.on_idle = self._on_idle
         self._barrier.add(connection)
         self.when_clear(connection.start)
         self.connections.add(connection)
@@ -108,41 +108,41 @@ class Succession:
         # Wait only for earlier connections. Two connections that waited for each other would never
         # start.
         before = set(self.connections)
-        hiding = {
-            each: _Look(each)
+        uncertain = {
+            each: _ClosePoll(each)
             for each in before
             if not each.client_has_left and each.is_being_heard(QUIET_S)
         }
-        if hiding:
+        if uncertain:
             until_s = self._loop.time() + self._leave_s
-            self._look_later(hiding, until_s, lambda: self._after_those_who_left(before, then))
+            self._schedule_poll(uncertain, until_s, lambda: self._wait_for_departed(before, then))
         else:
-            self._after_those_who_left(before, then)
+            self._wait_for_departed(before, then)
 
-    def _look_later(
-        self, hiding: dict[Connection, _Look], until_s: float, then: Callable[[], None]
+    def _schedule_poll(
+        self, uncertain: dict[Connection, _ClosePoll], until_s: float, then: Callable[[], None]
     ) -> None:
-        self._loop.call_later(LOOK_S, self._look, hiding, until_s, then)
+        self._loop.call_later(POLL_S, self._poll, uncertain, until_s, then)
 
-    def _look(
-        self, hiding: dict[Connection, _Look], until_s: float, then: Callable[[], None]
+    def _poll(
+        self, uncertain: dict[Connection, _ClosePoll], until_s: float, then: Callable[[], None]
     ) -> None:
         late = self._loop.time() > until_s
-        for each, look in list(hiding.items()):
-            if look.again(each, late=late):
-                del hiding[each]
-        if hiding:
-            self._look_later(hiding, until_s, then)
+        for each, poll in list(uncertain.items()):
+            if poll.check(each, late=late):
+                del uncertain[each]
+        if uncertain:
+            self._schedule_poll(uncertain, until_s, then)
         else:
             then()
 
-    def _after_those_who_left(self, before: set[Connection], then: Callable[[], None]) -> None:
+    def _wait_for_departed(self, before: set[Connection], then: Callable[[], None]) -> None:
         leaving = {each for each in before if each.may_still_act and each.client_has_left}
         if not leaving:
             then()
             return
         self._waiting.append((leaving, then))
-        self._loop.call_later(self._leave_s, self._hurry, leaving)
+        self._loop.call_later(self._leave_s, self._on_leave_timeout, leaving)
 
     async def clear(self) -> None:
         """Wait until the clients that have left by now are finished."""
@@ -150,15 +150,15 @@ class Succession:
         self.when_clear(lambda: None if done.done() else done.set_result(None))
         await done
 
-    def _hurry(self, leaving: set[Connection]) -> None:
+    def _on_leave_timeout(self, leaving: set[Connection]) -> None:
         """Close the connections that are still unfinished after `leave_s`.
 
         Only their requests in the backend are waited for after that.
         """
         for connection in list(leaving):
-            connection.abandon("it left, and others wait", "leave_s")
+            connection.abandon("it has disconnected and is delaying a new client", "leave_s")
 
-    def _ended(self, connection: Connection) -> None:
+    def _on_idle(self, connection: Connection) -> None:
         self.connections.discard(connection)
         self._barrier.remove(connection)
         ready = []
@@ -168,6 +168,6 @@ class Succession:
             if not leaving:
                 self._waiting.remove(entry)
                 ready.append(then)
-        self._gone(connection)
+        self._on_gone(connection)
         for then in ready:
             then()

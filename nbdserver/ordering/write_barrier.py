@@ -41,7 +41,7 @@ from nbdserver.net.tcp_progress import KEEPALIVE_AFTER_S, FastKeepalive, TcpProg
 POLL_HELD_S: Final = 0.005
 POLL_PROBES_S: Final = 0.1
 #: However short `leave_s` is, a client gets enough time to answer two keepalives.
-ANSWER_S_MIN: Final = 2.5 * KEEPALIVE_AFTER_S
+PROBE_TIMEOUT_S_MIN: Final = 2.5 * KEEPALIVE_AFTER_S
 
 
 @dataclass(slots=True)
@@ -90,7 +90,7 @@ class WriteBarrier:
     def __init__(self, loop: asyncio.AbstractEventLoop, leave_s: float) -> None:
         self._loop = loop
         self._leave_s = leave_s
-        self._answer_s = max(leave_s, ANSWER_S_MIN)
+        self._probe_timeout_s = max(leave_s, PROBE_TIMEOUT_S_MIN)
         self._sequence = itertools.count(1)
         self._clients: dict[Connection, _Client] = {}
         #: Clients with a held write, oldest hold first. The value is None unless it is a first
@@ -140,12 +140,12 @@ class WriteBarrier:
             if other.wrote_at is not None or other in self._held
         ]
         if client.began_at < self._newest_writer_at:
-            _reset(client, "the export has one writer, and a newer connection has written")
+            _reset(client, "the export allows one writer, and a newer connection has written")
         else:
             self._newest_writer_at = client.began_at
             for other in writers:
                 name = client.connection.peer_name
-                _reset(other, f"the export has one writer, and that is now {name}")
+                _reset(other, f"the export allows one writer, which is now {name}")
         return _FirstWrite(dict.fromkeys(writers), self._loop.time() + self._leave_s)
 
     # Many writers.
@@ -163,7 +163,7 @@ class WriteBarrier:
             probe = self._probes.get(other)
             if probe is None or probe.received_segments != progress.received_segments:
                 keepalive = FastKeepalive(sock) if probe is None else probe.keepalive
-                deadline_s = self._loop.time() + self._answer_s
+                deadline_s = self._loop.time() + self._probe_timeout_s
                 self._probes[other] = _Probe(keepalive, progress.received_segments, deadline_s)
         return _FirstWrite(others, self._loop.time() + self._leave_s)
 
@@ -179,7 +179,7 @@ class WriteBarrier:
         self._probes.pop(client, None)
 
     def _reset_silent(self, client: _Client) -> None:
-        reason = f"it did not answer for {self._answer_s:g} s after another client began to write"
+        reason = f"no response for {self._probe_timeout_s:g} s after a new client began to write"
         _reset(client, reason, "leave_s")
 
     def _try_to_pass(self, client: _Client) -> bool:
@@ -216,7 +216,7 @@ class WriteBarrier:
             return True
         if _is_finishing(other) and other.began_at < client.began_at:
             if self._loop.time() > first.leave_deadline_s:
-                connection.abandon("it left, and others wait", "leave_s")
+                connection.abandon("it has disconnected and is delaying a new writer", "leave_s")
             return True
         if then is None:
             return False
@@ -251,7 +251,7 @@ class WriteBarrier:
             return True
         elif deadline_s is None:
             if _ping(client, now, mark):
-                client.ping_deadline_s = self._loop.time() + self._answer_s
+                client.ping_deadline_s = self._loop.time() + self._probe_timeout_s
         elif self._loop.time() > deadline_s:
             self._reset_silent(client)
         return False

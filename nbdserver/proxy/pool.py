@@ -36,16 +36,16 @@ PACKET_BYTES_MAX: Final = 64 << 10
 #: The descriptor number of the channel in the proxy process.
 CHANNEL_FD: Final = 3
 #: The time that a proxy gets after the handshake deadline to report the failure.
-ANSWER_S: Final = 5.0
+REPORT_TIMEOUT_S: Final = 5.0
 #: At shutdown, a proxy has `DRAIN_S` to deliver the server's last replies to its clients. It is
-#: killed after `END_S`.
+#: killed after `KILL_AFTER_S`.
 DRAIN_S: Final = 3.0
-END_S: Final = 5.0
+KILL_AFTER_S: Final = 5.0
 #: The most proxies that are tried for one client, if each dies before it starts the handshake.
 TRIES: Final = 2
 
 
-class _Untouched(Exception):
+class _NotStarted(Exception):
     """The proxy died before reading from the client, so another proxy can take the client."""
 
 
@@ -67,12 +67,12 @@ class TlsProxies:
         self._handshake_s = handshake_s
         self._lost = lost
         self._proxies: list[_Proxy | None] = [None] * processes
-        self._turn = itertools.cycle(range(processes))
+        self._round_robin = itertools.cycle(range(processes))
 
     def start(self) -> None:
         """Start the processes now, so that the first clients do not wait for them."""
         for index in range(len(self._proxies)):
-            self._living(index)
+            self._running_proxy(index)
 
     async def secure(self, sock: socket.socket) -> tuple[socket.socket, Credentials]:
         """Run the TLS handshake on `sock`. Return the plaintext socket and the client's identity.
@@ -80,17 +80,17 @@ class TlsProxies:
         The caller keeps `sock`, but must no longer read from it or write to it. The caller must not
         have received any bytes after the client's STARTTLS. Raises TlsRefused.
         """
-        index = next(self._turn)
+        index = next(self._round_robin)
         for _ in range(TRIES):
             try:
-                proxy = self._living(index)
+                proxy = self._running_proxy(index)
             except OSError as error:
-                raise TlsRefused(f"no TLS proxy process can be started: {error}") from error
+                raise TlsRefused(f"cannot start a TLS proxy process: {error}") from error
             number = proxy.take(sock)
             if number is not None:
-                with contextlib.suppress(_Untouched):
+                with contextlib.suppress(_NotStarted):
                     return await proxy.answer(number)
-        raise TlsRefused("no TLS proxy takes the client")
+        raise TlsRefused("no TLS proxy accepted the client")
 
     @property
     def pids(self) -> list[int]:
@@ -101,7 +101,7 @@ class TlsProxies:
         """Stop the proxies, giving each up to `DRAIN_S` to deliver the server's last replies."""
         await asyncio.gather(*(proxy.close() for proxy in self._proxies if proxy is not None))
 
-    def _living(self, index: int) -> _Proxy:
+    def _running_proxy(self, index: int) -> _Proxy:
         proxy = self._proxies[index]
         if proxy is None or not proxy.alive:
             proxy = self._proxies[index] = _Proxy(self._files, self._handshake_s, self._lost)
@@ -122,10 +122,10 @@ class _Proxy:
         #: Requests whose handshake the proxy has not started, and which can therefore be retried.
         #: When a proxy is killed, all its clients reconnect at once. Some of them are passed to it
         #: before the channel reports EOF.
-        self._untouched: set[int] = set()
+        self._not_started: set[int] = set()
         #: For each outstanding request, the timer that kills the proxy if no result arrives. It
         #: keeps running even if the caller has stopped waiting.
-        self._owed: dict[int, asyncio.TimerHandle] = {}
+        self._timeouts: dict[int, asyncio.TimerHandle] = {}
         self._closing = False
         self.alive = True
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -137,7 +137,7 @@ class _Proxy:
         except OSError:
             near.close()
             raise
-        self._loop.add_reader(near.fileno(), self._readable)
+        self._loop.add_reader(near.fileno(), self._on_readable)
 
     def take(self, sock: socket.socket) -> int | None:
         """Pass `sock` to the proxy. Return the request's number, or None if sending failed."""
@@ -147,17 +147,17 @@ class _Proxy:
         except BlockingIOError:
             return None
         except OSError:
-            self._died("ended")
+            self._on_exit("ended")
             return None
         self._waiting[number] = self._loop.create_future()
-        self._untouched.add(number)
-        self._owed[number] = self._loop.call_later(
-            self._handshake_s + ANSWER_S, self._died, "does not answer"
+        self._not_started.add(number)
+        self._timeouts[number] = self._loop.call_later(
+            self._handshake_s + REPORT_TIMEOUT_S, self._on_exit, "stopped responding"
         )
         return number
 
     async def answer(self, number: int) -> tuple[socket.socket, Credentials]:
-        """Wait for the result of request `number`. Raises TlsRefused or _Untouched."""
+        """Wait for the result of request `number`. Raises TlsRefused or _NotStarted."""
         answer = self._waiting[number]
         try:
             return await answer
@@ -168,55 +168,55 @@ class _Proxy:
         finally:
             self._waiting.pop(number, None)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data, fds = receive_packet(self._channel)
         except (BlockingIOError, InterruptedError):
             return
         if data:
-            self._heard(json.loads(data), fds)
+            self._on_message(json.loads(data), fds)
         else:
-            self._died("ended")
+            self._on_exit("ended")
 
-    def _heard(self, said: dict[str, Any], fds: list[int]) -> None:
-        self._untouched.discard(said["number"])
-        if "begun" not in said:
-            self._answered(said, fds)
+    def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
+        self._not_started.discard(message["number"])
+        if "begun" not in message:
+            self._on_result(message, fds)
 
-    def _answered(self, said: dict[str, Any], fds: list[int]) -> None:
-        owed = self._owed.pop(said["number"], None)
-        if owed is not None:
-            owed.cancel()
-        answer = self._waiting.get(said["number"])
+    def _on_result(self, message: dict[str, Any], fds: list[int]) -> None:
+        timer = self._timeouts.pop(message["number"], None)
+        if timer is not None:
+            timer.cancel()
+        answer = self._waiting.get(message["number"])
         if answer is None or answer.done():
             for fd in fds:
                 os.close(fd)
         elif fds:
             plain = socket.socket(fileno=fds[0])
             plain.setblocking(False)
-            names, fingerprint = tuple(said["names"]), str(said["fingerprint"])
+            names, fingerprint = tuple(message["names"]), str(message["fingerprint"])
             credentials = Credentials(encrypted=True, names=names, fingerprint=fingerprint)
             answer.set_result((plain, credentials))
         else:
-            answer.set_exception(TlsRefused(str(said.get("error", "no descriptor came"))))
+            answer.set_exception(TlsRefused(str(message.get("error", "no socket was received"))))
 
-    def _died(self, how: str) -> None:
+    def _on_exit(self, how: str) -> None:
         if not self.alive:
             return
         self.alive = False
         self._loop.remove_reader(self._channel.fileno())
         with contextlib.suppress(BlockingIOError, InterruptedError):
-            while (said := receive_packet(self._channel))[0]:
-                self._heard(json.loads(said[0]), said[1])
+            while (message := receive_packet(self._channel))[0]:
+                self._on_message(json.loads(message[0]), message[1])
         self._channel.close()
-        for timer in self._owed.values():
+        for timer in self._timeouts.values():
             timer.cancel()
-        self._owed.clear()
+        self._timeouts.clear()
         for number, answer in self._waiting.items():
             if not answer.done():
-                untouched = number in self._untouched
+                not_started = number in self._not_started
                 ended = TlsRefused("the TLS proxy process ended")
-                answer.set_exception(_Untouched() if untouched else ended)
+                answer.set_exception(_NotStarted() if not_started else ended)
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
@@ -225,22 +225,22 @@ class _Proxy:
             self._lost(f"TLS proxy process {self.pid} {how}; its clients are disconnected")
 
     async def close(self) -> None:
-        """Ask the proxy to exit, and kill it if it has not done so within `END_S`."""
+        """Ask the proxy to exit, and kill it if it has not done so within `KILL_AFTER_S`."""
         if not self.alive:
             return
         self._closing = True
         # Half-close the channel. The proxy sees EOF, and this side can still detect its exit.
         self._channel.shutdown(socket.SHUT_WR)
-        give_up_s = self._loop.time() + END_S
+        deadline_s = self._loop.time() + KILL_AFTER_S
         gone = asyncio.Event()
         self._loop.remove_reader(self._channel.fileno())
-        self._loop.add_reader(self._channel.fileno(), self._ending, gone)
+        self._loop.add_reader(self._channel.fileno(), self._on_readable_while_closing, gone)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(give_up_s):
+            async with asyncio.timeout_at(deadline_s):
                 await gone.wait()
-        self._died("was closed")
+        self._on_exit("was closed")
 
-    def _ending(self, gone: asyncio.Event) -> None:
+    def _on_readable_while_closing(self, gone: asyncio.Event) -> None:
         try:
             data, fds = receive_packet(self._channel)
         except (BlockingIOError, InterruptedError):

@@ -51,51 +51,53 @@ class Proxy:
         #: The cached TLS context, and the (device, inode, size, mtime) of the files it was loaded
         #: from. Loading the files costs more than a handshake.
         self._context: ssl.SSLContext | None = None
-        self._context_of: list[tuple[int, int, int, int]] = []
+        self._context_files: list[tuple[int, int, int, int]] = []
         self._ending = False
         #: Messages not yet sent to the server, each with the server's end of a socket pair, if any.
         #: That socket is closed here once it has been sent.
-        self._answers: deque[tuple[bytes, socket.socket | None]] = deque()
+        self._outgoing: deque[tuple[bytes, socket.socket | None]] = deque()
         self.finished: asyncio.Future[None] = loop.create_future()
         channel.setblocking(False)
-        loop.add_reader(channel.fileno(), self._readable)
+        loop.add_reader(channel.fileno(), self._on_readable)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data, fds = receive_packet(self._channel)
         except (BlockingIOError, InterruptedError):
             return
         if not data:
-            self._end()
+            self._on_channel_closed()
             return
         number = int(data)
         if fds:
             self._take(number, socket.socket(fileno=fds[0]))
         else:
-            self._answer({"number": number, "error": "the client's descriptor did not arrive"})
+            self._send({"number": number, "error": "the client's descriptor did not arrive"})
 
     def _take(self, number: int, client: socket.socket) -> None:
         try:
-            context = self._fresh_context()
+            context = self._current_context()
         except OSError as error:
             client.close()
-            self._answer({"number": number, "error": f"no certificate: {reason_of(error)}"})
+            self._send(
+                {"number": number, "error": f"cannot load the TLS files: {reason_of(error)}"}
+            )
             return
 
-        def shaken(relay: Relay, failure: str) -> None:
+        def on_handshake(relay: Relay, failure: str) -> None:
             deadline.cancel()
             if failure:
-                self._answer({"number": number, "error": f"the TLS handshake failed: {failure}"})
+                self._send({"number": number, "error": f"the TLS handshake failed: {failure}"})
             else:
                 self._begin(number, relay)
 
         # From here on the server must not retry this client with another proxy.
-        self._answer({"number": number, "begun": True})
-        relay = Relay(self._loop, client, context, shaken, self._ended)
-        deadline = self._loop.call_later(self._handshake_s, relay.close, "it took too long")
+        self._send({"number": number, "begun": True})
+        relay = Relay(self._loop, client, context, on_handshake, self._on_relay_ended)
+        deadline = self._loop.call_later(self._handshake_s, relay.close, "timed out")
         self._relays.add(relay)
 
-    def _fresh_context(self) -> ssl.SSLContext:
+    def _current_context(self) -> ssl.SSLContext:
         """Return the TLS context, reloading it if the files have changed. Raises OSError.
 
         This lets renewed certificates take effect without a restart.
@@ -103,9 +105,9 @@ class Proxy:
         paths = filter(None, (self._files.certificate, self._files.key, self._files.authority))
         found = [os.stat(path) for path in paths]
         seen = [(each.st_dev, each.st_ino, each.st_size, each.st_mtime_ns) for each in found]
-        if self._context is None or seen != self._context_of:
+        if self._context is None or seen != self._context_files:
             # `seen` was taken before loading, so a change during the load causes another reload.
-            self._context, self._context_of = server_context(self._files), seen
+            self._context, self._context_files = server_context(self._files), seen
         return self._context
 
     def _begin(self, number: int, relay: Relay) -> None:
@@ -125,22 +127,22 @@ class Proxy:
             if far is None:
                 # The process is out of descriptors, a certificate name is not valid text, or there
                 # is a bug. A bug's exception propagates to the relay after this reply.
-                text = f"the TLS proxy cannot take it: {problem or sys.exception()}"
-                self._answer({"number": number, "error": text})
+                text = f"the TLS proxy cannot serve the client: {problem or sys.exception()}"
+                self._send({"number": number, "error": text})
         if far is None:
             relay.close()
             return
         for end in (near, far):
             grow_send_buffer(end, SEND_BUFFER_BYTES)
         relay.join(near)
-        self._answer({"number": number} | identity, far)
+        self._send({"number": number} | identity, far)
 
-    def _ended(self, relay: Relay) -> None:
+    def _on_relay_ended(self, relay: Relay) -> None:
         self._relays.discard(relay)
         if self._ending and not self._relays:
             self._finish()
 
-    def _end(self) -> None:
+    def _on_channel_closed(self) -> None:
         self._loop.remove_reader(self._channel.fileno())
         self._ending = True
         if self._relays:
@@ -152,35 +154,35 @@ class Proxy:
         if not self.finished.done():
             self.finished.set_result(None)
 
-    def _answer(self, said: dict[str, Any], plain: socket.socket | None = None) -> None:
+    def _send(self, message: dict[str, Any], plain: socket.socket | None = None) -> None:
         """Send a message to the server, or queue it until the channel is writable.
 
         This method takes ownership of `plain` and sends it with the message. If sending fails,
         `plain` is closed anyway, and its relay sees EOF.
         """
-        self._answers.append((json.dumps(said).encode(), plain))
-        if len(self._answers) == 1 and not self._send_answers():
-            self._loop.add_writer(self._channel.fileno(), self._writable)
+        self._outgoing.append((json.dumps(message).encode(), plain))
+        if len(self._outgoing) == 1 and not self._flush():
+            self._loop.add_writer(self._channel.fileno(), self._on_writable)
 
-    def _writable(self) -> None:
-        if self._send_answers():
+    def _on_writable(self) -> None:
+        if self._flush():
             self._loop.remove_writer(self._channel.fileno())
 
-    def _send_answers(self) -> bool:
+    def _flush(self) -> bool:
         """Send the queued messages, and return whether the queue is now empty.
 
         A message that fails with a permanent error is dropped.
         """
-        while self._answers:
-            data, plain = self._answers[0]
+        while self._outgoing:
+            data, plain = self._outgoing[0]
             fds = [plain.fileno()] if plain is not None else []
             try:
                 socket.send_fds(self._channel, [data], fds)
             except (BlockingIOError, InterruptedError):
                 return False
             except OSError:
-                pass  # The server is gone. `_readable` will see EOF on the channel.
-            self._answers.popleft()
+                pass  # The server is gone. `_on_readable` will see EOF on the channel.
+            self._outgoing.popleft()
             if plain is not None:
                 plain.close()
         return True
@@ -189,11 +191,11 @@ class Proxy:
 def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
     """Return the names and SHA-256 fingerprint of the client's certificate, empty without one."""
     raw = session.getpeercert(binary_form=True)
-    shown: dict[str, Any] = session.getpeercert() or {}
-    alternatives = cast(tuple[tuple[str, str], ...], shown.get("subjectAltName", ()))
+    certificate: dict[str, Any] = session.getpeercert() or {}
+    alternatives = cast(tuple[tuple[str, str], ...], certificate.get("subjectAltName", ()))
     names = [value for kind, value in alternatives if kind in ("DNS", "URI", "email")]
     if not alternatives:
-        subject = [field for fields in shown.get("subject", ()) for field in fields]
+        subject = [field for fields in certificate.get("subject", ()) for field in fields]
         names = [value for kind, value in subject if kind == "commonName"]
     names = [name for name in names if len(json.dumps(name)) <= NAME_BYTES_MAX][:NAMES_MAX]
     return {"names": names, "fingerprint": hashlib.sha256(raw).hexdigest() if raw else ""}

@@ -36,8 +36,8 @@ UNSENT_BYTES_MAX: Final = 1 << 20
 #: The time that a client which is still sending gets to read the last data before the close.
 LINGER_S: Final = 1.0
 #: Once the server has closed, a client that reads nothing for this long is disconnected.
-LOOK_S: Final = 5.0
-_GONE: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
+STALL_S: Final = 5.0
+_HANGUP_EVENTS: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 #: All relays of a process share these buffers, because no data stays in them between callbacks.
 _received: Final = memoryview(bytearray(RECEIVE_BYTES))
@@ -48,9 +48,9 @@ _NOTHING: Final = memoryview(b"")
 class Relay:
     """A TLS relay between `client`, which it owns, and the server's socket given to `join`.
 
-    `shaken` is called once, when the TLS handshake ends. On success its second argument is "", and
-    it must call `join` or `close`. On failure that argument is the reason. `ended` is called once,
-    after both sockets are closed.
+    `on_handshake` is called once, when the TLS handshake ends. On success its second argument is
+    "", and it must call `join` or `close`. On failure that argument is the reason. `ended` is
+    called once, after both sockets are closed.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class Relay:
         loop: asyncio.AbstractEventLoop,
         client: socket.socket,
         context: ssl.SSLContext,
-        shaken: Callable[[Relay, str], None],
+        on_handshake: Callable[[Relay, str], None],
         ended: Callable[[Relay], None],
     ) -> None:
         self._loop = loop
@@ -66,14 +66,14 @@ class Relay:
         self._server: socket.socket | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._shaken: Callable[[Relay, str], None] | None = shaken
+        self._on_handshake: Callable[[Relay, str], None] | None = on_handshake
         self._ended = ended
         self._to_server = self._to_client = _NOTHING
         self._client_ended = self._server_ended = False
         self._closed = False
-        #: The timer of `_look`, which runs while the client has unsent data, and the total sent to
-        #: the client, by which `_look` measures progress.
-        self._look_timer: asyncio.TimerHandle | None = None
+        #: The timer of `_check_stall`, which runs while the client has unsent data, and the total
+        #: sent to the client, by which `_check_stall` measures progress.
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._sent_bytes = 0
         #: The descriptors that currently have a reader or a writer callback in the loop.
         self._reads: set[int] = set()
@@ -86,13 +86,13 @@ class Relay:
         server.setblocking(False)
         self._server = server
 
-    def close(self, reason: str = "it left") -> None:
+    def close(self, reason: str = "the client disconnected") -> None:
         """Close both sides immediately, without a close_notify."""
         if self._closed:
             return
         self._closed = True
-        if self._look_timer is not None:
-            self._look_timer.cancel()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
         for sock in (self._client, self._server):
             if sock is not None:
                 self._read(sock, False)
@@ -107,10 +107,10 @@ class Relay:
         self._ended(self)
 
     def _report(self, failure: str) -> None:
-        """Report the handshake's outcome to `shaken`, unless it has been reported already."""
-        shaken, self._shaken = self._shaken, None
-        if shaken is not None:
-            shaken(self, failure)
+        """Report the handshake's outcome to `on_handshake`, unless it has been reported already."""
+        on_handshake, self._on_handshake = self._on_handshake, None
+        if on_handshake is not None:
+            on_handshake(self, failure)
 
     # From the client.
 
@@ -127,11 +127,11 @@ class Relay:
         else:
             self._incoming.write_eof()
         if self._server is None:
-            self._shake_hands()
+            self._run_handshake()
         else:
             self._decrypt()
 
-    def _shake_hands(self) -> None:
+    def _run_handshake(self) -> None:
         try:
             self.session.do_handshake()
         except ssl.SSLWantReadError:
@@ -140,7 +140,7 @@ class Relay:
         except ssl.SSLError as error:
             self._flush()
             self._report(reason_of(error))
-            self._leave()
+            self._close_gracefully()
             return
         self._flush()
         if not self._closed:
@@ -162,7 +162,7 @@ class Relay:
             return
         if self._outgoing.pending:
             self._flush()
-        self._arrange()
+        self._update_callbacks()
 
     def _take_plaintext(self) -> int:
         count = 0
@@ -213,14 +213,14 @@ class Relay:
                 while data:
                     data = data[self.session.write(data) :]
             else:
-                self._say_goodbye()
+                self._send_close_notify()
         except ssl.SSLError as error:
             self.close(reason_of(error))
             return
         self._flush()
-        self._arrange()
+        self._update_callbacks()
 
-    def _say_goodbye(self) -> None:
+    def _send_close_notify(self) -> None:
         self._server_ended = True
         with contextlib.suppress(ssl.SSLError, ValueError):
             # This queues the relay's close_notify. The client's close_notify is not waited for.
@@ -243,42 +243,42 @@ class Relay:
             self._to_client = self._to_client[sent:]
             self._sent_bytes += sent
         self._write(self._client, bool(self._to_client), self._client_writable)
-        if self._to_client and self._look_timer is None and not self._closed:
-            self._look_timer = self._loop.call_later(LOOK_S, self._look, self._sent_bytes)
+        if self._to_client and self._stall_timer is None and not self._closed:
+            self._stall_timer = self._loop.call_later(STALL_S, self._check_stall, self._sent_bytes)
 
-    def _look(self, sent_bytes: int) -> None:
-        """Close the relay if the server has closed and the client has read nothing for `LOOK_S`.
+    def _check_stall(self, sent_bytes: int) -> None:
+        """Close if the server has closed and the client has read nothing for `STALL_S`.
 
         The server's limits no longer count such a client.
         """
-        self._look_timer = None
+        self._stall_timer = None
         if self._closed or not self._to_client:
             return
-        if self._sent_bytes == sent_bytes and self._server_is_gone():
+        if self._sent_bytes == sent_bytes and self._has_server_closed():
             self.close()
             return
-        self._look_timer = self._loop.call_later(LOOK_S, self._look, self._sent_bytes)
+        self._stall_timer = self._loop.call_later(STALL_S, self._check_stall, self._sent_bytes)
 
-    def _server_is_gone(self) -> bool:
+    def _has_server_closed(self) -> bool:
         """Return whether the server has closed, even if some of its data is still unread."""
         if self._server is None or self._server_ended:
             return True
         poll = select.poll()
-        poll.register(self._server.fileno(), _GONE)
+        poll.register(self._server.fileno(), _HANGUP_EVENTS)
         return bool(poll.poll(0))
 
     def _client_writable(self) -> None:
         self._flush()
-        self._arrange()
+        self._update_callbacks()
 
     # Loop callbacks and closing.
 
-    def _arrange(self) -> None:
+    def _update_callbacks(self) -> None:
         server = self._server
         if self._closed or server is None:
             return
         if self._server_ended and not self._to_client:
-            self._leave()
+            self._close_gracefully()
             return
         if self._client_ended and not self._to_server:
             with contextlib.suppress(OSError):
@@ -289,7 +289,7 @@ class Relay:
         self._write(server, bool(self._to_server), self._server_writable)
         self._read(server, not self._server_ended and not self._to_client, self._server_readable)
 
-    def _leave(self) -> None:
+    def _close_gracefully(self) -> None:
         """Close gracefully after everything has been sent.
 
         Closing a socket with unread input sends a reset, which could overtake the last data. So the
@@ -348,4 +348,4 @@ class Relay:
             callback()
         except Exception as bug:  # a bug in the relay must end only this client
             traceback.print_exception(bug, file=sys.stderr)
-            self.close("an error of the TLS proxy")
+            self.close("internal error in the TLS proxy")

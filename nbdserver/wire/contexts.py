@@ -21,7 +21,7 @@ def listed(available: Sequence[str], queries: Sequence[str]) -> list[str]:
     """
     if not queries:
         return list(available)
-    return [name for name in available if any(_means(query, name) for query in queries)]
+    return [name for name in available if any(_matches(query, name) for query in queries)]
 
 
 def selected(available: Sequence[str], queries: Iterable[str]) -> list[str]:
@@ -30,5 +30,5 @@ def selected(available: Sequence[str], queries: Iterable[str]) -> list[str]:
     return [name for name in available if name in asked]
 
 
-def _means(query: str, name: str) -> bool:
+def _matches(query: str, name: str) -> bool:
     return query == name or (query.endswith(":") and name.startswith(query))

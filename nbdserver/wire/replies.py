@@ -69,7 +69,7 @@ Piece = Data | FileData
 IOVECS_MAX: Final = 1024
 
 #: The sendfile errors that come from the socket. Any other error is attributed to the file.
-_SOCKETS_OWN: Final = frozenset(
+_SOCKET_ERRORS: Final = frozenset(
     (
         errno.EAGAIN,
         errno.EINTR,
@@ -283,7 +283,7 @@ class ReplyQueue:
         except FileFailed:
             raise
         except OSError as error:
-            if error.errno in _SOCKETS_OWN:
+            if error.errno in _SOCKET_ERRORS:
                 raise
         # sendfile does not work for every file or at all times. An ordinary read may still succeed.
         data = piece.copied()

@@ -69,7 +69,7 @@ class Fault:
 NOTHING_TO_DO: Final = Fault(0, "")
 
 
-class Legality:
+class RequestValidator:
     """The request validator of one connection."""
 
     __slots__ = ("_allowed", "_export", "_status_is_known")
@@ -93,7 +93,7 @@ class Legality:
             NBD_CMD_BLOCK_STATUS: fua | NBD_CMD_FLAG_REQ_ONE,
         }
 
-    def judge(self, command: int, flags: int, offset: int, length: int) -> Fault | None:
+    def validate(self, command: int, flags: int, offset: int, length: int) -> Fault | None:
         """Validate a request.
 
         Returns None if it should go to the backend, `NOTHING_TO_DO` if it is valid but empty, and
@@ -126,7 +126,7 @@ class Legality:
         )
         what = f"{name} of {length} bytes at {offset}"
         if command <= NBD_CMD_WRITE and length > longest:
-            return Fault(NBD_EINVAL, f"{what}: over the largest payload, {longest} bytes")
+            return Fault(NBD_EINVAL, f"{what}: exceeds the maximum payload of {longest} bytes")
         if offset + length > size:
             full = command in (NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES)
             # Report the request's first byte past the end. An empty request has no such byte.
@@ -137,11 +137,11 @@ class Legality:
                 first if first is not None and first < 1 << 64 else None,
             )
         if offset % block or length % block:
-            return Fault(NBD_EINVAL, f"{what}: not in blocks of {block} bytes")
+            return Fault(NBD_EINVAL, f"{what}: not aligned to {block} bytes")
         if length:
             return None
         if command == NBD_CMD_BLOCK_STATUS:
-            return Fault(NBD_EINVAL, "BLOCK_STATUS of no bytes")
+            return Fault(NBD_EINVAL, "BLOCK_STATUS: the length must not be zero")
         return NOTHING_TO_DO
 
 
@@ -150,4 +150,4 @@ def _flags_fault(name: str, wrong: int) -> Fault:
     unknown = wrong & ~sum(FLAG_NAMES)
     if unknown:
         known.append(f"unknown flags 0x{unknown:x}")
-    return Fault(NBD_EINVAL, f"{name} with {' and '.join(known)}, which it does not take here")
+    return Fault(NBD_EINVAL, f"{name} does not accept {' and '.join(known)} on this connection")

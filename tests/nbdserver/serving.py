@@ -45,7 +45,7 @@ class ServerProcess:
             stderr=subprocess.PIPE,
             text=True,
         )
-        self._reader = threading.Thread(target=self._collect)
+        self._reader = threading.Thread(target=self._reclaim_unused)
         self._reader.start()
         wait_for(lambda: bool(self.lines), "the server says it is ready")
         ready = READY.search(self.lines[0])
@@ -81,7 +81,7 @@ class ServerProcess:
         """What it said after the line that it is ready."""
         return self.lines[1:]
 
-    def _collect(self) -> None:
+    def _reclaim_unused(self) -> None:
         assert self.process.stderr is not None
         for line in self.process.stderr:
             self.lines.append(line.rstrip("\n"))

@@ -1,4 +1,4 @@
-"""For whom an export is: decided by socket, encryption and certificate, in every combination."""
+"""Access control by transport, encryption and certificate, in every combination."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ def test_plaintext_client_is_told_that_tls_is_needed() -> None:
     assert refused.option_error is Reply.ERR_TLS_REQD
 
 
-def test_encrypted_client_without_a_certificate_is_nobody() -> None:
+def test_encrypted_client_without_a_certificate_is_refused_by_policy() -> None:
     refused = refusal(NAMELESS, ("ann",))
     assert refused is not None
     assert refused.option_error is Reply.ERR_POLICY
-    assert "nobody" in refused.message
+    assert refused.message.endswith(": none")
 
 
 def test_client_on_a_unix_socket_was_admitted_by_its_permissions() -> None:

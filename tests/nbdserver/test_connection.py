@@ -11,6 +11,7 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.buffers import ByteBudget
 from nbdserver.connection import State
+from nbdserver.counters import TransmissionCounters
 from nbdserver.errors import LocalError
 from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
@@ -234,14 +235,17 @@ def test_large_payload_waits_for_the_budget_and_then_arrives(run: Run) -> None:
 
 
 def test_stalled_large_payload_is_dropped(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    counters = TransmissionCounters()
+
     async def scenario() -> None:
-        served = Served(Limits(payload_stall_s=0.05))
+        served = Served(Limits(payload_stall_s=0.05), counters=counters)
         await served.client.send(write(0, bytes(4 * MIB))[: 2 * MIB])
         await served.closed()
         served.assert_ended_once()
 
     run(scenario())
-    assert "hardly a byte of an announced payload" in caplog.text
+    assert (counters.stalled, counters.limits["payload_stall_s"]) == (1, 1)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_stalled_small_payload_may_take_its_time(run: Run) -> None:

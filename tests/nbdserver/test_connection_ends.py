@@ -55,7 +55,7 @@ def test_error_of_ours_ends_the_client_that_met_it_and_no_other(
         run(scenario())
     (record,) = [each for each in caplog.records if each.name == "nbdserver"]
     assert record.exc_info is not None
-    assert record.getMessage() == "the client: closed by an error of this server"
+    assert (record.levelname, record.args) == ("ERROR", ("the client",))
 
 
 def test_wrong_answer_of_the_backend_is_counted_as_done(run: Run) -> None:

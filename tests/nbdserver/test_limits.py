@@ -30,7 +30,7 @@ def test_value_is_read_with_its_unit(name: str, text: str, value: float) -> None
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
-        ("clientz", "1", "no limit 'clientz'; there are: clients, "),
+        ("clientz", "1", "'clientz'; the limits are: clients, "),
         ("clients", "0", "clients must be 1 to 65536"),
         ("held", "0", "held must be 1 to 65536"),
         ("clients", "2.5", "clients must be a whole number, not '2.5'"),

@@ -20,6 +20,7 @@ from nbdserver.errors import HandshakeLimit
 from nbdserver.limits import IN_HANDSHAKE, IN_TRANSMISSION, Limits
 from nbdserver.protocol import Reply
 from tests.nbdserver.conftest import Run
+from tests.nbdserver.handshake.test_handshake import greeted
 from tests.nbdserver.held_backend import MIB, Served
 from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
@@ -31,7 +32,6 @@ from tests.nbdserver.raw_client import (
     write,
 )
 from tests.nbdserver.serving import ServerProcess, wait_for
-from tests.nbdserver.test_handshake import greeted
 
 #: Nothing that a client does meets these: how much is kept for it, how many processes there are.
 NEVER_MET = {"spare_buffer_bytes", "tls_proxies"}
@@ -226,7 +226,7 @@ def test_client_that_the_kernel_gave_up_is_counted(
 def test_client_closed_because_others_wait_is_counted(run: Run) -> None:
     async def scenario() -> None:
         served = Counted()
-        served.connection.abandon("it left, and others wait", "leave_s")
+        served.connection.abandon("a test", "leave_s")
         served.connection.abandon("again", "leave_s")
         await served.meets("leave_s")
         assert served.counters.limits["leave_s"] == 1

@@ -1,4 +1,4 @@
-"""The front: deadlines, caps, held exports, and that no byte is lost when a socket is handed on."""
+"""The listener: deadlines, limits, held clients, and no byte lost when a socket is passed on."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed
 from nbdserver.limits import Limits
-from nbdserver.net.handshake_slots import SHELTER_S
+from nbdserver.net.handshake_slots import HANDSHAKE_GRACE_S
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from tests.nbdserver.conftest import Run
@@ -148,7 +148,7 @@ def test_silent_client_is_dropped_at_the_deadline(
         await front.stop()
 
     run(scenario())
-    assert "the handshake took too long" in caplog.text
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_dripping_client_has_one_deadline_for_the_whole_handshake(run: Run, tmp_path: Path) -> None:
@@ -274,7 +274,7 @@ def test_silent_handshakes_make_way_once_they_had_their_time(run: Run, tmp_path:
         early = await front.client()
         assert await early.read_to_end() == b"", "all of them had no time yet"
         loop = asyncio.get_running_loop()
-        later_s = loop.time() + SHELTER_S
+        later_s = loop.time() + HANDSHAKE_GRACE_S
         await eventually(lambda: loop.time() > later_s, "their time passes")
         honest = await front.client(FIXED_NEWSTYLE_NO_ZEROES + go(b"vol"))
         await eventually(lambda: bool(front.agreed), "who comes then is served")

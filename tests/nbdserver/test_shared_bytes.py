@@ -1,4 +1,4 @@
-"""What one client holds of the bytes of all is what it needs, and others get their share."""
+"""The shared memory budget: a client holds only what it needs, and others get their share."""
 
 from __future__ import annotations
 

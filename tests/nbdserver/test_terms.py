@@ -1,4 +1,4 @@
-"""An agreement survives the way to another process unchanged."""
+"""The negotiated options survive serialization for another process."""
 
 from __future__ import annotations
 

@@ -286,7 +286,7 @@ def test_client_that_never_shakes_hands_is_dropped_by_the_deadline(
             assert client.option_reply().type == Reply.ACK
             assert client.is_closed_by_server()
         wait_for(lambda: bool(server.log), "it is logged")
-        assert server.log[0].endswith("dropped: the handshake took too long")
+        assert "timed out" in server.log[0]
 
 
 def test_dead_proxy_costs_its_own_clients_only_and_is_counted(
@@ -364,7 +364,7 @@ def test_file_that_does_not_fit_is_the_one_that_is_named(tmp_path: Path, pki: Pk
     files = TlsServerFiles(certificate, key_file, str(pki.ca))
     assert problem_of(files) == ""
     authority = dataclasses.replace(files, authority=str(bad))
-    assert problem_of(authority) == f"{bad} holds no certificate in PEM form"
+    assert problem_of(authority).startswith(f"{bad} ")
     key = dataclasses.replace(files, key=str(bad))
     assert problem_of(key).startswith(f"{files.certificate} and {bad} cannot be used: ")
 

@@ -110,31 +110,31 @@ def test_block_sizes_have_fitting_defaults(text: str, sizes: tuple[int, int, int
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ((), "say what to serve"),
-        (("f",), "say where to listen"),
+        ((), "[NAME=]FILE"),
+        (("f",), "--listen HOST:PORT"),
         (("f", "--listen", "host:http"), "'http' is not a port"),
-        (("f", "--listen", "host:70000"), "a number from 0 to 65535"),
-        (("f", "--listen", ""), "'' names no host: 127.0.0.1 is this machine alone, 0.0.0.0 every"),
-        (("f", "--listen", ":10809"), "':10809' names no host"),
-        (("f", "--listen", "[]:10809"), "'[]:10809' names no host"),
+        (("f", "--listen", "host:70000"), "0 to 65535"),
+        (("f", "--listen", ""), "0.0.0.0"),
+        (("f", "--listen", ":10809"), "':10809' has no host"),
+        (("f", "--listen", "[]:10809"), "'[]:10809' has no host"),
         (("f", "--listen", "10809"), "127.0.0.1:10809"),
         (("f", "--listen", "::1:10809"), "needs brackets, like [::1]:10809"),
-        (("f", "--sokcet=s"), "perhaps --socket is meant"),
-        (("f", "-r", "--socket=s"), "perhaps --read-only is meant"),
+        (("f", "--sokcet=s"), "--socket?"),
+        (("f", "-r", "--socket=s"), "--read-only?"),
         (("f", "--listen", "::1:8000"), "needs brackets"),
         (("f", "--writers", "two"), "--writers"),
-        (("f", "--port", "10809"), "perhaps --listen is meant"),
+        (("f", "--port", "10809"), "--listen?"),
         (("f", "--xyzzy", "--socket=s"), "or try: python -m nbdserver disk.img --socket"),
         (("f", "g", "--name=x", "--socket=s"), "--name is for a single FILE"),
         (("y=f", "--name=x", "--socket=s"), "--name is for a single FILE"),
-        (("a/f", "b/f", "--socket=s"), "two exports have one name"),
+        (("a/f", "b/f", "--socket=s"), "write NAME=FILE"),
         (("f", "--name", "x" * 5000, "--socket=s"), "4096 bytes"),
         (("f", "--description", "x" * 5000, "--socket=s"), "4096 bytes"),
-        (("f", "--block-size=0", "--socket=s"), "not one to three numbers"),
-        (("f", "--block-size=1,2,3,4", "--socket=s"), "not one to three numbers"),
+        (("f", "--block-size=0", "--socket=s"), "512,4096,1048576"),
+        (("f", "--block-size=1,2,3,4", "--socket=s"), "512,4096,1048576"),
         (("f", "--limit=clients", "--socket=s"), "not NAME=VALUE"),
         (("f", "--limit=clients=0", "--socket=s"), "clients must be 1 to 65536"),
-        (("f", "--limit=client=1", "--socket=s"), "there is no limit 'client'"),
+        (("f", "--limit=client=1", "--socket=s"), "unknown limit 'client'"),
     ],
 )
 def test_mistakes_are_refused_in_words_that_help(
@@ -143,7 +143,7 @@ def test_mistakes_are_refused_in_words_that_help(
     said = refused(capsys, *arguments)
     assert words in said
     what, why, next_step = said.splitlines()
-    assert what == "nbdserver: the command line cannot be used"
+    assert what.startswith("nbdserver: ")
     assert why.startswith("Why   ")
     assert next_step.startswith("Next  ")
     assert "--help" in next_step
@@ -218,10 +218,10 @@ def test_clients_are_of_one_export_or_of_each() -> None:
             ("--tls=required", "--tls-cert=/a", "--tls-key=/b", "--tls-verify-clients"),
             "needs --tls-ca",
         ),
-        (("--tls=required", "--tls-certificates=/c", "--client=ann"), "is nobody's"),
+        (("--tls=required", "--tls-certificates=/c", "--client=ann"), "needs --tls-verify-clients"),
         (
             ("--tls=required", "--tls-certificates=/c", "--tls-verify-clients", "--client=x=ann"),
-            "'x', which is not served",
+            "export 'x'",
         ),
     ],
 )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nbdserver.files.range_lock import Overlaps
+from nbdserver.files.range_lock import RangeLock
 from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Request
 
@@ -21,7 +21,7 @@ def zeroing(offset: int, length: int) -> Request:
 
 
 def test_only_what_touches_the_range_waits() -> None:
-    overlaps = Overlaps()
+    overlaps = RangeLock()
     assert not overlaps.busy
     long = zeroing(100, 100)
     overlaps.begin(long)
@@ -35,7 +35,7 @@ def test_only_what_touches_the_range_waits() -> None:
 
 
 def test_what_touches_a_waiting_request_waits_behind_it() -> None:
-    overlaps = Overlaps()
+    overlaps = RangeLock()
     long = zeroing(100, 100)
     overlaps.begin(long)
     first, second = asked(150, 100), asked(240, 10)
@@ -45,7 +45,7 @@ def test_what_touches_a_waiting_request_waits_behind_it() -> None:
 
 
 def test_part_that_is_done_lets_only_its_requests_go() -> None:
-    overlaps = Overlaps()
+    overlaps = RangeLock()
     long = zeroing(0, 1000)
     overlaps.begin(long)
     early, late, behind_late = asked(0, 10), asked(900, 200), asked(1050, 10)
@@ -57,7 +57,7 @@ def test_part_that_is_done_lets_only_its_requests_go() -> None:
 
 
 def test_zeroing_that_waited_works_from_the_moment_it_is_given_out() -> None:
-    overlaps = Overlaps()
+    overlaps = RangeLock()
     long, next_one, behind_both = zeroing(0, 10), zeroing(5, 10), asked(0, 12)
     overlaps.begin(long)
     assert overlaps.must_wait(next_one)
@@ -72,7 +72,7 @@ def test_zeroing_that_waited_works_from_the_moment_it_is_given_out() -> None:
 
 
 def test_flush_never_waits() -> None:
-    overlaps = Overlaps()
+    overlaps = RangeLock()
     overlaps.begin(zeroing(0, 1 << 40))
     assert not overlaps.must_wait(asked(0, 0))
 
@@ -85,33 +85,33 @@ class Plain:
         self.waiting: list[Request] = []
 
     def must_wait(self, request: Request) -> bool:
-        if self._waits(request, self.waiting):
+        if self._count_pause(request, self.waiting):
             self.waiting.append(request)
             return True
         return False
 
     def advance(self, request: Request, position: int) -> list[Request]:
         self.working[request] = position
-        return self._given_out()
+        return self._release_waiters()
 
     def end(self, request: Request) -> list[Request]:
         del self.working[request]
-        return self._given_out()
+        return self._release_waiters()
 
-    def _given_out(self) -> list[Request]:
-        given_out: list[Request] = []
+    def _release_waiters(self) -> list[Request]:
+        released: list[Request] = []
         remaining: list[Request] = []
         for each in self.waiting:
-            if self._waits(each, remaining):
+            if self._count_pause(each, remaining):
                 remaining.append(each)
                 continue
-            given_out.append(each)
+            released.append(each)
             if each.command != NBD_CMD_READ:
                 self.working[each] = each.offset
         self.waiting = remaining
-        return given_out
+        return released
 
-    def _waits(self, request: Request, earlier: Sequence[Request]) -> bool:
+    def _count_pause(self, request: Request, earlier: Sequence[Request]) -> bool:
         ranges = [(start, each.offset + each.length) for each, start in self.working.items()]
         ranges += [(each.offset, each.offset + each.length) for each in earlier]
         end = request.offset + request.length
@@ -129,7 +129,7 @@ PROGRESS = st.tuples(st.integers(0, 50), st.integers(0, 12))
 
 @given(st.lists(ARRIVALS | PROGRESS, max_size=60))
 def test_any_history_is_that_of_the_plain_rules(history: list[Request | tuple[int, int]]) -> None:
-    overlaps, plain = Overlaps(), Plain()
+    overlaps, plain = RangeLock(), Plain()
     endless = [(0, 0)] * len(history)
     for event in history + endless:
         assert overlaps.busy == bool(plain.working)

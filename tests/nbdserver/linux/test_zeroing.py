@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nbdserver.linux import zeroing
-from nbdserver.linux.zeroing import Aim, Zeroing
+from nbdserver.linux.zeroing import Zeroing, ZeroMode
 from tests.support.small_disk import full_ext4_with, needs_loop
 
 SIZE = 5 << 20
@@ -39,7 +39,7 @@ def zero(
     descriptor: int,
     offset: int,
     length: int,
-    aim: Aim = Aim.ZEROES,
+    aim: ZeroMode = ZeroMode.ZEROES,
     *,
     may_punch: bool = True,
     device: bool = False,
@@ -104,7 +104,7 @@ def test_long_work_goes_step_by_step_in_either_way(
     monkeypatch: pytest.MonkeyPatch, modes_asked: list[int], descriptor: int
 ) -> None:
     monkeypatch.setattr(zeroing, "WRITE_STEP_BYTES", 1 << 20)
-    zeroing_ = Zeroing(descriptor, 5, SIZE - 5, Aim.ZEROES, may_punch=True, device=False)
+    zeroing_ = Zeroing(descriptor, 5, SIZE - 5, ZeroMode.ZEROES, may_punch=True, device=False)
     positions = []
     while not zeroing_.step():
         positions.append(zeroing_.position)
@@ -127,13 +127,13 @@ def test_punching_frees_space_and_zeroing_without_it_keeps_space(descriptor: int
 
 
 def test_trim_that_is_not_possible_changes_nothing(modes_asked: list[int], descriptor: int) -> None:
-    assert zero(descriptor, 0, SIZE, Aim.TRIM) == 1
+    assert zero(descriptor, 0, SIZE, ZeroMode.TRIM) == 1
     assert os.pread(descriptor, SIZE, 0) == b"\xaa" * SIZE
     assert modes_asked == [0x03]
 
 
 def test_trim_of_a_device_leaves_the_edges_alone(descriptor: int) -> None:
-    zero(descriptor, 1000, 10_000, Aim.TRIM, device=True)
+    zero(descriptor, 1000, 10_000, ZeroMode.TRIM, device=True)
     assert os.pread(descriptor, SIZE, 0) == expected(4096, 4096)
 
 
@@ -152,7 +152,7 @@ def test_fast_zeroing_that_is_not_possible_says_so_and_changes_nothing(
     modes_asked: list[int], descriptor: int, may_punch: bool, device: bool, modes: list[int]
 ) -> None:
     with pytest.raises(OSError, match="fast") as raised:
-        zero(descriptor, 100, SIZE - 200, Aim.FAST_ZEROES, may_punch=may_punch, device=device)
+        zero(descriptor, 100, SIZE - 200, ZeroMode.FAST_ZEROES, may_punch=may_punch, device=device)
     assert raised.value.errno == errno.ENOTSUP
     assert os.pread(descriptor, SIZE, 0) == b"\xaa" * SIZE
     assert modes_asked == modes
@@ -160,12 +160,12 @@ def test_fast_zeroing_that_is_not_possible_says_so_and_changes_nothing(
 
 def test_fast_zeroing_of_less_than_a_unit_of_a_device_is_not_possible(descriptor: int) -> None:
     with pytest.raises(OSError, match="faster"):
-        zero(descriptor, 100, 4000, Aim.FAST_ZEROES, device=True)
+        zero(descriptor, 100, 4000, ZeroMode.FAST_ZEROES, device=True)
     assert os.pread(descriptor, SIZE, 0) == b"\xaa" * SIZE
 
 
 def test_fast_zeroing_is_exact_where_it_is_possible(descriptor: int) -> None:
-    zero(descriptor, 1000, 3 << 20, Aim.FAST_ZEROES)
+    zero(descriptor, 1000, 3 << 20, ZeroMode.FAST_ZEROES)
     assert os.pread(descriptor, SIZE, 0) == expected(1000, 3 << 20)
 
 
@@ -183,7 +183,7 @@ def test_fast_zeroing_that_began_is_finished_by_writing(
 
     monkeypatch.setattr(zeroing, "fallocate", only_once)
     monkeypatch.setattr(zeroing, "FALLOCATE_STEP_BYTES", 1 << 20)
-    zero(descriptor, 100, SIZE - 200, Aim.FAST_ZEROES)
+    zero(descriptor, 100, SIZE - 200, ZeroMode.FAST_ZEROES)
     assert os.pread(descriptor, SIZE, 0) == expected(100, SIZE - 200)
 
 
@@ -234,7 +234,7 @@ def test_zeroing_without_room_uncovers_no_old_data(tmp_path: Path) -> None:
 @needs_loop
 def test_zeroing_without_room_for_its_records_is_done_by_writing(tmp_path: Path) -> None:
     with full_ext4_with(tmp_path, "disk.img", b"o" * 4096) as file, file.open("r+b") as disk:
-        for aim in (Aim.ZEROES, Aim.FAST_ZEROES):
+        for aim in (ZeroMode.ZEROES, ZeroMode.FAST_ZEROES):
             os.pwrite(disk.fileno(), b"n" * 4096, 8 * 4096)
             zero(disk.fileno(), 8 * 4096, 4096, aim, may_punch=False)
             assert os.pread(disk.fileno(), 4096, 8 * 4096) == bytes(4096)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -70,7 +71,7 @@ def test_what_is_meant_for_somebody_else_is_left_alone(variables: dict[str, str]
 
 def test_descriptor_that_is_no_socket_is_refused(first_descriptor: int) -> None:
     os.dup2(0, first_descriptor)
-    with pytest.raises(ListenError, match="is no socket"):
+    with pytest.raises(ListenError, match=os.strerror(errno.ENOTSOCK)):
         inherited_sockets(environment(1))
 
 
@@ -91,5 +92,5 @@ def test_socket_of_another_family_is_refused_in_words(
     monkeypatch.setattr(activation, "FAMILIES", known - {socket.AF_INET})
     with socket.create_server(("127.0.0.1", 0)) as sock:
         os.dup2(sock.fileno(), first_descriptor)
-        with pytest.raises(ListenError, match="another kind than Unix, IPv4 or IPv6"):
+        with pytest.raises(ListenError, match="IPv4"):
             inherited_sockets(environment(1))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from nbdserver.net.handshake_slots import SHELTER_S, Crowd, origin_of
+from nbdserver.net.handshake_slots import HANDSHAKE_GRACE_S, HandshakeSlots, origin_of
 
 LIMIT = 8
 
 
-def full_of(origin: str) -> Crowd[str]:
-    crowd: Crowd[str] = Crowd(LIMIT)
+def full_of(origin: str) -> HandshakeSlots[str]:
+    crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     for number in range(LIMIT):
         assert crowd.enter(f"{origin} {number}", origin, float(number) / 100) is None
     return crowd
@@ -26,12 +26,14 @@ def test_nobody_goes_below_the_limit() -> None:
 def test_silent_handshakes_of_one_origin_keep_nobody_out() -> None:
     crowd = full_of("silent")
     assert crowd.enter("honest", "elsewhere", 0.1) == "silent 0"
-    assert crowd.enter("second", "silent", SHELTER_S + 5) == "silent 1", "nor from their own"
+    assert crowd.enter("second", "silent", HANDSHAKE_GRACE_S + 5) == "silent 1", (
+        "nor from their own"
+    )
     assert len(crowd) == LIMIT
 
 
 def test_flood_costs_only_its_own_origin() -> None:
-    crowd: Crowd[str] = Crowd(LIMIT)
+    crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     assert crowd.enter("honest", "elsewhere", 0.0) is None
     gone = [crowd.enter(f"flood {number}", "flood", number / 1000) for number in range(5000)]
     assert "honest" not in gone
@@ -39,16 +41,16 @@ def test_flood_costs_only_its_own_origin() -> None:
 
 
 def test_handshake_has_its_time_against_a_flood_from_its_own_origin() -> None:
-    crowd: Crowd[str] = Crowd(LIMIT)
+    crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     assert crowd.enter("honest", "shared", 0.0) is None
-    steps = int(SHELTER_S * 1000)
+    steps = int(HANDSHAKE_GRACE_S * 1000)
     gone = {crowd.enter(f"flood {number}", "shared", number / 1000) for number in range(steps)}
     assert "honest" not in gone
-    assert crowd.enter("late", "shared", SHELTER_S) == "honest"
+    assert crowd.enter("late", "shared", HANDSHAKE_GRACE_S) == "honest"
 
 
 def test_many_origins_lose_their_oldest_and_lock_nobody_out() -> None:
-    crowd: Crowd[str] = Crowd(LIMIT)
+    crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     for number in range(LIMIT):
         assert crowd.enter(f"{number}", f"origin {number}", float(number)) is None
     assert crowd.enter("more", "origin 3", 20.0) == "3", "its origin had most then"
@@ -61,7 +63,7 @@ def test_many_origins_lose_their_oldest_and_lock_nobody_out() -> None:
 
 def test_one_who_comes_back_is_not_turned_away() -> None:
     crowd = full_of("one")
-    crowd.come_back("answered", "two", 3.0)
+    crowd.reenter("answered", "two", 3.0)
     assert len(crowd) == LIMIT + 1
     crowd.leave("answered")
     crowd.leave("answered")

@@ -235,7 +235,7 @@ def test_old_data_is_found_before_any_of_it_leaves(
     for _answer in range(2):
         data = FileData(descriptor, 4096, 5000, lambda: found.pop(0))
         queue.add_file(asked(4096, 5000), data)
-    with pytest.raises(FileFailed, match="could not be written"):
+    with pytest.raises(FileFailed, match="writeback"):
         queue.send_to(ends[0])
     assert received(ends[1]).count(CONTENT[4096:9096]) == 1, "the first answer, whole"
 
@@ -307,7 +307,8 @@ def test_disk_error_where_data_was_promised_ends_the_client_and_is_the_files(
         served.assert_ended_once()
 
     asyncio.run(scenario())
-    assert caplog.messages == ["the client: closed: its data cannot be read: the disk is gone"]
+    (record,) = caplog.records
+    assert (record.levelname, record.args) == ("ERROR", ("the client", "the disk is gone"))
 
 
 def test_file_that_cannot_be_read_is_not_taken_for_the_socket() -> None:

@@ -10,20 +10,20 @@ import pytest
 from nbdserver.connection import State
 from nbdserver.limits import Limits
 from tests.nbdserver.conftest import Run
+from tests.nbdserver.guarded_export import GuardedExport, works
 from tests.nbdserver.held_backend import MIB
-from tests.nbdserver.house import House, works
 from tests.nbdserver.raw_client import eventually, read, write
 
 
 def test_first_client_begins_at_once(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        first, second = house.enters(), house.enters()
+        guarded = GuardedExport()
+        first, second = guarded.connect(), guarded.connect()
         await works(first)
         await works(second)
         first.connection.abandon()
         second.connection.abandon()
-        house.assert_empty(first, second)
+        guarded.assert_empty(first, second)
 
     run(scenario())
 
@@ -31,8 +31,8 @@ def test_first_client_begins_at_once(run: Run) -> None:
 @pytest.mark.parametrize("how", ["abandoned", "closed", "half-closed", "reset"])
 def test_new_client_waits_for_the_requests_of_one_who_left(run: Run, how: str) -> None:
     async def scenario() -> None:
-        house = House()
-        old = house.enters(tcp=how == "reset")
+        guarded = GuardedExport()
+        old = guarded.connect(tcp=how == "reset")
         await old.client.send(write(0, b"old") * 3)
         await old.held(3)
         if how == "abandoned":
@@ -43,9 +43,9 @@ def test_new_client_waits_for_the_requests_of_one_who_left(run: Run, how: str) -
             old.client.sock.shutdown(socket.SHUT_WR)
         else:
             old.client.reset()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
-        cleared = asyncio.ensure_future(house.succession.clear())
+        cleared = asyncio.ensure_future(guarded.barrier.clear())
         await eventually(lambda: old.connection.state is not State.OPEN, "its end is read")
         assert (new.backend.held, cleared.done()) == ([], False)
         old.backend.answer(2)
@@ -56,19 +56,19 @@ def test_new_client_waits_for_the_requests_of_one_who_left(run: Run, how: str) -
         new.backend.answer()
         assert await new.client.reply() == (0, 1)
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
 
 def test_requests_that_are_not_read_yet_are_waited_for_too(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        old = house.enters(Limits(in_flight_requests=1))
+        guarded = GuardedExport()
+        old = guarded.connect(Limits(in_flight_requests=1))
         await old.client.send(b"".join(write(0, b"old", cookie=i) for i in range(3)))
         await old.held(1)
         old.client.sock.shutdown(socket.SHUT_WR)
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new"))
         for _ in range(3):
             await old.held(1)
@@ -77,77 +77,77 @@ def test_requests_that_are_not_read_yet_are_waited_for_too(run: Run) -> None:
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
 
 def test_client_who_stays_holds_nobody_up(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        stays = house.enters()
+        guarded = GuardedExport()
+        stays = guarded.connect()
         await stays.client.send(write(0, b"x"))
         await stays.held(1)
-        new = house.enters()
+        new = guarded.connect()
         await works(new)
         stays.backend.answer()
         stays.connection.abandon()
         new.connection.abandon()
-        house.assert_empty(stays, new)
+        guarded.assert_empty(stays, new)
 
     run(scenario())
 
 
 def test_client_who_left_and_takes_nothing_is_not_waited_for_longer_than_allowed(run: Run) -> None:
     async def scenario() -> None:
-        house = House(leave_s=0.1)
+        guarded = GuardedExport(leave_s=0.1)
         limits = Limits(unsent_bytes=1)
-        slow = house.enters(limits)
+        slow = guarded.connect(limits)
         slow.backend.answers_at_once = True
         await slow.client.send(read(0, 8 * MIB) * 20)
         await eventually(lambda: slow.connection.unsent_bytes > MIB, "it takes nothing")
         slow.client.sock.shutdown(socket.SHUT_WR)
-        new = house.enters()
+        new = guarded.connect()
         assert slow.connection.may_still_act
         await works(new)
         assert slow.connection.state is State.CLOSED
         # What it asked for and had not been served was dropped, not done later.
         assert sum(slow.backend.batches) < 20
         new.connection.abandon()
-        house.assert_empty(slow, new)
+        guarded.assert_empty(slow, new)
 
     run(scenario())
 
 
 def test_leaving_client_with_nothing_but_answers_to_take_is_not_waited_for(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        slow = house.enters()
+        guarded = GuardedExport()
+        slow = guarded.connect()
         slow.backend.answers_at_once = True
         await slow.client.send(read(0, 8 * MIB))
         await eventually(lambda: slow.connection.unsent_bytes > MIB, "it takes nothing")
         slow.client.sock.shutdown(socket.SHUT_WR)
         await eventually(lambda: slow.connection.state is State.FINISHING, "its end is read")
-        new = house.enters()
+        new = guarded.connect()
         await works(new)
         assert len(await slow.client.read_to_end()) == 8 * MIB + 16
         new.connection.abandon()
-        house.assert_empty(slow, new)
+        guarded.assert_empty(slow, new)
 
     run(scenario())
 
 
 def test_client_who_leaves_while_waiting_is_never_served(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        old = house.enters()
+        guarded = GuardedExport()
+        old = guarded.connect()
         await old.client.send(write(0, b"old"))
         await old.held(1)
         old.connection.abandon()
-        waiting = house.enters()
+        waiting = guarded.connect()
         waiting.connection.abandon("the volume is not served here any more")
         old.backend.answer()
         assert waiting.backend.batches == []
-        house.assert_empty(old, waiting)
+        guarded.assert_empty(old, waiting)
 
     run(scenario())

@@ -9,8 +9,8 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.ordering.write_barrier import POLL_HELD_S
 from nbdserver.terms import ReplyStyle, Terms
+from tests.nbdserver.guarded_export import GuardedExport, works
 from tests.nbdserver.held_backend import EXPORT, Served
-from tests.nbdserver.house import House, works
 from tests.nbdserver.raw_client import (
     chunks,
     disc,
@@ -21,21 +21,21 @@ from tests.nbdserver.raw_client import (
 )
 
 
-def end(house, *everybody):
+def end(guarded, *everybody):
     for each in everybody:
         each.connection.abandon()
         each.backend.answer()
-    house.assert_empty(*everybody)
+    guarded.assert_empty(*everybody)
 
 
 @pytest.mark.parametrize("error", [0, nbd.NBD_EIO])
 @pytest.mark.parametrize("style", ReplyStyle)
 def test_reply_is_whole_although_its_first_byte_went_ahead(run, style, error):
     async def scenario():
-        house = House()
+        guarded = GuardedExport()
         old = Served(tcp=True, start=False, terms=Terms(style))
-        house.succession.begin(old.connection)
-        new = house.enters()
+        guarded.barrier.begin(old.connection)
+        new = guarded.connect()
         await works(new)
         if style is ReplyStyle.EXTENDED:
             asked = extended_request(nbd.NBD_CMD_WRITE, 0, 1, b"x", cookie=7)
@@ -52,31 +52,31 @@ def test_reply_is_whole_although_its_first_byte_went_ahead(run, style, error):
         else:
             (chunk,) = chunks(reply)
             assert (chunk.cookie, chunk.done, bool(chunk.type)) == (7, True, bool(error))
-        end(house, old, new)
+        end(guarded, old, new)
 
     run(scenario())
 
 
 def test_long_request_of_a_live_client_holds_up_no_new_writer(run):
     async def scenario():
-        house = House()
-        busy = house.enters(tcp=True)
-        new = [house.enters(), house.enters()]
+        guarded = GuardedExport()
+        busy = guarded.connect(tcp=True)
+        new = [guarded.connect(), guarded.connect()]
         await busy.client.send(write(0, b"x", cookie=7))
         await busy.held(1)
         for each in new:
             await works(each)
         busy.backend.answer()
         assert await busy.client.reply() == (0, 7)
-        end(house, busy, *new)
+        end(guarded, busy, *new)
 
     run(scenario())
 
 
 def test_many_connections_that_begin_to_write_in_turn_all_get_through(run):
     async def scenario():
-        house = House()
-        several = [house.enters(tcp=True) for _ in range(24)]
+        guarded = GuardedExport()
+        several = [guarded.connect(tcp=True) for _ in range(24)]
 
         async def writes(number, served):
             served.backend.answers_at_once = True
@@ -86,15 +86,15 @@ def test_many_connections_that_begin_to_write_in_turn_all_get_through(run):
                 assert await served.client.reply() == (0, cookie)
 
         await asyncio.gather(*(writes(*each) for each in enumerate(several)))
-        end(house, *several)
+        end(guarded, *several)
 
     run(scenario())
 
 
 def test_probed_socket_gets_its_own_keepalive_settings_back(run):
     async def scenario():
-        house = House()
-        idle, new = house.enters(tcp=True), house.enters()
+        guarded = GuardedExport()
+        idle, new = guarded.connect(tcp=True), guarded.connect()
         idle.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30)
 
         def settings():
@@ -105,7 +105,7 @@ def test_probed_socket_gets_its_own_keepalive_settings_back(run):
         assert settings() == (1, 1)
         await works(idle)
         await eventually(lambda: settings() == (0, 30), "the probe ends")
-        end(house, idle, new)
+        end(guarded, idle, new)
 
     run(scenario())
 
@@ -115,8 +115,8 @@ def test_first_write_waits_for_what_an_ended_connection_has_in_the_backend(run, 
     """The new connection was open already. With one writer, it ends the old one itself."""
 
     async def scenario():
-        house = House()
-        old, new = house.enters(), house.enters()
+        guarded = GuardedExport()
+        old, new = guarded.connect(), guarded.connect()
         for each in (old, new):
             each.connection.export = dataclasses.replace(EXPORT, writers=writers)
         await old.client.send(write(0, b"old"))
@@ -130,21 +130,21 @@ def test_first_write_waits_for_what_an_ended_connection_has_in_the_backend(run, 
         assert old.connection.client_has_left
         old.backend.answer()
         await new.held(1)
-        end(house, old, new)
+        end(guarded, old, new)
 
     run(scenario())
 
 
 def test_held_write_of_a_closed_connection_gives_everything_back(run):
     async def scenario():
-        house = House()
-        old, new = house.enters(), house.enters()
+        guarded = GuardedExport()
+        old, new = guarded.connect(), guarded.connect()
         await old.client.send(write(0, b"old"))
         await old.held(1)
         old.client.close()
         await new.client.send(write(0, bytes(4 << 20)))
         await eventually(lambda: new.connection.holds_requests, "its write is held")
-        end(house, new, old)
+        end(guarded, new, old)
         await asyncio.sleep(4 * POLL_HELD_S)
         assert (new.backend.batches, new.budget.used_bytes) == ([], 0)
 

@@ -41,9 +41,9 @@ class Relayed:
         self.ended = 0
         self.failures: list[str] = []
         loop = asyncio.get_running_loop()
-        self.relay = Relay(loop, far, server_context(files), self._shaken, self._ended)
+        self.relay = Relay(loop, far, server_context(files), self._on_handshake, self._ended)
 
-    def _shaken(self, relay: Relay, failure: str) -> None:
+    def _on_handshake(self, relay: Relay, failure: str) -> None:
         self.failures.append(failure)
         if not failure:
             self.server, side = socket.socketpair()
@@ -68,7 +68,7 @@ class Relayed:
 def test_client_that_takes_nothing_of_a_server_that_is_gone_is_given_up(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nbdserver.proxy.relay.LOOK_S", 0.05)
+    monkeypatch.setattr("nbdserver.proxy.relay.STALL_S", 0.05)
 
     async def script() -> None:
         relayed = Relayed(folder)
@@ -76,11 +76,11 @@ def test_client_that_takes_nothing_of_a_server_that_is_gone_is_given_up(
         loop = asyncio.get_running_loop()
         looks: list[bool] = []
 
-        def look(is_gone: Callable[[], bool] = relayed.relay._server_is_gone) -> bool:
+        def look(is_gone: Callable[[], bool] = relayed.relay._has_server_closed) -> bool:
             looks.append(is_gone())
             return looks[-1]
 
-        monkeypatch.setattr(relayed.relay, "_server_is_gone", look)
+        monkeypatch.setattr(relayed.relay, "_has_server_closed", look)
         sending = asyncio.create_task(loop.sock_sendall(relayed.server, bytes(32 << 20)))
         await eventually(lambda: len(looks) == 3, "the client is full, and looked after")
         assert (looks, relayed.ended) == ([False] * 3, 0), "a server that is there decides itself"

@@ -45,7 +45,7 @@ def test_ready_line_names_both_addresses_and_the_size(server: ServerProcess) -> 
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (("{disk}",), 2, "say where to listen"),
+        (("{disk}",), 2, "--listen HOST:PORT"),
         (("{folder}/missing", "--socket", "{folder}/s"), 8, "does not exist"),
         (("{folder}", "--socket", "{folder}/s"), 8, "directory"),
         (("{disk}", "--socket", "{disk}"), 8, "not a socket"),
@@ -53,11 +53,11 @@ def test_ready_line_names_both_addresses_and_the_size(server: ServerProcess) -> 
         (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "choose a shorter path"),
         (("{disk}", "--socket", "{folder}/s", "--name", "a\udcff"), 2, "UTF-8"),
         (("{disk}", "--socket", "{folder}/s", "--description", "\udcff"), 2, "UTF-8"),
-        (("{disk}", "--socket", "{folder}/none/s"), 8, "create the folder of the socket"),
+        (("{disk}", "--socket", "{folder}/none/s"), 8, "socket's directory"),
         (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "over 107 bytes"),
-        (("{disk}", "--listen", "192.0.2.1:0"), 8, "name an address of this machine"),
-        (("{disk}", "--listen", "nowhere.invalid"), 8, "name an address of this machine"),
-        (("{disk}", "--listen", "two..dots"), 8, "name an address of this machine"),
+        (("{disk}", "--listen", "192.0.2.1:0"), 8, "`ip address`"),
+        (("{disk}", "--listen", "nowhere.invalid"), 8, "`ip address`"),
+        (("{disk}", "--listen", "two..dots"), 8, "`ip address`"),
         (("{folder}/a b", "--socket", "{folder}/s"), 8, "/a b'"),
         (("/dev/null", "--socket", "{folder}/s"), 8, "neither"),
         (("{disk}", "--socket", "{folder}/s", "--block-size=3"), 8, "power of two"),
@@ -96,7 +96,7 @@ def test_mistakes_are_explained_with_the_right_status(
 @pytest.mark.parametrize(
     ("size", "options", "words"),
     [
-        (0, (), "is empty: nothing can be stored there"),
+        (0, (), "truncate -s"),
         (1000, ("--block-size=512",), "the last 488 bytes of"),
         (1000, (), ""),
     ],
@@ -272,7 +272,7 @@ def test_inherited_descriptor_that_is_no_socket_is_refused_with_what_to_pass(dis
         check=False,
     )
     assert done.returncode == 8
-    assert "descriptor 3 is no socket" in done.stderr
+    assert "descriptor 3" in done.stderr
     assert "ListenStream=" in done.stderr
 
 

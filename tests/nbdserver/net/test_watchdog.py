@@ -1,10 +1,10 @@
-"""A watch tells standing still from going on, and stops when there is nothing to watch."""
+"""A watchdog expires only without progress, and stops when there is nothing to watch."""
 
 from __future__ import annotations
 
 import asyncio
 
-from nbdserver.net.watchdog import Watch
+from nbdserver.net.watchdog import Watchdog
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.raw_client import eventually
 
@@ -18,7 +18,7 @@ class Watched:
         self.progress: object | None = 0
         self.looks = 0
         self.expired = 0
-        self.watch = Watch(asyncio.get_running_loop(), PERIOD_S, self._look, self._expire)
+        self.watch = Watchdog(asyncio.get_running_loop(), PERIOD_S, self._look, self._expire)
 
     def _look(self) -> object | None:
         self.looks += 1

@@ -1,4 +1,4 @@
-"""Haggling, byte for byte: what a client may send and what it gets, without any socket."""
+"""Option negotiation, byte for byte and without a socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A TCP client that has closed is waited for, though its goodbye stands behind what it had sent."""
+"""The barrier waits for a closed TCP client whose FIN is queued behind its data."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 
 from nbdserver.connection import State
 from nbdserver.limits import Limits
-from nbdserver.ordering.reconnect_barrier import LOOK_S, QUIET_S
+from nbdserver.ordering.reconnect_barrier import POLL_S, QUIET_S
 from tests.nbdserver.conftest import Run
+from tests.nbdserver.guarded_export import GuardedExport, works
 from tests.nbdserver.held_backend import MIB, Served, tcp_pair
-from tests.nbdserver.house import House, works
 from tests.nbdserver.raw_client import eventually, read, write
 
 #: Linux's number, which the socket module does not export: bytes a second.
@@ -39,24 +39,24 @@ async def fill(served: Served) -> None:
 
 def test_goodbye_behind_a_full_window_is_waited_for(run: Run) -> None:
     async def scenario() -> None:
-        house = House()
-        old = house.enters(Limits(in_flight_requests=2), tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(Limits(in_flight_requests=2), tcp=True)
         await fill(old)
         await old.held(2)
         old.client.close()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
-        await asyncio.sleep(4 * LOOK_S)
+        await asyncio.sleep(4 * POLL_S)
         assert not old.connection.client_has_left, "its goodbye cannot arrive"
         assert old.connection.may_still_act
-        while old.connection in house.succession.connections:
+        while old.connection in guarded.barrier.connections:
             assert new.backend.held == []
             old.backend.answer()
             await asyncio.sleep(0.001)
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -69,8 +69,8 @@ def test_goodbye_behind_bytes_that_are_still_coming_is_waited_for(
     end in the middle of a request."""
 
     async def scenario() -> None:
-        house = House()
-        old = house.enters(tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(tcp=True)
         await works(old)
         burst, sock = write(0, b"old" * (MIB // 4)), old.client.sock
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MIB)
@@ -78,22 +78,22 @@ def test_goodbye_behind_bytes_that_are_still_coming_is_waited_for(
             before = old.connection.bytes_received
             await old.client.send(burst[:1000])
             await eventually(lambda: old.connection.bytes_received == before + 1000, "it is read")
-            new = house.enters()
-            await asyncio.sleep(LOOK_S)
+            new = guarded.connect()
+            await asyncio.sleep(POLL_S)
             burst = burst[1000:]
         assert sock.send(burst) == len(burst)
         old.client.close()
         if not read_first:
-            new = house.enters()
+            new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await old.held(1)
-        await asyncio.sleep(4 * LOOK_S)
+        await asyncio.sleep(4 * POLL_S)
         assert new.backend.held == [], "it could be undone by what the old one has sent"
         old.backend.answer()
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -102,14 +102,14 @@ def test_goodbye_that_was_lost_once_is_waited_for(run: Run) -> None:
     """Linux sends the end of a burst again after 0.2 s at the earliest."""
 
     async def scenario() -> None:
-        house = House()
-        old = house.enters(tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(tcp=True)
         await works(old)
         burst, before = write(0, b"old" * 1024), old.connection.bytes_received
         await old.client.send(burst[:-1000])
         read_bytes = before + len(burst) - 1000
         await eventually(lambda: old.connection.bytes_received == read_bytes, "it is read")
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await asyncio.sleep(0.21)
         assert new.backend.held == []
@@ -121,18 +121,18 @@ def test_goodbye_that_was_lost_once_is_waited_for(run: Run) -> None:
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
 
 def test_client_that_fills_its_window_and_lives_holds_nobody_up_for_long(run: Run) -> None:
     async def scenario() -> None:
-        house = House(leave_s=0.2)
-        lives = house.enters(Limits(in_flight_requests=2), tcp=True)
+        guarded = GuardedExport(leave_s=0.2)
+        lives = guarded.connect(Limits(in_flight_requests=2), tcp=True)
         await fill(lives)
         await lives.held(2)
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=9))
         await asyncio.sleep(0.3)
         assert new.backend.held == [], "nothing of it was read meanwhile"
@@ -146,7 +146,7 @@ def test_client_that_fills_its_window_and_lives_holds_nobody_up_for_long(run: Ru
         new.backend.answer()
         lives.backend.answer()
         await answers
-        house.assert_empty(lives, new)
+        guarded.assert_empty(lives, new)
 
     run(scenario())
 
@@ -155,21 +155,21 @@ def test_client_that_came_and_left_while_another_is_heard_holds_nobody_up(run: R
     """It cannot be waited for by itself, nor by who came before it."""
 
     async def scenario() -> None:
-        house = House()
-        busy = house.enters(tcp=True)
+        guarded = GuardedExport()
+        busy = guarded.connect(tcp=True)
         await busy.client.send(write(0, b"x" * 4096)[:100])
         await eventually(lambda: busy.connection.bytes_received == 100, "a part of it is read")
-        first, brief = house.enters(), house.enters()
+        first, brief = guarded.connect(), guarded.connect()
         brief.client.close()
         await first.client.send(write(0, b"new", cookie=1))
         await first.held(1)
-        last = house.enters()
+        last = guarded.connect()
         await works(last)
         first.backend.answer()
         for each in (busy, first, last):
             each.connection.abandon()
-        await eventually(lambda: not house.succession.connections, "everybody is gone")
-        house.assert_empty(busy, first, brief, last)
+        await eventually(lambda: not guarded.barrier.connections, "everybody is gone")
+        guarded.assert_empty(busy, first, brief, last)
 
     run(scenario())
 
@@ -178,8 +178,8 @@ def test_client_that_took_its_answers_and_left_behind_a_burst_is_waited_for(run:
     """The server still has answers for it, but no unread one is there to make its end a reset."""
 
     async def scenario() -> None:
-        house = House()
-        old = house.enters(Limits(unsent_bytes=1, in_flight_requests=1), tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(Limits(unsent_bytes=1, in_flight_requests=1), tcp=True)
         sock, reply_bytes = old.client.sock, MIB + 16
         old.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 256 << 10)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
@@ -192,19 +192,19 @@ def test_client_that_took_its_answers_and_left_behind_a_burst_is_waited_for(run:
         while select.select([sock], [], [], 0.1)[0]:
             assert sock.recv(MIB)
         old.client.close()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await old.held(1)
-        await asyncio.sleep(4 * LOOK_S)
+        await asyncio.sleep(4 * POLL_S)
         assert new.backend.held == [], "it could be undone by what the old one has sent"
-        while old.connection in house.succession.connections:
+        while old.connection in guarded.barrier.connections:
             assert new.backend.held == []
             old.backend.answer()
             await asyncio.sleep(0.001)
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -213,8 +213,8 @@ def test_client_of_which_more_is_read_but_nothing_answered_may_have_left(run: Ru
     """What is read of it was sent before it closed, and only an answer would meet a reset."""
 
     async def scenario() -> None:
-        house = House(leave_s=0.2)
-        old = house.enters(Limits(in_flight_requests=100), tcp=True)
+        guarded = GuardedExport(leave_s=0.2)
+        old = guarded.connect(Limits(in_flight_requests=100), tcp=True)
         await works(old)
         # The loop does not run meanwhile, so that the window is full when the new one comes.
         sock, request, sent = old.client.sock, write(0, b"old" * 1024), 0
@@ -223,19 +223,19 @@ def test_client_of_which_more_is_read_but_nothing_answered_may_have_left(run: Ru
         while select.select([], [sock], [], 0.1)[1]:
             sent += sock.send(request[sent % len(request) :])
         old.client.close()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await old.held(100)
         await asyncio.sleep(0.5)
         assert not old.connection.client_has_left, "its goodbye cannot arrive"
-        while old.connection in house.succession.connections:
+        while old.connection in guarded.barrier.connections:
             assert new.backend.held == [], "it could be undone by what the old one has sent"
             old.backend.answer()
             await asyncio.sleep(0.001)
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -244,26 +244,26 @@ def test_goodbye_is_waited_for_where_the_window_closed_before_the_socket_was_ful
     """With the sizes that the system gives, the window of a young connection closes early."""
 
     async def scenario() -> None:
-        house = House()
-        old = house.enters(Limits(in_flight_requests=2), tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(Limits(in_flight_requests=2), tcp=True)
         # All of it is sent before anything is read.
         sock, burst, sent = old.client.sock, write(0, b"old!" * 1024) * 200, 0
         sock.setblocking(False)
         while sent < len(burst) and select.select([], [sock], [], 0.1)[1]:
             sent += sock.send(burst[sent:])
         old.client.close()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await old.held(2)
-        await asyncio.sleep(6 * LOOK_S)
-        while old.connection in house.succession.connections:
+        await asyncio.sleep(6 * POLL_S)
+        while old.connection in guarded.barrier.connections:
             assert new.backend.held == [], "it could be undone by what the old one has sent"
             old.backend.answer()
             await asyncio.sleep(0.001)
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -283,21 +283,21 @@ def test_client_that_left_behind_a_tls_process_that_stands_still_is_waited_for(
     """Answers that the process has not passed on meet no reset, and are no sign of life."""
 
     async def scenario() -> None:
-        house = House(leave_s=0.2)
+        guarded = GuardedExport(leave_s=0.2)
         wire, client = tcp_pair()
         # The client of this end is the process.
-        old = house.enters(wire=wire)
+        old = guarded.connect(wire=wire)
         await old.client.send(read(0, 1) + read(0, 8 * MIB))
         await old.held(2)
         if when == "before it comes back":
             old.backend.answer()
             assert old.connection.unsent_bytes > MIB, "the socket between the two is full"
         fills_its_window_and_leaves(client)
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await asyncio.sleep(0.3)
         old.backend.answer(1)
-        await asyncio.sleep(4 * LOOK_S)
+        await asyncio.sleep(4 * POLL_S)
         assert new.backend.held == [], "it could be undone by what the process has not passed on"
         # It goes on and finds out that the client is gone.
         old.client.close()
@@ -306,7 +306,7 @@ def test_client_that_left_behind_a_tls_process_that_stands_still_is_waited_for(
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -315,29 +315,29 @@ def test_goodbye_behind_what_a_tls_process_is_passing_on_is_waited_for(run: Run)
     """Of a burst over TLS what has come may be here while nothing is left on the wire."""
 
     async def scenario() -> None:
-        house = House()
+        guarded = GuardedExport()
         wire, client = tcp_pair()
-        old = house.enters(wire=wire)
-        await asyncio.sleep(4 * LOOK_S)
+        old = guarded.connect(wire=wire)
+        await asyncio.sleep(4 * POLL_S)
         client.send(b"encrypted")
         assert wire.recv(MIB) == b"encrypted"
         # A whole request, so that nothing shows that more will come.
         old.client.sock.send(write(0, b"old"))
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         await old.held(1)
-        await asyncio.sleep(LOOK_S / 2)
+        await asyncio.sleep(POLL_S / 2)
         await old.client.send(write(0, b"old"))
         client.close()
         await old.held(2)
-        await asyncio.sleep(4 * LOOK_S)
+        await asyncio.sleep(4 * POLL_S)
         assert new.backend.held == [], "it could be undone by what the old one has sent"
         old.client.close()
         old.backend.answer()
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
@@ -346,13 +346,13 @@ def test_connections_that_nobody_uses_yet_hold_up_no_other(run: Run) -> None:
     """Clients that use several open them one after the other."""
 
     async def scenario() -> None:
-        house = House()
-        several = [house.enters(tcp=True) for _ in range(4)]
+        guarded = GuardedExport()
+        several = [guarded.connect(tcp=True) for _ in range(4)]
         assert not any(each.connection.is_being_heard(QUIET_S) for each in several)
         await works(several[-1])
         for each in several:
             each.connection.abandon()
-        house.assert_empty(*several)
+        guarded.assert_empty(*several)
 
     run(scenario())
 
@@ -361,15 +361,15 @@ def test_burst_that_takes_its_time_on_the_network_is_waited_for_to_its_end(run: 
     """What a client had sent when it closed goes on coming, and is read as it comes."""
 
     async def scenario() -> None:
-        house = House()
-        old = house.enters(tcp=True)
+        guarded = GuardedExport()
+        old = guarded.connect(tcp=True)
         await works(old)
         sock, request = old.client.sock, write(0, b"old!" * (16 << 10))
         sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, 2 * MIB)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * MIB)
         assert sock.send(request * 16) == len(request) * 16
         old.client.close()
-        new = house.enters()
+        new = guarded.connect()
         await new.client.send(write(0, b"new", cookie=1))
         while len(old.backend.held) < 16:
             assert new.backend.held == [], "it could be undone by what is still coming"
@@ -378,27 +378,27 @@ def test_burst_that_takes_its_time_on_the_network_is_waited_for_to_its_end(run: 
         await new.held(1)
         new.backend.answer()
         new.connection.abandon()
-        house.assert_empty(old, new)
+        guarded.assert_empty(old, new)
 
     run(scenario())
 
 
 def test_client_that_sends_for_long_holds_nobody_up_beyond_its_time(run: Run) -> None:
     async def scenario() -> None:
-        house = House(leave_s=0.2)
-        slow = house.enters(tcp=True)
+        guarded = GuardedExport(leave_s=0.2)
+        slow = guarded.connect(tcp=True)
         await works(slow)
         sock, request = slow.client.sock, write(0, bytes(8 * MIB))
         sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, MIB)
         sending = asyncio.ensure_future(slow.client.send(request))
-        await asyncio.sleep(LOOK_S)
-        new = house.enters()
+        await asyncio.sleep(POLL_S)
+        new = guarded.connect()
         await works(new)
         assert slow.backend.held == [], "its request is still coming"
         slow.connection.abandon()
         new.connection.abandon()
         with contextlib.suppress(ConnectionError):
             await sending
-        house.assert_empty(slow, new)
+        guarded.assert_empty(slow, new)
 
     run(scenario())

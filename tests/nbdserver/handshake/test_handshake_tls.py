@@ -1,4 +1,4 @@
-"""STARTTLS in the haggling, byte for byte: when it is offered, demanded, and what it wipes out."""
+"""STARTTLS, byte for byte: when it is offered or required, and what it resets."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from nbdserver.errors import HandshakeViolation, LocalError
 from nbdserver.handshake import Agreed, Ended, Handshake, State, TlsAsked
 from nbdserver.protocol import Option, Reply
 from nbdserver.terms import ReplyStyle, Terms
+from tests.nbdserver.handshake.test_handshake import EXPORT, OTHER_OPTIONS, Driver
 from tests.nbdserver.raw_client import FIXED_NEWSTYLE_NO_ZEROES, context_data, go, info_data, option
-from tests.nbdserver.test_handshake import EXPORT, OTHER_OPTIONS, Driver
 
 STARTTLS = option(Option.STARTTLS)
 ACKED = (Option.STARTTLS, Reply.ACK, b"")
@@ -105,7 +105,7 @@ def test_export_is_given_in_plaintext_where_tls_is_only_allowed() -> None:
 @pytest.mark.parametrize("behind", [b"\x16", b"I", option(Option.LIST), go(b"vol")])
 def test_anything_behind_starttls_ends_the_connection_before_it_is_answered(behind: bytes) -> None:
     driver = greeted(TlsMode.ALLOWED)
-    with pytest.raises(HandshakeViolation, match="behind NBD_OPT_STARTTLS"):
+    with pytest.raises(HandshakeViolation, match="NBD_OPT_STARTTLS"):
         driver.send(STARTTLS + behind)
     assert driver.handshake.data_to_send() == b""
     assert driver.handshake.next_event() is None

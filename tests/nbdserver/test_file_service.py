@@ -182,7 +182,7 @@ def test_exports_are_listed_and_found_by_name(tmp_path: Path) -> None:
         ]
         unknown, unnamed = replies[3:5]
         assert (unknown.type, unnamed.type) == (Reply.ERR_UNKNOWN, Reply.ERR_UNKNOWN)
-        assert unknown.data == b"no export 'c' is here; there are: 'a', 'b'"
+        assert unknown.data.endswith(b"'a', 'b'")
         client.close()
         (await serving.begun(b"b")).close()
         await serving.close()

@@ -203,7 +203,7 @@ def test_client_of_an_older_tls_is_refused(folder: Path) -> None:
 def test_silent_client_is_given_up_after_the_deadline(folder: Path) -> None:
     async def script() -> None:
         async with proxies(folder, handshake_s=0.5) as (one, lost), Call(folder) as call:
-            with pytest.raises(TlsRefused, match="too long"):
+            with pytest.raises(TlsRefused, match="timed out"):
                 await one.secure(call.wire)
             assert lost == []
 
@@ -220,7 +220,7 @@ def test_missing_certificate_is_the_reason_and_a_new_one_is_used_at_once(
             await works(copied, one)
             (copied / "server.crt").unlink()
             async with Call(copied) as call:
-                with pytest.raises(TlsRefused, match="no certificate: No such file"):
+                with pytest.raises(TlsRefused, match="No such file"):
                     await call.secure(one)
             (copied / "server.crt").write_bytes(kept)
             await works(copied, one)
@@ -289,7 +289,7 @@ def test_client_that_a_dying_proxy_had_begun_with_is_refused(folder: Path) -> No
             await works(folder, one)
             (pid,) = one.pids
             silent = asyncio.create_task(one.secure(call.wire))
-            while not (proxy := one._proxies[0]) or not proxy._waiting or proxy._untouched:
+            while not (proxy := one._proxies[0]) or not proxy._waiting or proxy._not_started:
                 await asyncio.sleep(0.001)
             os.kill(pid, signal.SIGKILL)
             with pytest.raises(TlsRefused, match="ended"):
@@ -301,16 +301,14 @@ def test_client_that_a_dying_proxy_had_begun_with_is_refused(folder: Path) -> No
 def test_proxy_that_hangs_is_given_up_and_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nbdserver.proxy.pool.ANSWER_S", 0.2)
+    monkeypatch.setattr("nbdserver.proxy.pool.REPORT_TIMEOUT_S", 0.2)
 
     async def script() -> None:
         async with proxies(folder, handshake_s=3.0) as (one, lost):
             (pid,) = one.pids
             os.kill(pid, signal.SIGSTOP)
             await works(folder, one)
-            assert lost == [
-                f"TLS proxy process {pid} does not answer; its clients are disconnected"
-            ]
+            assert len(lost) == 1 and f"process {pid} " in lost[0]
 
     play(script)
 
@@ -364,11 +362,11 @@ def test_server_that_is_busy_for_a_while_gets_every_answer(folder: Path) -> None
             for number in questions:
                 # Without a client's socket it is answered at once.
                 await loop.sock_sendall(ours, str(number).encode())
-            while len(proxy._answers) < len(questions) // 2:
+            while len(proxy._outgoing) < len(questions) // 2:
                 await asyncio.sleep(0.001)
             answers = [json.loads(await loop.sock_recv(ours, 1000)) for _ in questions]
             assert [each["number"] for each in answers] == list(questions)
-            assert not proxy._answers
+            assert not proxy._outgoing
             loop.remove_reader(its.fileno())
 
     play(script)

@@ -1,4 +1,4 @@
-"""An export that clients enter one after the other, each with a backend of its own."""
+"""An export behind a reconnect barrier. Each of its clients has a backend of its own."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import socket
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
-from nbdserver.ordering.reconnect_barrier import Succession
+from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from tests.nbdserver.held_backend import Served
 from tests.nbdserver.raw_client import write
 
 
-class House:
-    """Connections that enter one after the other."""
+class GuardedExport:
+    """The connections to one export, started through a `ReconnectBarrier`."""
 
     def __init__(self, leave_s: float = 20.0) -> None:
         self.gone: list[Connection] = []
-        self.succession = Succession(asyncio.get_running_loop(), leave_s, self.gone.append)
+        self.barrier = ReconnectBarrier(asyncio.get_running_loop(), leave_s, self.gone.append)
 
-    def enters(
+    def connect(
         self,
         limits: Limits | None = None,
         *,
@@ -27,11 +27,11 @@ class House:
         wire: socket.socket | None = None,
     ) -> Served:
         served = Served(limits, tcp=tcp, start=False, wire=wire)
-        self.succession.begin(served.connection)
+        self.barrier.begin(served.connection)
         return served
 
     def assert_empty(self, *everybody: Served) -> None:
-        assert not self.succession.connections
+        assert not self.barrier.connections
         assert len(self.gone) == len(everybody)
         for each in everybody:
             each.client.close()
