@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol, get_args
+from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
 from nbdserver.protocol import (
     NBD_FLAG_CAN_MULTI_CONN,
@@ -26,9 +26,19 @@ from nbdserver.protocol import (
     Reply,
 )
 
+# The type of a backend's `connection` parameter: `Responder`, or `Connection` for a backend that
+# needs more of it. The default keeps a plain `Backend` valid as an annotation. Only type checkers
+# see it, because `typing.TypeVar` takes no default before Python 3.13.
 if TYPE_CHECKING:
-    from nbdserver.connection import Connection
-    from nbdserver.requests import Request
+    from typing_extensions import TypeVar
+
+    from nbdserver.requests import Request, Responder
+
+    _ResponderT = TypeVar("_ResponderT", bound=Responder, contravariant=True, default=Any)
+else:
+    from typing import TypeVar
+
+    _ResponderT = TypeVar("_ResponderT", contravariant=True)
 
 SIZE_BYTES_MAX = (1 << 63) - 1
 MINIMUM_BLOCK_BYTES_MAX = 64 << 10
@@ -47,7 +57,7 @@ class ExportInfo:
     contexts that BLOCK_STATUS supports.
 
     With `writers="one"`, the newest connection that writes evicts the previous writer, and
-    multi-conn is not advertised. `Succession` enforces that through its `WriteBarrier`.
+    multi-conn is not advertised. `ReconnectBarrier` enforces that through its `WriteBarrier`.
     """
 
     name: str
@@ -64,23 +74,25 @@ class ExportInfo:
 
     def __post_init__(self) -> None:
         if self.writers not in WRITERS:
-            raise ValueError(f'writers is "many" or "one", not {self.writers!r}')
+            raise ValueError(f'writers must be "many" or "one", not {self.writers!r}')
         if not 0 <= self.size_bytes <= SIZE_BYTES_MAX:
             raise ValueError(f"size of {self.size_bytes} bytes is not within 0…2⁶³-1")
         for text in (self.name, self.description, *self.contexts):
             if "\0" in text or len(text.encode()) > STRING_BYTES_MAX:
-                raise ValueError(f"a text is over {STRING_BYTES_MAX} bytes or has a NUL")
+                raise ValueError(f"a string exceeds {STRING_BYTES_MAX} bytes or contains a NUL")
         if not all(":" in name for name in self.contexts):
-            raise ValueError("a metadata context's name is namespace:leaf")
+            raise ValueError("a metadata context's name must have the form namespace:leaf")
         minimum, preferred = self.minimum_block_bytes, self.preferred_block_bytes
         if minimum & (minimum - 1) or not 1 <= minimum <= MINIMUM_BLOCK_BYTES_MAX:
-            raise ValueError(f"minimum block of {minimum} bytes is no power of two up to 64 KiB")
+            raise ValueError(f"minimum block of {minimum} bytes is not a power of two <= 64 KiB")
         if preferred & (preferred - 1) or preferred < max(minimum, 512):
-            raise ValueError(f"preferred block of {preferred} bytes is no power of two >= minimum")
+            raise ValueError(
+                f"preferred block of {preferred} bytes is too small or not a power of two"
+            )
         if not preferred <= self.maximum_block_bytes <= PAYLOAD_BYTES_MAX:
             raise ValueError(f"maximum block of {self.maximum_block_bytes} bytes is out of range")
         if self.size_bytes % minimum:
-            raise ValueError(f"size of {self.size_bytes} bytes is no multiple of {minimum}")
+            raise ValueError(f"size of {self.size_bytes} bytes is not a multiple of {minimum}")
 
     @property
     def transmission_flags(self) -> int:
@@ -105,7 +117,7 @@ class Refusal:
     message: str
 
 
-class Backend(Protocol):
+class Backend(Protocol[_ResponderT]):
     """The executor of requests. Its methods run on the event loop thread and must not block.
 
     `submit` gets requests in the order of their arrival. The backend may complete them in any
@@ -121,8 +133,8 @@ class Backend(Protocol):
     `release()`.
     """
 
-    def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
+    def submit(self, connection: _ResponderT, requests: Sequence[Request]) -> None:
         """Accept `requests`. The backend must complete them even if the connection closes first."""
 
-    def disconnected(self, connection: Connection) -> None:
+    def disconnected(self, connection: _ResponderT) -> None:
         """Handle the close of `connection`. Called once, even if requests are still in flight."""
