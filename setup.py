@@ -23,17 +23,12 @@ from setuptools.errors import BaseError, CCompilerError
 #: `repl/core/model/record.py` must stay out: the records' JSON form is made from their
 #: annotations, which a compiled class does not keep.
 COMPILED_FILES = (
-    "nbdserver/answering.py",
     "nbdserver/buffers.py",
     "nbdserver/connection.py",
     "nbdserver/files/range_lock.py",
-    "nbdserver/net/client_socket.py",
     "nbdserver/protocol.py",
     "nbdserver/requests.py",
     "nbdserver/transmission.py",
-    "nbdserver/wire/chunked_replies.py",
-    "nbdserver/wire/extended_headers.py",
-    "nbdserver/wire/receiving.py",
     "nbdserver/wire/replies.py",
     "nbdserver/wire/validation.py",
     "repl/core/cluster/generations.py",

@@ -17,9 +17,8 @@ from itertools import islice
 
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_STATE_ZERO
-from nbdserver.requests import StatusRequest
+from nbdserver.requests import Extents, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
-from nbdserver.wire.replies import Extents
 from repl.core.status import out_of_sync
 from repl.core.volume import Volume
 from repl.node.worker.datapath.iothreads import IoThreads

@@ -11,12 +11,10 @@ from collections.abc import Callable
 from typing import Final
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.connection import Connection
 from nbdserver.files.allocation import cut
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
-from nbdserver.requests import Request, StatusRequest
-from nbdserver.wire.replies import Extents
+from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from repl.core.model.timeouts import AWAY_S
 from repl.core.volume import Volume
 from repl.node.block_status import BlockStatus, allocation_of
@@ -67,7 +65,7 @@ class Reader:
         """Forget the cached data ranges, because they may contain holes by now."""
         self._allocation.forget()
 
-    def answer(self, request: Request, answered: set[Connection]) -> None:
+    def answer(self, request: Request, answered: set[Responder]) -> None:
         """Serve a request, either immediately or in a thread.
 
         If the reply is queued immediately, its connection is added to `answered`. The caller must
@@ -124,7 +122,7 @@ class Reader:
             failure = error
             self._run_again(lambda: self._could_not(request, failure))
 
-    def _read(self, request: Request, answered: set[Connection]) -> None:
+    def _read(self, request: Request, answered: set[Responder]) -> None:
         connection, length = request.connection, request.length
         assert connection is not None
         holes: _Holes | None = None

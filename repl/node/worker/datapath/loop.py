@@ -31,7 +31,7 @@ from nbdserver.protocol import (
     NBD_CMD_WRITE_ZEROES,
     NBD_ENOTSUP,
 )
-from nbdserver.requests import Request
+from nbdserver.requests import Request, Responder
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import Commit, Outbox, WriteKind
 from repl.core.model.timeouts import AWAY_S
@@ -473,7 +473,7 @@ class Engine:
             self.volume.absence.answer_late(box.replies, box.reads)
             return
         self.volume.absence.answers_leave(box.replies)
-        answered: set[Connection] = set()
+        answered: set[Responder] = set()
         replies, index = cast("Sequence[Request]", box.replies), 0
         while index < len(replies):
             connection = replies[index].connection
