@@ -8,12 +8,12 @@ from importlib.util import find_spec
 COMPILED = "compiled"
 INTERPRETED = "interpreted"
 #: The hot path is compiled as a whole or not at all, so checking one module is enough.
-_WITNESS = "repl.core.replication.writes"
+_SAMPLE_MODULE = "repl.core.replication.writes"
 
 
 def kind() -> str:
     """Return `compiled` or `interpreted`."""
-    spec = find_spec(_WITNESS)
-    assert spec is not None, f"{_WITNESS} is not there"
+    spec = find_spec(_SAMPLE_MODULE)
+    assert spec is not None, f"{_SAMPLE_MODULE} is missing"
     compiled = str(spec.origin).endswith(tuple(EXTENSION_SUFFIXES))
     return COMPILED if compiled else INTERPRETED

@@ -10,84 +10,87 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 CODES: dict[str, str] = {
-    "UNEXPECTED": "A failure that nothing foresaw; the log has the details.",
-    "USAGE": "The command's arguments are not of its form.",
-    "DAEMON_UNREACHABLE": "No repld answers on the control socket.",
+    "UNEXPECTED": "An unforeseen failure; the log has the details.",
+    "USAGE": "The command's arguments are invalid.",
+    "DAEMON_UNREACHABLE": "No repld responds on the control socket.",
     "NO_SUCH_VOLUME": "This node's configuration has no volume of that name.",
     "NO_SUCH_PEER": "The volume has no peer of that name.",
-    "WORKER_SILENT": "The volume's worker process does not answer; it is being restarted.",
-    "TIMED_OUT": "The awaited state did not come within the time given.",
+    "WORKER_SILENT": "The volume's worker process does not respond, or is being restarted.",
+    "TIMED_OUT": "The command or the awaited state did not complete in time.",
     "NOT_CONFIRMED": "The command needs a confirmation that was not given.",
     "CONFIG_INVALID": "The configuration cannot be used; nothing was started or changed.",
     "CONFIG_UNREADABLE": "The configuration file cannot be read.",
-    "TLS_FILE_EXISTS": "A certificate or key is there already and is not overwritten.",
-    "PERMISSION": "This user may not do that.",
+    "TLS_FILE_EXISTS": "A certificate or key already exists, and is not overwritten.",
+    "PERMISSION": "This user lacks the permission.",
     "ADDRESS_IN_USE": "Another process listens on the address or socket.",
     "STATE_DIR_IN_USE": "Another repld uses this state directory.",
-    "CALLER_GONE": "Nobody is seen to wait for the order any more; it was not carried out.",
+    "CALLER_GONE": "The command was not run: its client is not known to be waiting any longer.",
     "VOLUME_BUSY": "Another role change of this volume is in progress.",
-    "BACKING_MISSING": "Metadata exists, the backing does not: nothing is created in its place.",
+    "BACKING_MISSING": "The metadata exists but the backing does not. No new backing is created.",
     "BACKING_UNREADABLE": "The backing cannot be opened.",
     "BACKING_SIZE": "The backing is smaller than the volume.",
     "BACKING_FOREIGN": "The backing is not the one that the metadata was made for.",
     "BACKING_UNKNOWN": "The backing holds data of unknown origin and the volume has no metadata.",
-    "BACKING_IN_USE": "Something else uses the backing or holds the metadata.",
+    "BACKING_IN_USE": "Another process uses the backing or has locked the metadata.",
     "METADATA_CORRUPT": "The metadata cannot be trusted.",
-    "METADATA_FORMAT": "The metadata was written by another format version.",
+    "METADATA_FORMAT": "The metadata has another format version.",
     "METADATA_MISMATCH": "The metadata belongs to another volume or size.",
-    "DISK_FAILED": "The local copy failed (a read, a write or a sync returned an error).",
-    "PROMOTE_NO_EVIDENCE": "Nothing shows that no other node may be primary.",
-    "PROMOTE_OUTDATED": "This copy lacks writes that another copy has.",
-    "PROMOTE_INCONSISTENT": "This copy is half copied.",
-    "PROMOTE_CACHE_LOST": "This copy may have lost writes in a power cut.",
-    "PROMOTE_FRESH": "This volume holds no data generation yet.",
+    "DISK_FAILED": "The local replica has failed: a read, a write or a sync returned an error.",
+    "PROMOTE_NO_EVIDENCE": "This node cannot rule out that another node is primary.",
+    "PROMOTE_OUTDATED": "This replica is outdated: it lacks writes that another replica has.",
+    "PROMOTE_INCONSISTENT": "This replica is inconsistent: a resync to it has not finished.",
+    "PROMOTE_CACHE_LOST": "This replica may have lost unsynced writes in a power failure.",
+    "PROMOTE_FRESH": "The volume has no generation of data yet.",
     "PROMOTE_PEER_REFUSED": "The connected peer does not agree to the promotion.",
     "PROMOTE_HANDSHAKE": "A handshake with the peer is in progress.",
-    "PROMOTE_SETTLING": "A comparison or copy between the two nodes has not ended.",
-    "PROMOTE_RELEASED": "This node gave its right to be promoted to its peer when it was stopped.",
-    "CONTINUE_NOT_NEEDED": "The volume does not wait for leave to go on alone.",
+    "PROMOTE_SETTLING": "A resync between the two nodes has not finished.",
+    "PROMOTE_RELEASED": "This node gave its peer a promotion grant when it stopped.",
+    "CONTINUE_NOT_NEEDED": "The volume is not waiting for a permit to continue degraded.",
     "PEER_IS_CONNECTED": "The peer that was declared dead is connected.",
-    "DEMOTE_CLIENTS": "Clients are attached to the export.",
-    "ADOPT_NOT_NEEDED": "The volume already has metadata with data.",
-    "ADOPT_LAST_COPY": "The copy to be discarded may be the only complete one.",
-    "ADOPT_PRIMARY": "A primary's copy cannot be discarded.",
-    "RESYNC_PRIMARY": "A primary's copy cannot be the target of a comparison.",
-    "RESYNC_SOURCE": "The named node's copy cannot be the source of a comparison now.",
-    "RESYNC_NEWER": "This copy holds writes that the named node's copy lacks.",
-    "SPLIT_BRAIN": "Both copies were written without the other.",
-    "ATTACH_IMPOSSIBLE": "This machine or this daemon has no way to give the volume a device.",
-    "ATTACH_FAILED": "The volume's device could not be made or given back.",
-    "ATTACH_BUSY": "Another command attaches, detaches, mounts or unmounts the volume now.",
-    "ATTACH_FROZEN": "The requests of the volume's device wait for the daemon.",
-    "WRITES_LOST": "The volume's device was cut off before all of it was written out.",
+    "DEMOTE_CLIENTS": "NBD clients are connected to the export.",
+    "ADOPT_NOT_NEEDED": "The volume's metadata already records data.",
+    "ADOPT_LAST_COPY": "The replica to be discarded may be the only one with all the data.",
+    "ADOPT_PRIMARY": "A primary's replica cannot be discarded.",
+    "RESYNC_PRIMARY": "A primary's replica cannot be the target of a full resync.",
+    "RESYNC_SOURCE": "The named node's replica cannot be the source of a full resync now.",
+    "RESYNC_NEWER": "This replica holds writes that the named node's replica lacks.",
+    "SPLIT_BRAIN": "The replicas have diverged: each has writes that the other lacks.",
+    "ATTACH_IMPOSSIBLE": "This machine or daemon cannot provide a block device for the volume.",
+    "ATTACH_FAILED": "The volume's device could not be created or removed.",
+    "ATTACH_BUSY": "Another command is attaching, detaching, mounting or unmounting the volume.",
+    "ATTACH_FROZEN": "Requests to the volume's device are waiting for the daemon.",
+    "WRITES_LOST": "The volume's device was force-detached before all its data was written.",
     "NOT_ATTACHED": "The volume has no device on this node.",
     "NOT_PRIMARY": "The volume is not primary on this node.",
-    "DEVICE_IN_USE": "The volume's device is mounted or in use otherwise.",
+    "DEVICE_IN_USE": "The volume's device is mounted or otherwise in use.",
     "NOT_SPLIT": "There is no split-brain to resolve.",
-    "RESOLVE_PRIMARY": "The copy to be given up is primary.",
-    "RESOLVE_DECIDED": "The other copy was chosen to be kept, durably.",
-    "RESOLVE_RACED": "The opposite was ordered on the other node at the same time.",
+    "RESOLVE_PRIMARY": "The replica whose changes would be discarded is primary.",
+    "RESOLVE_DECIDED": "The other replica was already chosen, and that choice is stored.",
+    "RESOLVE_RACED": "The opposite choice was made on the other node at the same time.",
     "RESOLVE_INTERRUPTED": "The connection broke before the choice was confirmed.",
-    "RESOLVE_PEER_REFUSED": "The peer does not take part in resolving the split-brain.",
-    "MOUNT_DIRECTORY": "The directory cannot be mounted on.",
-    "MOUNT_CLIENTS": "Others use the export of the volume that is to be mounted.",
+    "RESOLVE_PEER_REFUSED": "The peer refuses to take part in resolving the split-brain.",
+    "MOUNT_DIRECTORY": "The directory cannot be used as a mount point.",
+    "MOUNT_CLIENTS": "Other NBD clients use the volume that is to be mounted.",
     "ALREADY_MOUNTED": "The volume is mounted on this node.",
     "NOT_MOUNTED": "No attached volume is mounted on the directory.",
     "MOUNT_BUSY": "The filesystem is in use and cannot be unmounted.",
     "MOUNT_FAILED": "The filesystem could not be mounted.",
     "UNFORMATTED": "The volume holds no filesystem.",
-    "HOLDS_DATA": "The volume holds data, over which no filesystem is made.",
-    "MKFS_FAILED": "The filesystem could not be made.",
-    "FSCK_FAILED": "The filesystem is damaged beyond what is mended without a person.",
-    "TOOL_MISSING": "A program that is needed is not installed.",
+    "HOLDS_DATA": "The volume holds data, so no filesystem is created on it.",
+    "MKFS_FAILED": "The filesystem could not be created.",
+    "FSCK_FAILED": "The filesystem has damage that cannot be repaired automatically.",
+    "TOOL_MISSING": "A required program is not installed.",
     "SHUTTING_DOWN": "The daemon is stopping.",
-    "EVENTS_FOLLOWERS": "So many readers follow the events that no other is taken.",
-    "ALREADY": "The volume is already in the asked state.",
+    "EVENTS_FOLLOWERS": "The limit on clients that follow the events is reached.",
+    "ALREADY": "The volume is already in the requested state.",
 }
 
 
 class ReplError(Exception):
-    """A failure with the three lines that an operator sees, its code and its exit status."""
+    """Any failure that has no exit status of its own.
+
+    Every error has the three lines that an operator sees, a code and an exit status.
+    """
 
     exit_status: ClassVar[int] = 1
     default_code: ClassVar[str] = "UNEXPECTED"
@@ -123,46 +126,62 @@ class ReplError(Exception):
 
 
 class UsageError(ReplError):
+    """The arguments are invalid."""
+
     exit_status = 2
     default_code = "USAGE"
 
 
 class DaemonUnreachable(ReplError):
+    """The daemon cannot be reached."""
+
     exit_status = 3
     default_code = "DAEMON_UNREACHABLE"
 
 
 class NoSuchThing(ReplError):
+    """There is no such volume or peer."""
+
     exit_status = 4
     default_code = "NO_SUCH_VOLUME"
 
 
 class Refused(ReplError):
+    """The command was refused, because it is unsafe or impossible now."""
+
     exit_status = 5
     default_code = "PROMOTE_NO_EVIDENCE"
 
 
 class TimedOut(ReplError):
+    """The time ran out."""
+
     exit_status = 6
     default_code = "TIMED_OUT"
 
 
 class NotConfirmed(ReplError):
+    """A confirmation was not given."""
+
     exit_status = 7
     default_code = "NOT_CONFIRMED"
 
 
 class ConfigInvalid(ReplError):
+    """The configuration is invalid."""
+
     exit_status = 8
     default_code = "CONFIG_INVALID"
 
 
 class PermissionRefused(ReplError):
+    """A permission is missing."""
+
     exit_status = 9
     default_code = "PERMISSION"
 
 
-_BY_EXIT_STATUS: dict[int, type[ReplError]] = {
+BY_EXIT_STATUS: dict[int, type[ReplError]] = {
     family.exit_status: family
     for family in (
         ReplError,
@@ -180,7 +199,7 @@ _BY_EXIT_STATUS: dict[int, type[ReplError]] = {
 
 def from_json(fields: dict[str, Any]) -> ReplError:
     """Rebuild the error that `to_json` described; an unknown code becomes UNEXPECTED."""
-    family = _BY_EXIT_STATUS.get(int(fields.get("exit_status", 1)), ReplError)
+    family = BY_EXIT_STATUS.get(int(fields.get("exit_status", 1)), ReplError)
     code = str(fields.get("code", "UNEXPECTED"))
     return family(
         str(fields.get("what", "unknown failure")),

@@ -57,10 +57,10 @@ class Resolver:
         """Whether the name has never resolved, and a lookup is in progress."""
         return self._lookup is not None and not self._known
 
-    async def resolve(self, patience_s: float) -> list[Endpoint]:
+    async def resolve(self, timeout_s: float) -> list[Endpoint]:
         """Return the endpoints, at least one. Raises OSError.
 
-        If the name service is down, or takes longer than `patience_s`, return the last known
+        If the name service is down, or takes longer than `timeout_s`, return the last known
         endpoints. If none are known, wait without a limit. A lookup outlives a cancelled call and
         serves the next one, so a name service that is slower than the caller's timeout still works.
         """
@@ -70,7 +70,7 @@ class Resolver:
             if self._lookup is None:
                 self._lookup = in_thread(lambda: _look_up(self.address), "resolver")
             lookup = self._lookup
-            await asyncio.wait([lookup], timeout=patience_s if self._known else None)
+            await asyncio.wait([lookup], timeout=timeout_s if self._known else None)
             if not lookup.done():
                 return self._known
             self._lookup = None

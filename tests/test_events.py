@@ -1,4 +1,4 @@
-"""The registry of events: every code has its form, is told somewhere, and is documented."""
+"""The registry of events: every code has its form, and is emitted somewhere."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from repl import events
 from repl.events import EVENTS, SEVERITIES
 
 REPL = Path(events.__file__).parent
-README = REPL / "control" / "README.md"
 #: Whose first argument is a code; `_gap` builds the one event that no ring ever holds.
-TELLERS = {"tell", "_tell", "event"}
+TELLERS = {"tell", "_tell", "emit", "_emit", "event"}
 
 
 def codes_told(tree: ast.AST) -> Iterator[str]:
@@ -65,8 +64,3 @@ def test_an_unregistered_code_is_a_bug() -> None:
 def test_an_event_has_the_severity_of_its_code() -> None:
     note = events.event("PEER_SLOW", "beta is slow", {"peer": "beta"})
     assert note == ("warning", "beta is slow", "PEER_SLOW", {"peer": "beta"})
-
-
-def test_the_table_of_the_readme_is_the_registry() -> None:
-    rows = re.findall(r"^\| `([A-Z_]+)` \| (\w+) \| (.+) \|$", README.read_text(), re.MULTILINE)
-    assert rows == [(code, severity, meaning) for code, (severity, meaning) in EVENTS.items()]

@@ -1,8 +1,8 @@
 """HTTP/JSON over the daemon's control socket, with the standard library only.
 
-It owns what can go wrong on the way: no daemon, no permission, no answer, an answer that cannot be
-understood. Each becomes one of `repl/errors.py`; an error that the daemon reports is raised as that
-error. It never repeats a request: whether a verb was carried out is for the caller to look up.
+Every failure becomes an error of `repl.errors`: no daemon, no permission, no response, or a
+malformed one. An error that the daemon reports is raised as that error. The client never repeats a
+request. After a failure, the caller must check whether its command was run.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from urllib.parse import quote, urlencode
 from repl import errors
 
 READ_TIMEOUT_S = 10.0
-"""How long the daemon may take to answer a question before it counts as unreachable."""
+"""How long the daemon may take to respond to a query before it counts as unreachable."""
 ACTION_TIMEOUT_S = 120.0
-"""How long a verb may take: a demotion drains and syncs before it answers."""
+"""How long a command may take. A demotion drains and syncs before it returns."""
 RESPONSE_BYTES_MAX = 64 << 20
 FOLLOW_TIMEOUT_S = 30.0
-"""A stream of events shows life every few seconds; a longer silence is a daemon that hangs."""
+"""An event stream has a keepalive every few seconds. Without one, the daemon hangs."""
 CONNECT_PAUSE_S = 0.02
 _START = "start it:  systemctl start repld   (or in the foreground:  repld --config FILE)"
 
@@ -43,7 +43,7 @@ class _UnixConnection(http.client.HTTPConnection):
             raise
 
     def _connect(self, deadline_s: float) -> None:
-        """A Unix socket refuses at once while as many as it queues wait to be accepted."""
+        """Connect, retrying while the backlog is full: a Unix socket then fails at once."""
         while True:
             try:
                 self.sock.connect(self._socket_path)
@@ -61,11 +61,11 @@ class Client:
         self.socket_path = socket_path
 
     def status(self) -> dict[str, Any]:
-        """Return the status of the node and all its volumes (design §11)."""
+        """Return the status of the node and all its volumes."""
         return self._request("GET", "/v1/status")
 
     def version(self) -> dict[str, Any]:
-        """Return what the daemon says of itself, at least `version`."""
+        """Return the daemon's `version` and, from newer daemons, its `build`."""
         return self._request("GET", "/v1/version")
 
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
@@ -87,7 +87,7 @@ class Client:
         arguments: dict[str, Any],
         timeout_s: float = ACTION_TIMEOUT_S,
     ) -> dict[str, Any]:
-        """Carry out `verb` on the volume and return the daemon's reply."""
+        """Run the command `verb` on the volume and return its result."""
         path = f"/v1/volumes/{quote(name)}/{verb}"
         return self._request("POST", path, arguments, timeout_s=timeout_s)
 
@@ -99,30 +99,30 @@ class Client:
         follow: bool,
         alive: Callable[[], None] = lambda: None,
     ) -> Iterator[dict[str, Any]]:
-        """Yield the daemon's events; with `follow` as they come, until it ends the stream.
+        """Yield the daemon's events; with `follow` also new ones, until the stream ends.
 
-        alive: called whenever the daemon shows that it lives, while there are none.
+        `alive` is called for each keepalive of an idle stream.
         """
         query = {"follow": "1"} if follow else {}
         query |= {"after": str(after)} if after is not None else {}
         query |= {"volume": volume} if volume is not None else {}
-        connection = self._connected(FOLLOW_TIMEOUT_S if follow else READ_TIMEOUT_S)
+        connection = self._open(FOLLOW_TIMEOUT_S if follow else READ_TIMEOUT_S)
         try:
             connection.request("GET", f"/v1/events?{urlencode(query)}")
             response = connection.getresponse()
             if response.status != http.client.OK:
-                self._understood(response.status, response.read(RESPONSE_BYTES_MAX + 1))
+                self._decode(response.status, response.read(RESPONSE_BYTES_MAX + 1))
             while line := response.readline(RESPONSE_BYTES_MAX):
                 if line.strip():
-                    yield self._understood(http.client.OK, line)
+                    yield self._decode(http.client.OK, line)
                 else:
                     alive()
         except (OSError, http.client.HTTPException) as failure:
-            raise self._broken_off("GET", failure) from failure
+            raise self._connection_lost("GET", failure) from failure
         finally:
             connection.close()
 
-    def _connected(self, timeout_s: float) -> _UnixConnection:
+    def _open(self, timeout_s: float) -> _UnixConnection:
         connection = _UnixConnection(self.socket_path, timeout_s)
         try:
             connection.connect()
@@ -138,7 +138,7 @@ class Client:
         arguments: dict[str, Any] | None = None,
         timeout_s: float = READ_TIMEOUT_S,
     ) -> dict[str, Any]:
-        connection = self._connected(timeout_s)
+        connection = self._open(timeout_s)
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         body = None if arguments is None else json.dumps(arguments)
         try:
@@ -148,55 +148,55 @@ class Client:
             if response.length and len(data) <= RESPONSE_BYTES_MAX:
                 raise http.client.IncompleteRead(data, response.length)
         except TimeoutError as failure:
-            raise self._no_answer(method, timeout_s) from failure
+            raise self._no_response(method, timeout_s) from failure
         except (OSError, http.client.HTTPException) as failure:
-            raise self._broken_off(method, failure) from failure
+            raise self._connection_lost(method, failure) from failure
         finally:
             connection.close()
-        return self._understood(status, data)
+        return self._decode(status, data)
 
     def _not_connected(self, failure: OSError) -> errors.ReplError:
         if isinstance(failure, PermissionError):
             return errors.PermissionRefused(
                 f"Not allowed to use the control socket {self.socket_path}.",
-                "this user may not write to the socket or look into its folder",
-                f"run the command as root, or see who may:  ls -l {self.socket_path}",
+                "this user may not write to the socket or search its directory",
+                f"run the command as root, or check the permissions:  ls -l {self.socket_path}",
             )
         if isinstance(failure, TimeoutError):
-            return self._no_answer("GET", READ_TIMEOUT_S)
+            return self._no_response("GET", READ_TIMEOUT_S)
         reasons = {
             FileNotFoundError: "there is no such socket",
             ConnectionRefusedError: "nothing listens on it",
         }
         reason = reasons.get(type(failure), failure.strerror or str(failure))
         return errors.DaemonUnreachable(
-            f"No repld answers on {self.socket_path}.",
+            f"No repld responds on {self.socket_path}.",
             f"{reason}; repld is not running, or it uses another socket (--socket, $REPL_SOCKET)",
             _START,
         )
 
-    def _no_answer(self, method: str, timeout_s: float) -> errors.ReplError:
+    def _no_response(self, method: str, timeout_s: float) -> errors.ReplError:
         if method == "GET":
             return errors.DaemonUnreachable(
-                f"repld on {self.socket_path} does not answer.",
-                f"it was asked and said nothing for {timeout_s:g} s",
-                "see what it does:  systemctl status repld",
+                f"repld on {self.socket_path} does not respond.",
+                f"it sent no response for {timeout_s:g} s",
+                "check it:  systemctl status repld",
             )
         return errors.TimedOut(
             f"repld did not finish within {timeout_s:g} s.",
-            "the request may still be carried out; nothing was repeated",
-            "see what became of it:  replctl status",
+            "the command may still be run; it was not repeated",
+            "check its outcome:  replctl status",
         )
 
-    def _broken_off(self, method: str, failure: Exception) -> errors.ReplError:
-        outcome = "" if method == "GET" else "; whether it was carried out is not known"
+    def _connection_lost(self, method: str, failure: Exception) -> errors.ReplError:
+        outcome = "" if method == "GET" else "; it is not known whether the command was run"
         return errors.DaemonUnreachable(
-            f"repld on {self.socket_path} broke off before it answered.",
+            f"repld on {self.socket_path} closed the connection before it responded.",
             f"{str(failure) or type(failure).__name__}{outcome}",
-            "look again:  replctl status   (what happened:  journalctl --unit repld)",
+            "check again:  replctl status   (what happened:  journalctl --unit repld)",
         )
 
-    def _understood(self, status: int, data: bytes) -> dict[str, Any]:
+    def _decode(self, status: int, data: bytes) -> dict[str, Any]:
         try:
             if len(data) > RESPONSE_BYTES_MAX:
                 raise ValueError(f"longer than {RESPONSE_BYTES_MAX} bytes")
@@ -210,7 +210,7 @@ class Client:
             error = errors.from_json(reply["error"])
         except (ValueError, TypeError, RecursionError) as failure:
             raise errors.ReplError(
-                f"The answer on {self.socket_path} cannot be understood.",
+                f"The response on {self.socket_path} cannot be understood.",
                 f"HTTP status {status}: {failure}",
                 "compare the versions of both sides:  replctl version",
             ) from failure

@@ -1,4 +1,4 @@
-"""The schema of the control API: the verbs and their fields, and the HTTP status of each error.
+"""The commands of the control API: the verbs and their fields, and the HTTP status of each error.
 
 The objects in responses are those that `replctl --json` prints. They are a public interface: fields
 may be added, but never renamed. This module does no I/O and does not run commands.
@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from repl.api.schema import NodeStatus, VolumeStatus
 from repl.errors import (
     ConfigInvalid,
     NoSuchThing,
@@ -30,17 +31,13 @@ BODY_BYTES_MAX: Final = 16 << 10
 class Backend(Protocol):
     """The interface that the control API needs from the daemon."""
 
-    async def status(self) -> JsonObject:
-        """Return `{"node", "version", "nbd", "volumes": [...]}`, within a bounded time.
+    async def status(self) -> NodeStatus:
+        """Return the current status of the node, within a bounded time."""
 
-        `nbd` says where the volumes are exported. Its `socket` and `listen` are strings or null,
-        and its `tls` is the configured TLS mode.
-        """
-
-    def last_status(self) -> JsonObject:
+    def last_status(self) -> NodeStatus:
         """Return the same object as `status` from cached data, without querying the workers."""
 
-    async def volume(self, name: str) -> JsonObject:
+    async def volume(self, name: str) -> VolumeStatus:
         """Return one element of `volumes`. Raises NoSuchThing."""
 
     async def request(
@@ -89,7 +86,7 @@ VERBS: Final[Mapping[str, Verb]] = {
         "promote",
         30.0,
         {
-            "peer_dead": Field(str, None, "the node that an operator vouches is stopped, or null"),
+            "peer_dead": Field(str, None, "the node that is confirmed to be down, or null"),
             "lose_data": Field(bool, False, "true or false"),
             "accept_half_copied": Field(bool, False, "true or false"),
         },
@@ -101,7 +98,7 @@ VERBS: Final[Mapping[str, Verb]] = {
     "splitbrain-resolve": Verb(
         "splitbrain-resolve",
         30.0,
-        {"keep": Field(str, "", "the node whose copy is kept")},
+        {"keep": Field(str, "", "the node whose replica is kept")},
         needs_caller=True,
     ),
     "adopt": Verb(
@@ -118,21 +115,21 @@ VERBS: Final[Mapping[str, Verb]] = {
     "resync-full": Verb(
         "resync-full",
         30.0,
-        {"source": Field(str, "", "the node whose copy is kept")},
+        {"source": Field(str, "", "the node whose replica is kept")},
         needs_caller=True,
     ),
 }
 
 #: Read-only queries, made with GET. The key is the last segment of the path.
-QUESTIONS: Final[Mapping[str, Verb]] = {
+QUERIES: Final[Mapping[str, Verb]] = {
     "metadata": Verb("metadata-dump", 10.0),
     "splitbrain": Verb("splitbrain", 10.0),
 }
 #: The argument that identifies the caller. The server adds it from the socket's credentials.
 CALLER_KEY: Final = "by"
 
-_HTTP_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING_DOWN": 503}
-_HTTP_OF_FAMILY: Final[Mapping[type[ReplError], int]] = {
+HTTP_STATUS_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING_DOWN": 503}
+HTTP_STATUS_OF_CLASS: Final[Mapping[type[ReplError], int]] = {
     UsageError: 400,
     ConfigInvalid: 400,
     PermissionRefused: 403,
@@ -146,16 +143,16 @@ _HTTP_OF_FAMILY: Final[Mapping[type[ReplError], int]] = {
 def caller_gone(verb_name: str) -> Refused:
     """Return the error for a command whose caller has disconnected or timed out."""
     return Refused(
-        f"{verb_name} was not carried out.",
-        "whoever ordered it has hung up, or its time is over",
-        "replctl status, and then again if it is still wanted",
+        f"{verb_name} was not run.",
+        "its client disconnected or timed out",
+        "replctl status, then repeat the command if it is still needed",
         code="CALLER_GONE",
     )
 
 
 def http_status(error: ReplError) -> int:
     """Return the HTTP status for an error, or 500 if the error has no mapping."""
-    return _HTTP_OF_CODE.get(error.code) or _HTTP_OF_FAMILY.get(type(error), 500)
+    return HTTP_STATUS_OF_CODE.get(error.code) or HTTP_STATUS_OF_CLASS.get(type(error), 500)
 
 
 def error_object(error: ReplError) -> JsonObject:
@@ -186,7 +183,7 @@ def parse_body(verb_name: str, body: bytes) -> JsonObject:
         if type(value) is not expected.kind and not (value is None and expected.default is None):
             raise _usage(verb_name, f"{key} is {expected.meaning}, not {json.dumps(value)}")
         if isinstance(value, str) and not value.isascii() and not _encodable(value):
-            raise _usage(verb_name, f"{key} holds half of a character: {json.dumps(value)}")
+            raise _usage(verb_name, f"{key} contains a lone surrogate: {json.dumps(value)}")
     return {key: given.get(key, expected.default) for key, expected in fields.items()}
 
 

@@ -1,21 +1,23 @@
-"""The daemon's status as typed values, read without trust.
+"""The status as health and `replctl` interpret it, with defaults and derived facts.
 
-A field that is absent or of another type becomes "unknown", None or zero, so that an older or newer
-daemon, or one in a bad state, is still shown. Spellings are those of design §11.
+`repl.api.schema` defines the fields. One that is absent or of another type becomes "unknown", None
+or zero here, so that an older or newer daemon, or one in a bad state, is still shown. Points in
+time are seconds since 1970.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+
+from repl.api.schema import NodeStatus, PeerStatus, RemovedMemberStatus, VolumeStatus, conform
 
 UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Why a volume could not be opened, as `repl/errors.py` words it."""
+    """Why a volume could not be opened, or why its worker is silent."""
 
     code: str
     what: str
@@ -25,7 +27,7 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Promotable:
-    """Whether a promotion would be granted now, and the sentence for it."""
+    """Whether a promotion would be granted now, and why."""
 
     ok: bool
     reason: str
@@ -34,7 +36,7 @@ class Promotable:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """A copy in progress; all amounts are at least 0, `eta_s` is None when nobody can tell."""
+    """A resync in progress. No amount is negative. `eta_s` is None without an estimate."""
 
     done_bytes: int
     remaining_bytes: int
@@ -46,7 +48,7 @@ class Resync:
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """What a connected peer has not answered, for how long, and when it is dropped for that."""
+    """A connected peer's outstanding request, its age, and the timeout that drops the peer."""
 
     what: str
     for_s: float
@@ -55,16 +57,16 @@ class Slow:
 
 @dataclass(frozen=True, slots=True)
 class Permit:
-    """Who let this history go on without a node: times are seconds since 1970."""
+    """A permit that let the volume run without a peer. `source` is who or what gave it."""
 
     kind: str
     at_s: float | None
-    words: str
+    source: str
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
-    """The leave to go on alone that a frozen volume waits for."""
+class PermitWait:
+    """A frozen primary's wait for a permit to continue degraded."""
 
     peer: str
     for_s: float
@@ -72,8 +74,8 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
-    """How an operator holds copies back; `rate_limit_bytes_per_s` 0 is no limit."""
+class Throttle:
+    """This node's pause and rate limit for resyncs. A limit of 0 means none."""
 
     paused: bool = False
     rate_limit_bytes_per_s: int = 0
@@ -90,16 +92,16 @@ class Peer:
     role: str
     out_of_sync_bytes: int | None
     contact_lost_time_s: float | None
-    #: Contact was lost before this time, and nobody knows when.
+    #: If the exact time is unknown: contact was lost before this time.
     contact_lost_before_s: float | None
-    #: (from, to): when it was away last, before it came back.
+    #: The start and end of its last absence.
     last_away: tuple[float, float] | None
     round_trip_s: float | None
     slow: Slow | None
     #: The rule by which the last handshake was decided.
     rule: str
-    #: Both copies were written apart and none was chosen, whether the peer is still there or not.
-    split: bool
+    #: The replicas have diverged and no survivor was chosen. The peer need not be connected.
+    is_split_brain: bool
     resync: Resync | None
     #: Why the last connection, or the last attempt to connect, failed.
     last_failure: str = ""
@@ -129,30 +131,30 @@ class Volume:
     disk_state: str
     serving: bool
     frozen: bool
-    #: Why writes find no room; empty while none waits for it.
+    #: Why writes find no free space; empty while they do.
     disk_full: str
-    #: Free bytes under a sparse backing that may soon find no room; None while there is enough.
+    #: The free bytes under a sparse backing that may soon run out of space; else None.
     space_low_bytes: int | None
     resume_pending: bool
     worker_silent: bool
     peers: tuple[Peer, ...]
     promotable: Promotable | None
     problem: Problem | None
-    #: Set while nothing is acknowledged for want of a permit.
-    waiting: Waiting | None
+    #: Set while no write is acknowledged because a permit is missing.
+    permit_wait: PermitWait | None
     permits: tuple[Permit, ...]
-    #: Nodes that are no peers any more, and may be primary: only a person can say.
+    #: Members that are no longer configured. Only an operator can tell whether one is primary.
     removed_members: tuple[Peer, ...]
-    #: The peer may be promoted without a word, as long as the two have not met.
+    #: The peer holds a promotion grant: until the next handshake it can be promoted unforced.
     released: bool
-    order: Order
+    throttle: Throttle
     why: str
     next_step: str
     waiting_clients: WaitingClients | None = None
 
     @property
     def is_in_sync(self) -> bool:
-        """True when this copy and that of every peer hold the same writes."""
+        """True when this replica and every peer's hold the same writes."""
         return self.disk_state == "up-to-date" and all(peer.is_in_sync for peer in self.peers)
 
 
@@ -168,179 +170,142 @@ class WaitingListener:
 class Node:
     name: str
     volumes: tuple[Volume, ...]
-    #: How long the daemon runs.
+    #: How long the daemon has run.
     uptime_s: float | None = None
     waiting_listeners: tuple[WaitingListener, ...] = ()
 
 
-def read_node(status: dict[str, Any]) -> Node:
-    """Return what `GET /v1/status` says."""
+def read_node(status: Mapping[str, object]) -> Node:
+    """Interpret the result of `GET /v1/status`."""
+    node = conform(NodeStatus, status)
     return Node(
-        _text(status, "node", UNKNOWN),
-        tuple(read_volume(v) for v in _tables(status, "volumes")),
-        _amount(status, "uptime_s"),
-        tuple(
-            WaitingListener(_text(listener, "why", "a listener waits"), _text(listener, "next"))
-            for listener in _tables(status, "listeners")
-            if listener.get("waiting") is True
+        name=node.get("node") or UNKNOWN,
+        volumes=tuple(map(_volume, node.get("volumes", ()))),
+        uptime_s=node.get("uptime_s"),
+        waiting_listeners=tuple(
+            WaitingListener(listener.get("why") or "a listener waits", listener.get("next", ""))
+            for listener in node.get("listeners", ())
+            if listener.get("waiting")
         ),
     )
 
 
-def read_volume(fields: dict[str, Any]) -> Volume:
-    """Return one element of `volumes`."""
-    problem, export = _problem(fields), _table(fields, "export") or {}
-    silent = (problem is not None and problem.code == "WORKER_SILENT") or (
-        "worker_pid" in fields and not fields["worker_pid"]
-    )
+def read_volume(status: Mapping[str, object]) -> Volume:
+    """Interpret one element of `volumes`."""
+    return _volume(conform(VolumeStatus, status))
+
+
+def _volume(volume: VolumeStatus) -> Volume:
+    problem, space, export = _problem(volume), volume.get("space"), volume.get("export")
+    has_no_worker = "worker_pid" in volume and not volume["worker_pid"]
     return Volume(
-        name=_text(fields, "name", UNKNOWN),
-        size_bytes=_count(fields, "size_bytes"),
-        role=_text(fields, "role", UNKNOWN),
-        disk_state=_text(fields, "disk_state", UNKNOWN),
-        serving=fields.get("serving") is True,
-        frozen=fields.get("frozen") is True,
-        disk_full=_text(fields, "disk_full"),
-        space_low_bytes=_space_low(fields),
-        resume_pending=True in (export.get("pending"), fields.get("resume_pending")),
-        worker_silent=silent or fields.get("worker_silent") is True,
-        peers=tuple(_peer(peer) for peer in _tables(fields, "peers")),
-        promotable=_promotable(fields),
+        name=volume.get("name") or UNKNOWN,
+        size_bytes=volume.get("size_bytes"),
+        role=volume.get("role") or UNKNOWN,
+        disk_state=volume.get("disk_state") or UNKNOWN,
+        serving=volume.get("serving", False),
+        frozen=volume.get("frozen", False),
+        disk_full=volume.get("disk_full", ""),
+        space_low_bytes=space.get("free_bytes") if space and space.get("low") else None,
+        resume_pending=bool(volume.get("resume_pending") or (export and export.get("pending"))),
+        worker_silent=has_no_worker or (problem is not None and problem.code == "WORKER_SILENT"),
+        peers=tuple(map(_peer, volume.get("peers", ()))),
+        promotable=_promotable(volume),
         problem=problem,
-        waiting=_waiting(fields),
-        permits=tuple(_permit(permit) for permit in _tables(fields, "permits")),
-        removed_members=tuple(_peer(member) for member in _tables(fields, "removed_members")),
-        released=fields.get("released") is True,
-        order=_order(fields),
-        why=_text(fields, "why", ""),
-        next_step=_text(fields, "next", ""),
-        waiting_clients=_waiting_clients(fields),
+        permit_wait=_permit_wait(volume),
+        permits=tuple(
+            Permit(permit.get("kind") or UNKNOWN, permit.get("at_s"), permit.get("permit", ""))
+            for permit in volume.get("permits", ())
+        ),
+        removed_members=tuple(map(_removed_member, volume.get("removed_members", ()))),
+        released=volume.get("released", False),
+        throttle=_throttle(volume),
+        why=volume.get("why", ""),
+        next_step=volume.get("next", ""),
+        waiting_clients=_waiting_clients(volume),
     )
 
 
-def _peer(fields: dict[str, Any]) -> Peer:
+def _problem(volume: VolumeStatus) -> Problem | None:
+    if (error := volume.get("problem")) is None:
+        return None
+    what = error.get("what") or "the volume could not be opened"
+    return Problem(error.get("code") or UNKNOWN, what, error.get("why", ""), error.get("next", ""))
+
+
+def _promotable(volume: VolumeStatus) -> Promotable | None:
+    if (found := volume.get("promotable")) is None:
+        return None
+    return Promotable(found.get("ok", False), found.get("reason", ""), found.get("next", ""))
+
+
+def _permit_wait(volume: VolumeStatus) -> PermitWait | None:
+    if (wait := volume.get("alone")) is None:
+        return None
+    return PermitWait(wait.get("peer") or "its peer", wait.get("for_s", 0.0), wait.get("since_s"))
+
+
+def _throttle(volume: VolumeStatus) -> Throttle:
+    if (found := volume.get("resync_order")) is None:
+        return Throttle()
+    limit = found.get("rate_limit_bytes_per_s", 0)
+    return Throttle(found.get("paused", False), limit, found.get("by", ""), found.get("since_s"))
+
+
+def _waiting_clients(volume: VolumeStatus) -> WaitingClients | None:
+    if (clients := volume.get("waiting_clients")) is None:
+        return None
+    why = clients.get("why") or "clients wait"
+    return WaitingClients(why, clients.get("no_primary", False), clients.get("device") or "")
+
+
+def _removed_member(member: RemovedMemberStatus) -> Peer:
+    return _peer(conform(PeerStatus, member))
+
+
+def _peer(peer: PeerStatus) -> Peer:
+    connection_state = peer.get("connection_state") or UNKNOWN
+    handshake = peer.get("last_handshake")
     return Peer(
-        name=_text(fields, "name", UNKNOWN),
-        connection_state=_text(fields, "connection_state", UNKNOWN),
-        disk_state=_text(fields, "disk_state", UNKNOWN),
-        replication_state=_text(fields, "replication_state", UNKNOWN),
-        role=_text(fields, "role", UNKNOWN),
-        out_of_sync_bytes=_count(fields, "out_of_sync_bytes"),
-        contact_lost_time_s=_amount(fields, "contact_lost_time_s"),
-        contact_lost_before_s=_amount(fields, "contact_lost_before_s"),
-        last_away=_last_away(fields),
-        round_trip_s=_amount(fields, "round_trip_s"),
-        slow=_slow(fields),
-        rule=_text(_table(fields, "last_handshake") or {}, "rule"),
-        split=_text(fields, "connection_state") == "split-brain"
-        or fields.get("split_brain") is True,
-        resync=_resync(fields),
-        last_failure=_text(fields, "last_failure"),
+        name=peer.get("name") or UNKNOWN,
+        connection_state=connection_state,
+        disk_state=peer.get("disk_state") or UNKNOWN,
+        replication_state=peer.get("replication_state") or UNKNOWN,
+        role=peer.get("role") or UNKNOWN,
+        out_of_sync_bytes=peer.get("out_of_sync_bytes"),
+        contact_lost_time_s=peer.get("contact_lost_time_s"),
+        contact_lost_before_s=peer.get("contact_lost_before_s"),
+        last_away=_last_away(peer),
+        round_trip_s=peer.get("round_trip_s"),
+        slow=_slow(peer),
+        rule=handshake.get("rule", "") if handshake else "",
+        is_split_brain=connection_state == "split-brain" or peer.get("split_brain", False),
+        resync=_resync(peer),
+        last_failure=peer.get("last_failure", ""),
     )
 
 
-def _resync(fields: dict[str, Any]) -> Resync | None:
-    table = _table(fields, "resync")
-    if table is None:
+def _resync(peer: PeerStatus) -> Resync | None:
+    if (resync := peer.get("resync")) is None:
         return None
     return Resync(
-        done_bytes=_count(table, "done_bytes") or 0,
-        remaining_bytes=_count(table, "remaining_bytes") or 0,
-        rate_bytes_per_s=_amount(table, "rate_bytes_per_s") or 0.0,
-        eta_s=_amount(table, "eta_s"),
-        stalled=_text(table, "stalled", ""),
-        rate_limit_bytes_per_s=_count(table, "rate_limit_bytes_per_s") or 0,
+        done_bytes=resync.get("done_bytes", 0),
+        remaining_bytes=resync.get("remaining_bytes", 0),
+        rate_bytes_per_s=resync.get("rate_bytes_per_s", 0.0),
+        eta_s=resync.get("eta_s"),
+        stalled=resync.get("stalled", ""),
+        rate_limit_bytes_per_s=resync.get("rate_limit_bytes_per_s", 0),
     )
 
 
-def _slow(fields: dict[str, Any]) -> Slow | None:
-    for_s = _amount(fields, "slow_s")
-    if for_s is None:
+def _slow(peer: PeerStatus) -> Slow | None:
+    if (for_s := peer.get("slow_s")) is None:
         return None
-    what = _text(fields, "slow_why", "no answer")
-    return Slow(what, for_s, _amount(fields, "dropped_after_s"))
+    return Slow(peer.get("slow_why") or "no reply", for_s, peer.get("dropped_after_s"))
 
 
-def _last_away(fields: dict[str, Any]) -> tuple[float, float] | None:
-    table = _table(fields, "last_away") or {}
-    from_s, to_s = _amount(table, "from_s"), _amount(table, "to_s")
+def _last_away(peer: PeerStatus) -> tuple[float, float] | None:
+    if (away := peer.get("last_away")) is None:
+        return None
+    from_s, to_s = away.get("from_s"), away.get("to_s")
     return (from_s, to_s) if from_s is not None and to_s is not None and from_s <= to_s else None
-
-
-def _waiting(fields: dict[str, Any]) -> Waiting | None:
-    table = _table(fields, "alone")
-    if table is None:
-        return None
-    for_s, since_s = _amount(table, "for_s") or 0.0, _amount(table, "since_s")
-    return Waiting(_text(table, "peer", "its peer"), for_s, since_s)
-
-
-def _waiting_clients(fields: dict[str, Any]) -> WaitingClients | None:
-    table = _table(fields, "waiting_clients")
-    if table is None:
-        return None
-    why = _text(table, "why", "clients wait")
-    return WaitingClients(why, table.get("no_primary") is True, _text(table, "device"))
-
-
-def _permit(fields: dict[str, Any]) -> Permit:
-    return Permit(_text(fields, "kind", UNKNOWN), _amount(fields, "at_s"), _text(fields, "permit"))
-
-
-def _order(fields: dict[str, Any]) -> Order:
-    table = _table(fields, "resync_order") or {}
-    limit = _count(table, "rate_limit_bytes_per_s") or 0
-    since_s = _amount(table, "since_s")
-    return Order(table.get("paused") is True, limit, _text(table, "by"), since_s)
-
-
-def _problem(fields: dict[str, Any]) -> Problem | None:
-    table = _table(fields, "problem")
-    if table is None:
-        return None
-    what = _text(table, "what", "the volume could not be opened")
-    return Problem(_text(table, "code", UNKNOWN), what, _text(table, "why"), _text(table, "next"))
-
-
-def _space_low(fields: dict[str, Any]) -> int | None:
-    space = _table(fields, "space") or {}
-    return _count(space, "free_bytes") if space.get("low") is True else None
-
-
-def _promotable(fields: dict[str, Any]) -> Promotable | None:
-    table = _table(fields, "promotable")
-    if table is None:
-        return None
-    return Promotable(table.get("ok") is True, _text(table, "reason"), _text(table, "next"))
-
-
-def _table(fields: dict[str, Any], key: str) -> dict[str, Any] | None:
-    found = fields.get(key)
-    return found if isinstance(found, dict) else None
-
-
-def _tables(fields: dict[str, Any], key: str) -> list[dict[str, Any]]:
-    found = fields.get(key)
-    return [item for item in found if isinstance(item, dict)] if isinstance(found, list) else []
-
-
-def _text(fields: dict[str, Any], key: str, default: str = "") -> str:
-    found = fields.get(key)
-    return found if isinstance(found, str) and found else default
-
-
-def _amount(fields: dict[str, Any], key: str) -> float | None:
-    """Return a number that is finite and at least 0, else None."""
-    found = fields.get(key)
-    if isinstance(found, bool) or not isinstance(found, (int, float)):
-        return None
-    try:
-        amount = float(found)
-    except OverflowError:
-        return None
-    return amount if 0 <= amount < math.inf else None
-
-
-def _count(fields: dict[str, Any], key: str) -> int | None:
-    amount = _amount(fields, key)
-    return None if amount is None else int(fields[key])

@@ -1,6 +1,10 @@
 """Checks for errors and risks in a backing's path. They do not open the backing.
 
 `replctl config check` and the store share these checks, so both report the same cause.
+
+A lookup on an unresponsive filesystem can block forever, so `check_each` runs lookups in threads
+with a deadline. A hung filesystem only weakens the check for that one volume, and never blocks
+loading the configuration.
 """
 
 from __future__ import annotations
@@ -8,15 +12,23 @@ from __future__ import annotations
 import glob
 import os
 import stat
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import PurePath
 from shlex import quote
+from threading import Thread
+from typing import TypeVar
 
 from repl.backing_layers import device_bytes, layers_of, read_attribute
 
 UDEV_DATABASE = "/run/udev/data"
 _RAM_FILESYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "hugetlbfs"})
 _RAM_DEVICES = ("/dev/ram", "/dev/zram")
+#: The deadline for all lookups of one `check_each` together.
+LOOKUP_TIMEOUT_S = 2.0
+
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,3 +149,41 @@ def _udev_match(path: str) -> str:
         if stable and link != node and os.path.realpath(link) == node:
             return f'SYMLINK=="{link.removeprefix("/dev/")}"'
     return f'KERNEL=="{os.path.basename(node)}"'
+
+
+def check_each(keys: Iterable[str], check: Callable[[str], Result]) -> dict[str, Result]:
+    """Call `check` for each key in parallel; return the results that came in time."""
+    found: dict[str, Result] = {}
+
+    def store(key: str) -> None:
+        found[key] = check(key)
+
+    threads = [Thread(target=store, args=(key,), daemon=True) for key in keys]
+    for thread in threads:
+        thread.start()
+    deadline_s = time.monotonic() + LOOKUP_TIMEOUT_S
+    for thread in threads:
+        thread.join(max(0.0, deadline_s - time.monotonic()))
+    return dict(found)
+
+
+def identities(backings: Iterable[str]) -> dict[str, tuple[object, ...]]:
+    """Return each backing's identities: its path, its real path and its (device, inode).
+
+    Two paths that share an identity name the same backing. If the lookup does not finish in time,
+    the path is the only identity.
+    """
+    paths = dict.fromkeys(backing for backing in backings if backing)
+    found = check_each(paths, _look_up)
+    return {path: (path, *found.get(path, ())) for path in paths}
+
+
+def _look_up(backing: str) -> tuple[object, ...]:
+    path = os.path.realpath(backing)
+    try:
+        status = os.stat(backing)
+    except OSError:
+        # A missing backing is created later. If the backing is inaccessible, the worker that opens
+        # it reports that.
+        return (path,)
+    return (path, (status.st_dev, status.st_ino))

@@ -1,129 +1,305 @@
 """A node's configuration, as loaded by `repld --config FILE`.
 
-This module defines the meaning of every key and the rules between keys, and turns the files into
-frozen settings. It reports all mistakes at once, each with its file, its key and the problem. It
-never writes to a file or resolves a host name.
-
-Importing it is cheap: pydantic is loaded only when `load_config` is called.
+The dataclasses declare every key; the functions below them hold the rules between keys.
+`load_config` reports all mistakes at once, each with its file, its key and the problem. It never
+writes to a file or resolves a host name.
 """
+
+# `setting` returns a `dataclasses.field`, not a shared default.
+# ruff: noqa: RUF009
 
 from __future__ import annotations
 
 import dataclasses
 import os
-import re
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
 
 from nbdserver import limits as nbd_limits
 from nbdserver.admission import TlsMode
-from nbdserver.limits import LimitInvalid, Limits
-from repl import units
-from repl.config.addresses import Address, parse_address
-from repl.config.backing_identities import identities
+from nbdserver.limits import Limits
+from repl.config import kinds
+from repl.config.addresses import Address
+from repl.config.backing_checks import identities
+from repl.config.files import FileContents, KeyPath, read_files
+from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
 from repl.errors import ConfigInvalid
 from repl.tls.files import TlsFiles, problem_of
 
-if TYPE_CHECKING:
-    from repl.config.files import FileContents, KeyPath
-
-NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
-NAME_RULE = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 PEERS_PER_VOLUME_MAX = 1
-ADDRESSES_PER_PEER_MAX = 4
-UNIX_PATH_BYTES_MAX = 107
-SIZE_BYTES_MIN = 1 << 20
-#: On a larger volume, one block of the dirty bitmap would not fit into a frame.
-SIZE_BYTES_MAX = 64 << 40
-BLOCK_BYTES = 4096
-RATE_BYTES_PER_S_MAX = 1 << 60
-STATE_DIR_DEFAULT = "/var/lib/repl"
 CONTROL_DEFAULT = "/run/repl/repld.sock"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    name: str
-    state_dir: str
-    control: str
-    listen: Address | None
-    metrics: Address | None
-    insecure: bool
+    name: str = setting(
+        Key("name", kinds.NAME, "The name by which the peers know this node.", 'name = "alpha"')
+    )
+    state_dir: str = setting(
+        Key(
+            "state_dir",
+            kinds.PATH,
+            "The directory for the volumes' metadata and the event log. It must survive a reboot, "
+            "and only one daemon may use it.",
+        ),
+        default="/var/lib/repl",
+    )
+    control: str = setting(
+        Key("control", kinds.SOCKET_PATH, "The Unix socket of the control API, for `replctl`."),
+        default=CONTROL_DEFAULT,
+    )
+    listen: Address | None = setting(
+        Key(
+            "listen",
+            kinds.ADDRESS,
+            "The address on which peers connect. Required if any volume has a peer.",
+        ),
+        default=None,
+    )
+    metrics: Address | None = setting(
+        Key("metrics", kinds.ADDRESS, "The address that serves `GET /metrics` for Prometheus."),
+        default=None,
+    )
+    insecure: bool = setting(
+        Key(
+            "insecure",
+            kinds.FLAG,
+            "Allow plaintext beyond loopback, for peers, NBD clients and metrics.",
+        ),
+        default=False,
+    )
+
+
+def _limit_entry(name: str) -> Entry:
+    text = nbd_limits.text_of(name)
+    key = Key(name, kinds.nbd_limit(name), f"{text[0].upper()}{text[1:]}.")
+    return Entry(key, name, getattr(Limits(), name))
 
 
 @dataclass(frozen=True, slots=True)
 class NbdSettings:
-    """The settings of the `[nbd]` table.
+    socket: str | None = setting(
+        Key("socket", kinds.SOCKET_PATH, "The Unix socket for NBD clients. Its mode is 0660."),
+        default=None,
+    )
+    listen: Address | None = setting(
+        Key("listen", kinds.ADDRESS, "The TCP address for NBD clients."), default=None
+    )
+    when_secondary: str = setting(
+        Key(
+            "when_secondary",
+            kinds.choice("refuse", "hold"),
+            "Whether a secondary refuses an NBD client, or holds it until the volume is served.",
+        ),
+        default="refuse",
+    )
+    limits: Limits = setting(
+        Key(
+            "limits",
+            Table(Limits, [_limit_entry(name) for name in nbd_limits.names()]),
+            "Limits on NBD clients. `clients` and `total_bytes` apply to each volume, the limits "
+            "on handshakes and held clients to the whole node, and the per-client limits to each "
+            "client.",
+        ),
+        default=Limits(),
+    )
+    tls: TlsMode = setting(
+        Key(
+            "tls",
+            kinds.choice("off", "allowed", "required", convert=TlsMode),
+            "Whether NBD clients may start TLS, or must do so over TCP. TLS needs a `[tls]` table.",
+        ),
+        default=TlsMode.OFF,
+    )
+    tls_verify_clients: bool = setting(
+        Key(
+            "tls_verify_clients",
+            kinds.FLAG,
+            "Whether a TLS client must present a certificate signed by the CA in `[tls]`.",
+        ),
+        default=True,
+    )
 
-    `when_secondary` says how a secondary treats an NBD client: "refuse" or "hold".
 
-    `tls` says whether clients may start TLS, or must do so over TCP. A TLS client must present a
-    certificate signed by the CA in `[tls]`, unless `tls_verify_clients` is false.
-
-    In `limits`, the per-client limits apply to each client, `clients` and `total_bytes` to each
-    volume, and the limits on handshakes and held clients to the whole node.
-    """
-
-    socket: str | None
-    listen: Address | None
-    when_secondary: str
-    limits: Limits = field(default_factory=Limits)
-    tls: TlsMode = TlsMode.OFF
-    tls_verify_clients: bool = True
+@dataclass(frozen=True, slots=True)
+class TlsSettings(TlsFiles):
+    certificate: str = setting(
+        Key(
+            "certificate",
+            kinds.PATH,
+            "This node's certificate.",
+            'certificate = "/etc/repl/alpha.crt"',
+        )
+    )
+    key: str = setting(
+        Key(
+            "key",
+            kinds.PATH,
+            "The certificate's private key, without a password.",
+            'key = "/etc/repl/alpha.key"',
+        )
+    )
+    authority: str = setting(
+        Key(
+            "authority",
+            kinds.PATH,
+            "The certificate of the CA that signs the certificates of peers and clients.",
+            'authority = "/etc/repl/ca.crt"',
+        )
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class PeerSettings:
-    """One peer's settings. `fingerprint` is the hexadecimal SHA-256 of its certificate, or ""."""
-
     name: str
-    addresses: tuple[Address, ...]
-    fingerprint: str = ""
+    addresses: tuple[Address, ...] = setting(
+        Key("address", kinds.ONLY_ADDRESS, "The address of the peer's `[node] listen`."),
+        Key("addresses", kinds.ADDRESSES, "Several addresses of the peer, tried in turn."),
+        default=(),
+    )
+    fingerprint: str = setting(
+        Key(
+            "fingerprint",
+            kinds.FINGERPRINT,
+            "Accept only the certificate with this SHA-256, which `replctl tls show` prints. It "
+            "needs a `[tls]` table.",
+        ),
+        default="",
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeSettings:
     name: str
-    size_bytes: int
-    backing: str
-    peers: tuple[str, ...]
-    #: Allocate the whole backing file at start, so that it never runs out of space.
-    preallocate: bool = False
-    #: `alone` is the policy when the peer is lost: "continue" degraded, or "ask" an operator.
-    #: `resync_rate_bytes_max` is the resync rate limit in bytes per second, 0 for none.
-    alone: str = "continue"
-    resync_rate_bytes_max: int = 0
-    #: If not empty, an NBD client over TCP needs a certificate with one of these names.
-    clients: tuple[str, ...] = ()
-    #: Busy-poll between small requests that follow each other closely. See `Spin`.
-    spin: bool = True
-    #: "many", or "one": the newest NBD connection that writes evicts the previous writer.
-    writers: str = "many"
+    size_bytes: int = setting(
+        Key(
+            "size",
+            kinds.SIZE,
+            "The volume's size: 1 MiB to 64 TiB, a multiple of 4096, the same on both nodes.",
+            'size = "10GiB"',
+        )
+    )
+    backing: str = setting(
+        Key(
+            "backing",
+            kinds.PATH,
+            "The file or block device that holds this node's replica. Each volume needs its own.",
+            'backing = "/srv/repl/r0.img"',
+        )
+    )
+    peers: tuple[str, ...] = setting(
+        Key(
+            "peers",
+            kinds.NAMES,
+            f"The nodes that hold the other replicas, at most {PEERS_PER_VOLUME_MAX}. Each needs a "
+            "`[peers.NAME]` table. `[]` makes a volume without replication.",
+            'peers = ["beta"], or peers = [] for a single replica',
+        )
+    )
+    preallocate: bool = setting(
+        Key(
+            "preallocate",
+            kinds.FLAG,
+            "Allocate the whole backing file at start, so that it never runs out of space.",
+        ),
+        default=False,
+    )
+    alone: str = setting(
+        Key(
+            "alone",
+            kinds.choice("continue", "ask"),
+            "What a primary does when it loses its peer: continue degraded, or freeze until the "
+            "peer returns or an operator runs `replctl continue`.",
+        ),
+        default="continue",
+    )
+    #: 0 for no limit.
+    resync_rate_bytes_max: int = setting(
+        Key(
+            "resync_rate_limit",
+            kinds.RATE,
+            "The highest rate of a resync. `replctl resync VOL limit` overrides it until the "
+            "daemon restarts.",
+            default_text="no limit",
+        ),
+        default=0,
+    )
+    clients: tuple[str, ...] = setting(
+        Key(
+            "clients",
+            kinds.NAMES,
+            "If not empty, an NBD client over TCP needs a certificate with one of these names. It "
+            "needs `[nbd] tls` and `tls_verify_clients`.",
+            default_text="any client",
+        ),
+        default=(),
+    )
+    spin: bool = setting(
+        Key(
+            "spin",
+            kinds.FLAG,
+            "Busy-poll between small requests that follow each other closely. This lowers their "
+            "latency and costs processor time.",
+        ),
+        default=True,
+    )
+    writers: str = setting(
+        Key(
+            "writers",
+            kinds.choice("many", "one"),
+            'With `"one"`, the newest NBD connection that writes evicts the previous writer.',
+        ),
+        default="many",
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutSettings:
-    peer_timeout_s: float = 5.0
-    reconnect_grace_s: float = 1.0
-    connect_timeout_s: float = 2.0
-    ping_interval_s: float = 1.0
-    worker_timeout_s: float = 10.0
-    reconnect_backoff_max_s: float = 2.0
-
-
-TIMEOUT_BOUNDS_S: dict[str, tuple[float, float]] = {
-    "peer_timeout_s": (0.1, 600.0),
-    "reconnect_grace_s": (0.0, 60.0),
-    "connect_timeout_s": (0.1, 60.0),
-    "ping_interval_s": (0.05, 60.0),
-    "worker_timeout_s": (2.0, 600.0),
-    "reconnect_backoff_max_s": (0.1, 300.0),
-}
-"""The (minimum, maximum) of each timeout.
-
-A worker reports once a second, so `worker_timeout_s` must be at least 2.
-"""
+    peer_timeout_s: float = setting(
+        Key(
+            "peer_timeout_s",
+            kinds.seconds(0.1, 600),
+            "How long a peer may leave a request without a reply before it is disconnected.",
+        ),
+        default=5.0,
+    )
+    reconnect_grace_s: float = setting(
+        Key(
+            "reconnect_grace_s",
+            kinds.seconds(0, 60),
+            "How long a primary waits for a broken connection to come back before it counts the "
+            "peer as lost.",
+        ),
+        default=1.0,
+    )
+    connect_timeout_s: float = setting(
+        Key(
+            "connect_timeout_s",
+            kinds.seconds(0.1, 60),
+            "The time for one attempt to connect to one address of a peer.",
+        ),
+        default=2.0,
+    )
+    ping_interval_s: float = setting(
+        Key("ping_interval_s", kinds.seconds(0.05, 60), "How often an idle connection is tested."),
+        default=1.0,
+    )
+    #: The minimum leaves room for several of the worker's heartbeats.
+    worker_timeout_s: float = setting(
+        Key(
+            "worker_timeout_s",
+            kinds.seconds(2, 600),
+            "How long a volume's worker process may be silent before it is killed and restarted.",
+        ),
+        default=10.0,
+    )
+    reconnect_backoff_max_s: float = setting(
+        Key(
+            "reconnect_backoff_max_s",
+            kinds.seconds(0.1, 300),
+            "The longest pause between two attempts to connect to a peer.",
+        ),
+        default=2.0,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,12 +307,47 @@ class Config:
     """A validated configuration. All paths are absolute."""
 
     file: str
-    node: NodeSettings
-    nbd: NbdSettings
-    peers: dict[str, PeerSettings] = field(default_factory=dict)
-    volumes: dict[str, VolumeSettings] = field(default_factory=dict)
-    timeouts: TimeoutSettings = field(default_factory=TimeoutSettings)
-    tls: TlsFiles | None = None
+    node: NodeSettings = setting(
+        Key("node", Table.of(NodeSettings), "This node and its listeners.", "a [node] table")
+    )
+    nbd: NbdSettings = setting(
+        Key(
+            "nbd",
+            Table.of(NbdSettings),
+            "Where the volumes are exported. It needs `socket`, `listen` or both.",
+            "a [nbd] table with socket or listen",
+        )
+    )
+    peers: dict[str, PeerSettings] = setting(
+        Key(
+            "peers",
+            NamedTables(Table.of(PeerSettings), kinds.NAME),
+            "Another node, under its own `[node] name`. It needs either `address` or `addresses`.",
+        )
+    )
+    volumes: dict[str, VolumeSettings] = setting(
+        Key(
+            "volumes",
+            NamedTables(Table.of(VolumeSettings), kinds.NAME),
+            "A volume. Its name is also the name of its NBD export.",
+        )
+    )
+    timeouts: TimeoutSettings = setting(
+        Key("timeouts", Table.of(TimeoutSettings), "The timeouts of all volumes on this node."),
+        default=TimeoutSettings(),
+    )
+    tls: TlsFiles | None = setting(
+        Key(
+            "tls",
+            Table.of(TlsSettings),
+            "PEM files, as `replctl tls init` creates them. With this table, all connections to "
+            "peers use TLS.",
+        ),
+        default=None,
+    )
+
+
+SCHEMA = Table.of(Config)
 
 
 def load_config(path: str | os.PathLike[str]) -> Config:
@@ -145,14 +356,12 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     Raises ConfigInvalid: CONFIG_UNREADABLE when a file cannot be read, else CONFIG_INVALID with
     every problem found, one per line of `why`.
     """
-    from repl.config.files import read_files
-
     file = os.fspath(path)
     contents = read_files(file)
-    reader = _Reader(contents, Path(os.path.abspath(file)).parent)
-    config = reader.config()
-    problems = contents.problems
-    if problems:
+    config: Config = SCHEMA.parse(contents.values, Place(contents), file=file)
+    for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
+        check(config, contents)
+    if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         raise ConfigInvalid(
             f"Cannot use the configuration {file}: {counted}.",
@@ -162,299 +371,113 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     return config
 
 
-class _Reader:
-    """A converter from file contents to settings.
-
-    An invalid value is recorded as a problem and replaced by a placeholder, so that the other
-    checks can still run. `load_config` raises if any problem was recorded, so it never returns a
-    placeholder.
-    """
-
-    def __init__(self, contents: FileContents, folder: Path) -> None:
-        self._contents = contents
-        self._folder = folder
-        self._insecure = contents.table("node").get("insecure") is True
-
-    def config(self) -> Config:
-        """Return the settings; valid only if no problem was recorded."""
-        config = Config(
-            self._contents.file,
-            self._node(),
-            self._nbd(),
-            {name: self._peer(name) for name in self._contents.table("peers")},
-            {name: self._volume(name) for name in self._contents.table("volumes")},
-            self._timeouts(),
-            self._tls(),
+def _check_listeners(config: Config, contents: FileContents) -> None:
+    node, nbd = config.node, config.nbd
+    has_export = contents.has("nbd", "socket") or contents.has("nbd", "listen")
+    if contents.has("nbd") and not has_export:
+        contents.report(("nbd",), 'needs socket = "/run/repl/nbd.sock", or listen, or both')
+    if nbd.socket == node.control:
+        contents.report(("nbd", "socket"), "is the same socket as node.control")
+    has_peers = any(volume.peers for volume in config.volumes.values())
+    if has_peers and not contents.has("node", "listen"):
+        contents.report(
+            ("node", "listen"), 'required by volumes with a peer; add  listen = "0.0.0.0:7790"'
         )
-        self._check_peers(config)
-        self._check_volumes(config)
-        self._check_listeners(config)
-        self._check_nbd_tls(config)
-        return config
+    earlier: list[tuple[KeyPath, Address]] = []
+    for path, address, is_encrypted in (
+        (("node", "listen"), node.listen, config.tls is not None),
+        (("node", "metrics"), node.metrics, False),
+        (("nbd", "listen"), nbd.listen, nbd.tls is TlsMode.REQUIRED),
+    ):
+        if address is None:
+            continue
+        if not is_encrypted:
+            _check_plaintext(config, contents, path, address)
+        for other_path, other in earlier:
+            if address.collides(other):
+                contents.report(path, f"{address} is taken by {'.'.join(other_path)} = {other}")
+        earlier.append((path, address))
 
-    def _complain(self, path: KeyPath, sentence: str) -> None:
-        self._contents.complain(path, sentence)
 
-    def _node(self) -> NodeSettings:
-        table = self._contents.table("node")
-        if "name" in table:
-            self._check_name(("node", "name"), table["name"])
-        return NodeSettings(
-            name=table.get("name", ""),
-            state_dir=self._path(("node", "state_dir"), table, STATE_DIR_DEFAULT) or "",
-            control=self._socket(("node", "control"), table, CONTROL_DEFAULT) or "",
-            listen=self._address(("node", "listen"), table),
-            metrics=self._address(("node", "metrics"), table),
-            insecure=self._insecure,
-        )
+def _check_plaintext(
+    config: Config, contents: FileContents, path: KeyPath, address: Address
+) -> None:
+    if address.is_loopback or config.node.insecure:
+        return
+    unless = "[node] insecure = true"
+    if path == ("nbd", "listen"):
+        unless += ', or [nbd] tls = "required"'
+    contents.report(
+        path, f"{address} is beyond loopback: plaintext is only allowed on loopback unless {unless}"
+    )
 
-    def _nbd(self) -> NbdSettings:
-        table = self._contents.table("nbd")
-        if "nbd" in self._contents.values and not {"socket", "listen"} & table.keys():
-            self._complain(("nbd",), 'needs socket = "/run/repl/nbd.sock", or listen, or both')
-        return NbdSettings(
-            socket=self._socket(("nbd", "socket"), table, None),
-            listen=self._address(("nbd", "listen"), table),
-            when_secondary=table.get("when_secondary", "refuse"),
-            limits=self._nbd_limits(),
-            tls=TlsMode(table.get("tls", "off")),
-            tls_verify_clients=table.get("tls_verify_clients", True),
-        )
 
-    def _nbd_limits(self) -> Limits:
-        given: dict[str, float] = {}
-        for name, value in self._contents.table("nbd", "limits").items():
-            path = ("nbd", "limits", name)
-            if isinstance(value, bool) or not isinstance(value, int | float | str):
-                self._complain(path, 'must be a number, or text like "64MiB"')
-                continue
-            try:
-                given[name] = nbd_limits.parse(name, str(value))
-            except LimitInvalid as refusal:
-                self._complain(path, str(refusal))
-        return nbd_limits.make(given)
+def _check_peers(config: Config, contents: FileContents) -> None:
+    listen = config.node.listen
+    for peer in config.peers.values():
+        path = ("peers", peer.name)
+        keys = [key for key in ("address", "addresses") if contents.has(*path, key)]
+        if len(keys) > 1:
+            contents.report(path, "has both address and addresses; keep one of them")
+        elif not keys:
+            contents.report(path, 'needs  address = "10.0.0.2:7790"')
+        if peer.name == config.node.name:
+            contents.report(path, "is this node's own name; a node is not its own peer")
+        if peer.fingerprint and config.tls is None:
+            contents.report((*path, "fingerprint"), "has a meaning only with a [tls] table")
+        for address in peer.addresses:
+            if config.tls is None:
+                _check_plaintext(config, contents, (*path, keys[-1]), address)
+            if listen is not None and address.reaches(listen):
+                contents.report(path, f"{address} is this node's own listen address {listen}")
 
-    def _tls(self) -> TlsFiles | None:
-        if "tls" not in self._contents.values:
-            return None
-        table = self._contents.table("tls")
-        paths = {
-            key: self._path(("tls", key), table, None) or ""
-            for key in ("certificate", "key", "authority")
-        }
-        settings = TlsFiles(**paths)
-        if all(paths.values()):
-            problem = problem_of(settings)
-            if problem is not None:
-                key, sentence = problem
-                self._complain(("tls", key), sentence)
-        return settings
 
-    def _peer(self, name: str) -> PeerSettings:
-        path = ("peers", name)
-        table = self._contents.table(*path)
-        self._check_name(path, name)
-        if "address" in table and "addresses" in table:
-            self._complain(path, "has both address and addresses; keep one of them")
-        elif not table.keys() & {"address", "addresses"}:
-            self._complain(path, 'needs  address = "10.0.0.2:7790"')
-        key = "address" if "address" in table else "addresses"
-        texts = [table["address"]] if "address" in table else table.get("addresses", [])
-        if key in table and not 1 <= len(texts) <= ADDRESSES_PER_PEER_MAX:
-            self._complain(
-                (*path, key), f"must hold 1 to {ADDRESSES_PER_PEER_MAX} addresses, not {len(texts)}"
+def _check_volumes(config: Config, contents: FileContents) -> None:
+    for volume in config.volumes.values():
+        path = ("volumes", volume.name, "peers")
+        if len(volume.peers) > PEERS_PER_VOLUME_MAX:
+            contents.report(
+                path,
+                f"names {len(volume.peers)} peers; this release supports at most "
+                f"{PEERS_PER_VOLUME_MAX} peer per volume",
             )
-        found = [self._checked_address((*path, key), text) for text in texts]
-        usable = tuple(address for address in found if address is not None)
-        return PeerSettings(name, usable, self._fingerprint((*path, "fingerprint"), table))
+        for peer in volume.peers:
+            if peer not in config.peers:
+                contents.report(path, f"names {peer!r}, but there is no [peers.{peer}] table")
 
-    def _fingerprint(self, path: KeyPath, table: dict[str, Any]) -> str:
-        """Return the fingerprint in lower case without colons, as `replctl tls show` prints it."""
-        plain = str(table.get("fingerprint", "")).replace(":", "").lower()
-        if plain and not re.fullmatch(r"[0-9a-f]{64}", plain):
-            self._complain(path, "must be a SHA-256 of 64 hexadecimal digits; replctl tls show")
-        if plain and "tls" not in self._contents.values:
-            self._complain(path, "has a meaning only with a [tls] table")
-        return plain
 
-    def _volume(self, name: str) -> VolumeSettings:
-        path = ("volumes", name)
-        table = self._contents.table(*path)
-        self._check_name(path, name)
-        return VolumeSettings(
-            name=name,
-            size_bytes=self._size((*path, "size"), table["size"]) if "size" in table else 0,
-            backing=self._path((*path, "backing"), table, None) or "",
-            peers=tuple(table.get("peers", ())),
-            preallocate=table.get("preallocate", False),
-            spin=table.get("spin", True),
-            writers=table.get("writers", "many"),
-            alone=table.get("alone", "continue"),
-            resync_rate_bytes_max=self._rate((*path, "resync_rate_limit"), table),
-            clients=tuple(table.get("clients") or ()),
-        )
-
-    def _timeouts(self) -> TimeoutSettings:
-        given: dict[str, float] = {}
-        for key, value in self._contents.table("timeouts").items():
-            low_s, high_s = TIMEOUT_BOUNDS_S[key]
-            if low_s <= value <= high_s:
-                given[key] = float(value)
-            else:
-                self._complain(
-                    ("timeouts", key), f"must be {low_s:g} to {high_s:g} seconds, not {value}"
+def _check_backings(config: Config, contents: FileContents) -> None:
+    owners: dict[object, str] = {}
+    known = identities(volume.backing for volume in config.volumes.values())
+    for volume in config.volumes.values():
+        for identity in known.get(volume.backing, ()):
+            owner = owners.setdefault(identity, volume.name)
+            if owner != volume.name:
+                contents.report(
+                    ("volumes", volume.name, "backing"),
+                    f"{volume.backing} is the backing of volume {owner} too; "
+                    "each volume needs its own",
                 )
-        return dataclasses.replace(TimeoutSettings(), **given)
+                break
 
-    def _check_name(self, path: KeyPath, name: str) -> None:
-        if not NAME_PATTERN.fullmatch(name):
-            self._complain(path, f"the name {name!r} is not usable; a name is {NAME_RULE}")
 
-    def _size(self, path: KeyPath, value: Any) -> int:
-        if isinstance(value, str):
-            try:
-                value = units.parse_size(value)
-            except units.UnitInvalid as refusal:
-                self._complain(path, str(refusal))
-                return 0
-        if isinstance(value, bool) or not isinstance(value, int):
-            self._complain(path, 'must be text like "10GiB" or a whole number of bytes')
-        elif not SIZE_BYTES_MIN <= value <= SIZE_BYTES_MAX:
-            self._complain(path, f"must be 1MiB to 64TiB, not {value} bytes")
-        elif value % BLOCK_BYTES:
-            lower, upper = value - value % BLOCK_BYTES, value - value % BLOCK_BYTES + BLOCK_BYTES
-            self._complain(
-                path, f"{value} is not a multiple of {BLOCK_BYTES}; near it are {lower} and {upper}"
-            )
-        else:
-            return value
-        return 0
-
-    def _rate(self, path: KeyPath, table: dict[str, Any]) -> int:
-        """Return bytes per second, 0 where the key is not given."""
-        try:
-            rate = units.parse_rate(table[path[-1]]) if path[-1] in table else None
-        except units.UnitInvalid as refusal:
-            self._complain(path, str(refusal))
-            return 0
-        if rate is not None and not 1 <= rate <= RATE_BYTES_PER_S_MAX:
-            self._complain(path, f"must be 1 to 2**60 bytes per second, not {rate}")
-        return rate or 0
-
-    def _path(self, path: KeyPath, table: dict[str, Any], default: str | None) -> str | None:
-        """Return an absolute path. A relative one is resolved against the main file's directory."""
-        text: str | None = table.get(path[-1], default)
-        if text is None:
-            return None
-        if not text or "\0" in text:
-            self._complain(path, "must be a path, not empty and without NUL")
-            return None
-        return os.fspath(self._folder / text)
-
-    def _socket(self, path: KeyPath, table: dict[str, Any], default: str | None) -> str | None:
-        found = self._path(path, table, default)
-        if found is not None and len(os.fsencode(found)) > UNIX_PATH_BYTES_MAX:
-            self._complain(
-                path,
-                f"{found} has {len(os.fsencode(found))} bytes; "
-                f"the path of a Unix socket has {UNIX_PATH_BYTES_MAX} at most",
-            )
-        return found
-
-    def _address(self, path: KeyPath, table: dict[str, Any]) -> Address | None:
-        return self._checked_address(path, table[path[-1]]) if path[-1] in table else None
-
-    def _checked_address(self, path: KeyPath, text: str) -> Address | None:
-        try:
-            address = parse_address(text)
-        except ValueError as failure:
-            self._complain(path, str(failure))
-            return None
-        tls = "tls" in self._contents.values
-        encrypted = tls and (path == ("node", "listen") or path[0] == "peers")
-        ways = "[node] insecure = true"
-        if path == ("nbd", "listen"):
-            encrypted = self._contents.table("nbd").get("tls") == "required"
-            ways += ', or [nbd] tls = "required"'
-        if not address.is_loopback and not self._insecure and not encrypted:
-            self._complain(
-                path,
-                f"{address} is beyond loopback: plaintext is only allowed on loopback "
-                f"unless {ways}",
-            )
-        return address
-
-    def _check_nbd_tls(self, config: Config) -> None:
-        nbd = config.nbd
-        if nbd.tls is not TlsMode.OFF and "tls" not in self._contents.values:
-            self._complain(
+def _check_tls(config: Config, contents: FileContents) -> None:
+    nbd, files = config.nbd, config.tls
+    if files is None:
+        if nbd.tls is not TlsMode.OFF:
+            contents.report(
                 ("nbd", "tls"), f'"{nbd.tls.value}" needs the certificates of a [tls] table'
             )
-        for volume in config.volumes.values():
-            path = ("volumes", volume.name, "clients")
-            if volume.clients and nbd.tls is TlsMode.OFF:
-                self._complain(path, 'needs [nbd] tls = "required" (or "allowed")')
-            elif volume.clients and not nbd.tls_verify_clients:
-                self._complain(
-                    path, "needs [nbd] tls_verify_clients = true: else nobody has a name"
-                )
-            if not all(volume.clients):
-                self._complain(path, "a client's name is not empty")
-
-    def _check_peers(self, config: Config) -> None:
-        for peer in config.peers.values():
-            path = ("peers", peer.name)
-            if peer.name == config.node.name:
-                self._complain(path, "is this node's own name; a node is not its own peer")
-            for address in peer.addresses:
-                if config.node.listen is not None and address.reaches(config.node.listen):
-                    self._complain(
-                        path, f"{address} is this node's own listen address {config.node.listen}"
-                    )
-
-    def _check_volumes(self, config: Config) -> None:
-        for volume in config.volumes.values():
-            path = ("volumes", volume.name, "peers")
-            if len(volume.peers) > PEERS_PER_VOLUME_MAX:
-                self._complain(
-                    path,
-                    f"names {len(volume.peers)} peers; this release supports at most "
-                    f"{PEERS_PER_VOLUME_MAX} peer per volume",
-                )
-            for peer in volume.peers:
-                if peer not in config.peers:
-                    self._complain(path, f"names {peer!r}, but there is no [peers.{peer}] table")
-        needs_listen = any(volume.peers for volume in config.volumes.values())
-        if needs_listen and config.node.listen is None and not self._reported("node.listen"):
-            self._complain(
-                ("node", "listen"), 'required by volumes with a peer; add  listen = "0.0.0.0:7790"'
+    elif all(dataclasses.astuple(files)) and (found := problem_of(files)) is not None:
+        key, problem = found
+        contents.report(("tls", key), problem)
+    for volume in config.volumes.values():
+        path = ("volumes", volume.name, "clients")
+        if volume.clients and nbd.tls is TlsMode.OFF:
+            contents.report(path, 'needs [nbd] tls = "required" (or "allowed")')
+        elif volume.clients and not nbd.tls_verify_clients:
+            contents.report(
+                path, "needs [nbd] tls_verify_clients = true: without it clients have no names"
             )
-        taken: dict[object, str] = {}
-        known = identities(volume.backing for volume in config.volumes.values())
-        for volume in config.volumes.values():
-            for identity in known.get(volume.backing, ()):
-                other = taken.setdefault(identity, volume.name)
-                if other != volume.name:
-                    self._complain(
-                        ("volumes", volume.name, "backing"),
-                        f"{volume.backing} is the backing of volume {other} too; "
-                        "each volume needs its own",
-                    )
-                    break
-
-    def _check_listeners(self, config: Config) -> None:
-        sockets = (("nbd.socket", config.nbd.socket), ("node.control", config.node.control))
-        if sockets[0][1] and sockets[0][1] == sockets[1][1]:
-            self._complain(("nbd", "socket"), "is the same socket as node.control")
-        listeners = [
-            (("node", "listen"), config.node.listen),
-            (("node", "metrics"), config.node.metrics),
-            (("nbd", "listen"), config.nbd.listen),
-        ]
-        for index, (path, address) in enumerate(listeners):
-            for other_path, other in listeners[:index]:
-                if address is not None and other is not None and address.collides(other):
-                    self._complain(path, f"{address} is taken by {'.'.join(other_path)} = {other}")
-
-    def _reported(self, key: str) -> bool:
-        return any(f": {key}: " in line for line in self._contents.problems)
+        if not all(volume.clients):
+            contents.report(path, "a client's name must not be empty")

@@ -1,0 +1,1 @@
+"""The daemon's HTTP servers: the control API with its event streams, and the metrics."""

@@ -14,21 +14,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from aiohttp import web
 
+from repl.api.commands import JsonObject
 from repl.errors import Refused, UsageError
 from repl.events import EVENTS
-
-JsonObject = dict[str, Any]
 
 #: The most concurrent followers. Further ones are refused.
 FOLLOWERS_MAX: Final = 32
 #: The most events in one write to a reader.
 BATCH_EVENTS: Final = 128
 #: An idle follower gets an empty line this often. The write also detects a closed connection.
-ALIVE_S: Final = 5.0
+KEEPALIVE_S: Final = 5.0
 #: A reader that blocks a write for this long is disconnected.
 STUCK_S: Final = 60.0
 NUMBER_MAX: Final = (1 << 63) - 1
@@ -81,9 +80,9 @@ class EventStreams:
         follow = query.get("follow", "0") not in ("", "0", "false")
         if follow and self.followers >= FOLLOWERS_MAX:
             raise Refused(
-                f"{FOLLOWERS_MAX} readers follow the events already.",
+                f"{FOLLOWERS_MAX} clients already follow the events.",
                 "each of them costs the daemon memory",
-                "ask without --follow, or end one of them",
+                "run it without --follow, or end one of them",
                 code="EVENTS_FOLLOWERS",
             )
         response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
@@ -130,8 +129,8 @@ class EventStreams:
                 await self._pause(request, response, cursor)
 
     async def _pause(self, request: web.Request, response: web.StreamResponse, cursor: int) -> None:
-        """Wait for a new event or for shutdown. After `ALIVE_S` without one, send a keepalive."""
-        waiting = asyncio.ensure_future(self._source.wait(cursor, ALIVE_S))
+        """Wait for a new event or for shutdown. After `KEEPALIVE_S`, send a keepalive."""
+        waiting = asyncio.ensure_future(self._source.wait(cursor, KEEPALIVE_S))
         closing = asyncio.ensure_future(self._closing.wait())
         try:
             await asyncio.wait((waiting, closing), return_when=asyncio.FIRST_COMPLETED)
@@ -160,9 +159,9 @@ def _gap(cursor: int, source: EventSource) -> JsonObject:
     severity, _ = EVENTS["EVENTS_LOST"]
     beyond = cursor > source.last_number
     text = (
-        f"number {cursor} was never given here: the numbers began anew"
+        f"number {cursor} was never assigned on this node: the numbering has restarted"
         if beyond
-        else f"events after number {cursor} up to {source.dropped_number} are not kept any more"
+        else f"events after number {cursor} up to {source.dropped_number} are no longer kept"
     )
     return {
         "number": source.dropped_number,
@@ -178,10 +177,12 @@ def _gap(cursor: int, source: EventSource) -> JsonObject:
 def _number(text: str | None) -> int | None:
     if text is None or text == "":
         return None
-    if not (text.isascii() and text.isdigit() and int(text) <= NUMBER_MAX):
-        raise UsageError(
-            f"after={text!r} is no event's number.",
-            "a number is written in digits",
-            "replctl events",
-        )
-    return int(text)
+    # `int` raises ValueError for a text of more than 4300 digits.
+    with contextlib.suppress(ValueError):
+        if text.isascii() and text.isdigit() and (number := int(text)) <= NUMBER_MAX:
+            return number
+    raise UsageError(
+        f"after={text!r} is not an event number.",
+        "an event number is written in digits, and is below 2**63",
+        "replctl events",
+    )

@@ -3,6 +3,8 @@
 Metrics are built from the status that each worker last pushed, so a scrape never queries or delays
 a worker. Names have the prefix `repl_` and use base units. A state is exported as one 0/1 gauge per
 possible value, and labels are kept few.
+
+`METRICS` defines every metric. `docs/reference/metrics.md` is generated from it.
 """
 
 from __future__ import annotations
@@ -10,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final, Generic, Literal, TypeVar, get_args
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
@@ -19,9 +22,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from repl.api.commands import Backend, JsonObject
-from repl.control.nbd_metrics import nbd_families
-from repl.events import SEVERITIES
+from repl.api.commands import Backend
+from repl.api.schema import (
+    EventCounts,
+    NegotiationStatus,
+    NodeStatus,
+    PeerStatus,
+    VolumeNbdStatus,
+    VolumeStatus,
+)
 
 ROLES: Final = ("primary", "secondary")
 DISK_STATES: Final = (
@@ -33,10 +42,339 @@ DISK_STATES: Final = (
     "up-to-date",
 )
 CONNECTION_STATES: Final = ("disconnected", "connecting", "connected", "split-brain", "refused")
+#: The names of the counters for the ways in which an NBD handshake or connection can end.
+HandshakeOutcome = Literal["agreed", "ended", "dropped", "timed_out", "over_limit", "tls_refused"]
+ConnectionEnd = Literal[
+    "finished",
+    "hung_up",
+    "violations",
+    "stalled",
+    "idle",
+    "file_failures",
+    "abandoned",
+    "bugs",
+    "over_limit",
+]
+HANDSHAKE_OUTCOMES: Final[tuple[HandshakeOutcome, ...]] = get_args(HandshakeOutcome)
+CONNECTION_ENDS: Final[tuple[ConnectionEnd, ...]] = get_args(ConnectionEnd)
 CLOSE_TIMEOUT_S: Final = 1.0
 #: How long a rendered page is reused. Workers push their status twice a second, and rendering takes
 #: 2 ms of CPU time that could serve clients.
 PAGE_S: Final = 0.2
+
+Part = TypeVar("Part")
+Labels = tuple[str, ...]
+#: One number, a number for each value of an extra label, or None for no sample.
+Value = float | Mapping[str, float] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """One metric. It is a counter if its name ends in `_total`, and a gauge otherwise."""
+
+    name: str
+    description: str
+    labels: Labels
+    samples: Callable[[NodeStatus], Iterable[tuple[Labels, float]]]
+
+    @property
+    def is_counter(self) -> bool:
+        return self.name.endswith("_total")
+
+
+@dataclass(frozen=True)
+class Scope(Generic[Part]):
+    """The parts of the status that a group of metrics is about, and the labels that name one."""
+
+    labels: Labels
+    parts: Callable[[NodeStatus], Iterable[tuple[Labels, Part]]]
+
+    def metric(
+        self, name: str, description: str, value: Callable[[Part], Value], by: str = ""
+    ) -> Definition:
+        """Define a metric with a sample for each part. `by` is the extra label of a mapping."""
+
+        def samples(status: NodeStatus) -> Iterator[tuple[Labels, float]]:
+            for labels, part in self.parts(status):
+                found = value(part)
+                if isinstance(found, Mapping):
+                    yield from (((*labels, key), number) for key, number in found.items())
+                elif found is not None:
+                    yield labels, found
+
+        return Definition(name, description, (*self.labels, by) if by else self.labels, samples)
+
+
+_BUILD: Scope[None] = Scope(("build", "version"), lambda s: [((s["build"], s["version"]), None)])
+_NODE: Scope[NodeStatus] = Scope((), lambda s: [((), s)])
+_EVENTS: Scope[EventCounts] = Scope((), lambda s: [((), s["events"])])
+_VOLUME: Scope[VolumeStatus] = Scope(
+    ("volume",), lambda s: [((v["name"],), v) for v in s["volumes"]]
+)
+_PEER: Scope[PeerStatus] = Scope(
+    ("volume", "peer"),
+    lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in v["peers"]],
+)
+# Either set of NBD counters is absent until counting has begun.
+_NBD: Scope[NegotiationStatus] = Scope(
+    (), lambda s: [((), s["nbd"])] if "accepted" in s["nbd"] else []
+)
+_VOLUME_NBD: Scope[VolumeNbdStatus] = Scope(
+    ("volume",), lambda s: [((v["name"],), v["nbd"]) for v in s["volumes"] if "nbd" in v]
+)
+
+
+def _one_of(states: Iterable[str], current: str) -> dict[str, float]:
+    return {state: state == current for state in states}
+
+
+def _waiting_clients(volume: VolumeStatus) -> dict[str, float]:
+    if (clients := volume.get("waiting_clients")) is None:
+        return dict.fromkeys(("device", "held", "retrying", "stalled"), 0)
+    return {
+        "device": bool(clients["device"]),
+        "held": clients["held"],
+        "retrying": clients["retrying"],
+        "stalled": clients["stalled"],
+    }
+
+
+METRICS: Final = (
+    _BUILD.metric(
+        "repl_build_info",
+        "Always 1. `build` is that of the hot path: `compiled` or `interpreted`.",
+        lambda _: 1,
+    ),
+    _VOLUME.metric(
+        "repl_volume_role",
+        "Role of the volume on this node.",
+        lambda volume: _one_of(ROLES, volume["role"]),
+        by="role",
+    ),
+    _VOLUME.metric(
+        "repl_volume_disk_state",
+        "State of this node's replica.",
+        lambda volume: _one_of(DISK_STATES, volume["disk_state"]),
+        by="disk_state",
+    ),
+    _VOLUME.metric(
+        "repl_volume_size_bytes", "Size of the volume.", lambda volume: volume["size_bytes"]
+    ),
+    _VOLUME.metric(
+        "repl_volume_serving", "1 while the export is served.", lambda volume: volume["serving"]
+    ),
+    _VOLUME.metric(
+        "repl_volume_clients", "Connected NBD clients.", lambda volume: volume["clients"]
+    ),
+    _VOLUME.metric(
+        "repl_volume_intent_bytes",
+        "Bytes under write intents, which are compared after a crash.",
+        lambda volume: volume.get("intent_bytes", 0),
+    ),
+    _VOLUME.metric(
+        "repl_volume_problem",
+        "1 while the volume is not open or its worker does not respond.",
+        lambda volume: volume["problem"] is not None,
+    ),
+    _VOLUME.metric(
+        "repl_volume_spin_seconds_total",
+        "Time that the worker spent busy-polling for the next small request.",
+        lambda volume: volume.get("spun_s", 0),
+    ),
+    _VOLUME.metric(
+        "repl_volume_waiting_clients",
+        "Clients on this node that get no replies: `device`, `held`, `retrying` or `stalled`.",
+        _waiting_clients,
+        by="kind",
+    ),
+    _NODE.metric(
+        "repl_listener_waiting",
+        "1 while the daemon cannot listen on a configured TCP address.",
+        lambda node: {each["setting"]: each["waiting"] for each in node["listeners"]},
+        by="setting",
+    ),
+    _VOLUME.metric(
+        "repl_volume_frozen",
+        "1 while the volume is frozen: client requests wait.",
+        lambda volume: volume.get("frozen", False),
+    ),
+    _VOLUME.metric(
+        "repl_volume_waits_for_permit",
+        "1 while no write is acknowledged until an operator permits continuing degraded.",
+        lambda volume: volume.get("alone") is not None,
+    ),
+    _VOLUME.metric(
+        "repl_volume_waited_for_permit_seconds_total",
+        "Time spent waiting for a permit to continue degraded.",
+        lambda volume: volume.get("frozen_s_total", 0),
+    ),
+    _VOLUME.metric(
+        "repl_resync_paused",
+        "1 while an operator has paused resyncs on this node.",
+        lambda volume: "resync_order" in volume and volume["resync_order"]["paused"],
+    ),
+    _VOLUME.metric(
+        "repl_resync_rate_limit_bytes_per_second",
+        "This node's resync rate limit; 0 for none.",
+        lambda volume: (
+            volume["resync_order"]["rate_limit_bytes_per_s"] if "resync_order" in volume else 0
+        ),
+    ),
+    _VOLUME.metric(
+        "repl_worker_starts_total",
+        "Starts of the volume's worker process.",
+        lambda volume: volume.get("worker_starts_total", 0),
+    ),
+    _PEER.metric(
+        "repl_peer_connection_state",
+        "State of the connection to the peer.",
+        lambda peer: _one_of(CONNECTION_STATES, peer["connection_state"]),
+        by="connection_state",
+    ),
+    _PEER.metric(
+        "repl_peer_out_of_sync_bytes",
+        "Bytes that are out of sync with the peer, as far as this node knows.",
+        lambda peer: peer["out_of_sync_bytes"],
+    ),
+    _PEER.metric(
+        "repl_peer_slow_seconds",
+        "How long a request to a slow peer has been outstanding; 0 if the peer is not slow.",
+        lambda peer: peer.get("slow_s") or 0,
+    ),
+    _PEER.metric(
+        "repl_peer_broken_connections_total",
+        "Connections that ended because the peer's data was corrupt or violated the protocol.",
+        lambda peer: peer.get("broken_connections_total", 0),
+    ),
+    _PEER.metric(
+        "repl_peer_round_trip_seconds",
+        "How long the last ping took.",
+        lambda peer: peer.get("round_trip_s"),
+    ),
+    _PEER.metric(
+        "repl_peer_resync_remaining_bytes",
+        "Bytes that the running resync has yet to process; 0 without one.",
+        lambda peer: resync["remaining_bytes"] if (resync := peer.get("resync")) else 0,
+    ),
+    _PEER.metric(
+        "repl_peer_resync_stalled",
+        "1 while a resync makes no progress; status gives the reason.",
+        lambda peer: bool(resync["stalled"]) if (resync := peer.get("resync")) else 0,
+    ),
+    _PEER.metric(
+        "repl_peer_resync_sent_bytes_total",
+        "Bytes of resync data and digests sent to the peer.",
+        lambda peer: peer.get("resync_sent_bytes_total", 0),
+    ),
+    _EVENTS.metric(
+        "repl_events_total",
+        "Events since repld started.",
+        lambda counts: {
+            "info": counts["info"],
+            "warning": counts["warning"],
+            "error": counts["error"],
+        },
+        by="severity",
+    ),
+    _EVENTS.metric(
+        "repl_events_suppressed_total",
+        "Events that the rate limit suppressed.",
+        lambda counts: counts["suppressed"],
+    ),
+    _EVENTS.metric(
+        "repl_events_unstored_total",
+        "Events that could not be stored on disk.",
+        lambda counts: counts["unstored"],
+    ),
+    _EVENTS.metric(
+        "repl_event_followers_dropped_total",
+        "Followers whose stream ended because they were too slow.",
+        lambda counts: counts["followers_dropped"],
+    ),
+    _EVENTS.metric(
+        "repl_event_followers",
+        "Clients that follow the events.",
+        lambda counts: counts["followers"],
+    ),
+    _NBD.metric(
+        "repl_nbd_accepted_total", "NBD connections accepted.", lambda nbd: nbd["accepted"]
+    ),
+    _NBD.metric(
+        "repl_nbd_handshakes_total",
+        "NBD handshakes, by how they ended.",
+        lambda nbd: {outcome: nbd[outcome] for outcome in HANDSHAKE_OUTCOMES},
+        by="outcome",
+    ),
+    _NBD.metric(
+        "repl_nbd_limits_met_total",
+        "NBD clients that hit a limit in their handshake, by the limit's name.",
+        lambda nbd: nbd["limits"],
+        by="limit",
+    ),
+    _NBD.metric(
+        "repl_nbd_encrypted_total",
+        "NBD clients that completed a TLS handshake.",
+        lambda nbd: nbd["encrypted"],
+    ),
+    _NBD.metric(
+        "repl_nbd_tls_proxies_lost_total",
+        "TLS proxy processes that died, disconnecting their clients.",
+        lambda nbd: nbd["tls_proxies_lost"],
+    ),
+    _NBD.metric(
+        "repl_nbd_tls_proxies", "Running TLS proxy processes.", lambda nbd: nbd["tls_proxies"]
+    ),
+    _NBD.metric(
+        "repl_nbd_handshakes_in_progress",
+        "NBD clients in their handshake.",
+        lambda nbd: nbd["handshakes"],
+    ),
+    _NBD.metric(
+        "repl_nbd_held",
+        "NBD clients that are held until their export is served.",
+        lambda nbd: nbd["held"],
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_requests_total", "Requests of NBD clients.", lambda nbd: nbd["requests"]
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_errors_total",
+        "Requests of NBD clients that got an error.",
+        lambda nbd: nbd["errors"],
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_bytes_read_total",
+        "Bytes that NBD clients asked to read.",
+        lambda nbd: nbd["bytes_read"],
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_bytes_written_total",
+        "Bytes that NBD clients sent to be written.",
+        lambda nbd: nbd["bytes_written"],
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_limit_waits_total",
+        "How often a limit paused reading from an NBD client.",
+        lambda nbd: nbd["limit_waits"],
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_limits_met_total",
+        "How often a limit paused or disconnected an NBD client, by the limit's name.",
+        lambda nbd: nbd["limits"],
+        by="limit",
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_connections_ended_total",
+        "NBD connections, by how they ended.",
+        lambda nbd: {end: nbd[end] for end in CONNECTION_ENDS},
+        by="end",
+    ),
+    _VOLUME_NBD.metric(
+        "repl_volume_nbd_bytes_held",
+        "Payloads, reads and unsent replies of NBD clients, as they count against `total_bytes`.",
+        lambda nbd: nbd["bytes_held"],
+    ),
+)
 
 
 class VolumeCollector(Collector):
@@ -47,222 +385,12 @@ class VolumeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         status = self._backend.last_status()
-        build = GaugeMetricFamily(
-            "repl_build_info",
-            "Always 1; of the hot path, `compiled` or `interpreted`.",
-            labels=["build", "version"],
-        )
-        build.add_metric([status["build"], status["version"]], 1)
-        yield build
-        volumes: list[JsonObject] = status["volumes"]
-        yield _states(
-            "repl_volume_role", "Role of the volume on this node.", "role", ROLES, volumes
-        )
-        yield _states(
-            "repl_volume_disk_state",
-            "State of this node's copy.",
-            "disk_state",
-            DISK_STATES,
-            volumes,
-        )
-        for name, text, key in (
-            ("repl_volume_size_bytes", "Size of the volume.", "size_bytes"),
-            ("repl_volume_serving", "1 while the export is served.", "serving"),
-            ("repl_volume_clients", "Attached NBD clients.", "clients"),
-            (
-                "repl_volume_intent_bytes",
-                "Bytes under write intents: what is compared after a crash.",
-                "intent_bytes",
-            ),
-        ):
-            family = GaugeMetricFamily(name, text, labels=["volume"])
-            for volume in volumes:
-                family.add_metric([volume["name"]], volume.get(key) or 0)
+        for metric in METRICS:
+            kind = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+            family = kind(metric.name, metric.description, labels=metric.labels)
+            for labels, value in metric.samples(status):
+                family.add_metric(labels, value)
             yield family
-        problem = GaugeMetricFamily(
-            "repl_volume_problem", "1 while the volume has a problem.", labels=["volume"]
-        )
-        for volume in volumes:
-            problem.add_metric([volume["name"]], volume.get("problem") is not None)
-        yield problem
-        yield _spin_family(volumes)
-        yield _waiting_family(volumes)
-        yield _listener_family(status.get("listeners", ()))
-        yield from _order_families(volumes)
-        yield from _peer_families(volumes)
-        if "events" in status:
-            yield from _event_families(status["events"])
-        yield from nbd_families(status)
-
-
-def _states(
-    name: str, text: str, label: str, states: Iterable[str], volumes: Iterable[JsonObject]
-) -> GaugeMetricFamily:
-    family = GaugeMetricFamily(name, text, labels=["volume", label])
-    for volume in volumes:
-        for state in states:
-            family.add_metric([volume["name"], state], volume[label] == state)
-    return family
-
-
-def _spin_family(volumes: Iterable[JsonObject]) -> Metric:
-    spun = CounterMetricFamily(
-        "repl_volume_spin_seconds",
-        "Time in which the worker waited awake for the next small request.",
-        labels=["volume"],
-    )
-    for volume in volumes:
-        spun.add_metric([volume["name"]], volume.get("spun_s", 0))
-    return spun
-
-
-def _waiting_family(volumes: Iterable[JsonObject]) -> Metric:
-    waiting = GaugeMetricFamily(
-        "repl_volume_waiting_clients",
-        "Clients on this node that get no replies: `device`, `held`, `retrying` or `stalled`.",
-        labels=["volume", "kind"],
-    )
-    for volume in volumes:
-        clients = volume.get("waiting_clients") or {}
-        waiting.add_metric([volume["name"], "device"], bool(clients.get("device")))
-        for kind in ("held", "retrying", "stalled"):
-            waiting.add_metric([volume["name"], kind], clients.get(kind, 0))
-    return waiting
-
-
-def _listener_family(listeners: Iterable[JsonObject]) -> Metric:
-    waiting = GaugeMetricFamily(
-        "repl_listener_waiting",
-        "1 while the daemon cannot listen on a configured TCP address.",
-        labels=["setting"],
-    )
-    for listener in listeners:
-        waiting.add_metric([listener["setting"]], listener["waiting"])
-    return waiting
-
-
-def _peer_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
-    connection = GaugeMetricFamily(
-        "repl_peer_connection_state",
-        "State of the connection to the peer.",
-        labels=["volume", "peer", "connection_state"],
-    )
-    out_of_sync = GaugeMetricFamily(
-        "repl_peer_out_of_sync_bytes",
-        "Bytes that the peer's copy lacks, as far as this node knows.",
-        labels=["volume", "peer"],
-    )
-    slow = GaugeMetricFamily(
-        "repl_peer_slow_seconds",
-        "For how long the peer has owed an answer; 0 while that is nothing unusual.",
-        labels=["volume", "peer"],
-    )
-    broken = CounterMetricFamily(
-        "repl_peer_broken_connections",
-        "Connections that ended because the peer's bytes were damaged or broke the protocol.",
-        labels=["volume", "peer"],
-    )
-    for volume in volumes:
-        for peer in volume["peers"]:
-            labels = [volume["name"], peer["name"]]
-            out_of_sync.add_metric(labels, peer["out_of_sync_bytes"])
-            slow.add_metric(labels, peer.get("slow_s") or 0)
-            broken.add_metric(labels, peer.get("broken_connections_total") or 0)
-            for state in CONNECTION_STATES:
-                connection.add_metric([*labels, state], peer["connection_state"] == state)
-    yield connection
-    yield out_of_sync
-    yield slow
-    yield broken
-    yield from _copy_families(volumes)
-
-
-def _copy_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
-    names = ["volume", "peer"]
-    round_trip = GaugeMetricFamily(
-        "repl_peer_round_trip_seconds", "How long the last ping took.", labels=names
-    )
-    remaining = GaugeMetricFamily(
-        "repl_peer_resync_remaining_bytes",
-        "Bytes that a copy in progress has still to look at; 0 without one.",
-        labels=names,
-    )
-    stalled = GaugeMetricFamily(
-        "repl_peer_resync_stalled",
-        "1 while nothing of a copy moves; status says why.",
-        labels=names,
-    )
-    sent = CounterMetricFamily(
-        "repl_peer_resync_sent_bytes", "Bytes of copies and digests sent to the peer.", labels=names
-    )
-    for volume in volumes:
-        for peer in volume["peers"]:
-            labels, copy = [volume["name"], peer["name"]], peer.get("resync") or {}
-            if peer.get("round_trip_s") is not None:
-                round_trip.add_metric(labels, peer["round_trip_s"])
-            remaining.add_metric(labels, copy.get("remaining_bytes", 0))
-            stalled.add_metric(labels, bool(copy.get("stalled")))
-            sent.add_metric(labels, peer.get("resync_sent_bytes_total", 0))
-    yield from (round_trip, remaining, stalled, sent)
-
-
-def _order_families(volumes: Iterable[JsonObject]) -> Iterator[Metric]:
-    """Yield the metrics for freezes, permits, resync throttling and worker starts."""
-    frozen = GaugeMetricFamily(
-        "repl_volume_frozen",
-        "1 while requests wait instead of being carried out.",
-        labels=["volume"],
-    )
-    waiting = GaugeMetricFamily(
-        "repl_volume_waits_for_permit",
-        "1 while nothing is acknowledged until an operator continues.",
-        labels=["volume"],
-    )
-    waited = CounterMetricFamily(
-        "repl_volume_waited_for_permit_seconds",
-        "Time in which nothing was acknowledged for want of a permit.",
-        labels=["volume"],
-    )
-    paused = GaugeMetricFamily(
-        "repl_resync_paused", "1 while an operator pauses copies on this node.", labels=["volume"]
-    )
-    limit = GaugeMetricFamily(
-        "repl_resync_rate_limit_bytes_per_second",
-        "This node's limit of the rate of copies, 0 for none.",
-        labels=["volume"],
-    )
-    starts = CounterMetricFamily(
-        "repl_worker_starts", "Starts of the volume's worker process.", labels=["volume"]
-    )
-    for volume in volumes:
-        labels, order = [volume["name"]], volume.get("resync_order") or {}
-        frozen.add_metric(labels, volume.get("frozen") is True)
-        waiting.add_metric(labels, volume.get("alone") is not None)
-        waited.add_metric(labels, volume.get("frozen_s_total", 0))
-        paused.add_metric(labels, order.get("paused") is True)
-        limit.add_metric(labels, order.get("rate_limit_bytes_per_s", 0))
-        starts.add_metric(labels, volume.get("worker_starts_total", 0))
-    yield from (frozen, waiting, waited, paused, limit, starts)
-
-
-def _event_families(counts: JsonObject) -> Iterator[Metric]:
-    told = CounterMetricFamily("repl_events", "Events since repld started.", labels=["severity"])
-    for severity in SEVERITIES:
-        told.add_metric([severity], counts[severity])
-    yield told
-    for name, text, key in (
-        ("repl_events_suppressed", "Events not taken up: too many of a kind.", "suppressed"),
-        ("repl_events_unstored", "Events that could not be stored on disk.", "unstored"),
-        (
-            "repl_event_followers_dropped",
-            "Followers whose stream ended because they were too slow.",
-            "followers_dropped",
-        ),
-    ):
-        yield CounterMetricFamily(name, text, value=counts[key])
-    yield GaugeMetricFamily(
-        "repl_event_followers", "Readers that follow the events.", value=counts["followers"]
-    )
 
 
 class MetricsServer:
@@ -282,7 +410,7 @@ class MetricsServer:
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept scrapers on a listening socket until cancelled."""
-        assert self._runner.server is not None, "`start` comes first"
+        assert self._runner.server is not None, "call `start` first"
         loop = asyncio.get_running_loop()
         server = await loop.create_server(self._runner.server, sock=listening)
         try:

@@ -1,15 +1,15 @@
 """The control API's server: HTTP with JSON on a Unix socket.
 
 It passes requests to the backend and writes the result or error. It makes no decisions about
-volumes. It must never wait indefinitely, so every verb has a timeout (`schema.VERBS`). The socket's
-permission bits are the only access control.
+volumes. It must never wait indefinitely, so every verb has a timeout (`commands.VERBS`). The
+socket's permission bits are the only access control.
 
     GET  /v1/version
     GET  /v1/status
     GET  /v1/volumes/NAME
     GET  /v1/volumes/NAME/{metadata|splitbrain}
     GET  /v1/events[?after=N][&volume=NAME][&follow=1]                  NDJSON; repl.control.events
-    POST /v1/volumes/NAME/VERB      VERB: one of schema.VERBS; body: a JSON object
+    POST /v1/volumes/NAME/VERB      VERB: one of commands.VERBS; body: a JSON object
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from repl import build
 from repl.api.commands import (
     BODY_BYTES_MAX,
     CALLER_KEY,
-    QUESTIONS,
+    QUERIES,
     VERBS,
     Backend,
     caller_gone,
@@ -86,7 +86,7 @@ class ControlServer:
                 web.get("/v1/version", self._version),
                 web.get("/v1/status", self._status),
                 web.get("/v1/volumes/{name}", self._volume),
-                web.get(f"/v1/volumes/{{name}}/{{question:{'|'.join(QUESTIONS)}}}", self._question),
+                web.get(f"/v1/volumes/{{name}}/{{query:{'|'.join(QUERIES)}}}", self._query),
                 web.post("/v1/volumes/{name}/{verb}", self._verb),
             ]
         )
@@ -111,8 +111,8 @@ class ControlServer:
     async def _volume(self, request: web.Request) -> web.Response:
         return web.json_response(await self._backend.volume(request.match_info["name"]))
 
-    async def _question(self, request: web.Request) -> web.Response:
-        name, verb = request.match_info["name"], QUESTIONS[request.match_info["question"]]
+    async def _query(self, request: web.Request) -> web.Response:
+        name, verb = request.match_info["name"], QUERIES[request.match_info["query"]]
         return web.json_response(
             await self._backend.request(name, verb.request, {}, verb.timeout_s)
         )
@@ -123,7 +123,7 @@ class ControlServer:
         if verb is None:
             raise UsageError(
                 f"there is no verb {verb_name!r}",
-                f"a volume can be told to: {', '.join(VERBS)}",
+                f"the verbs are: {', '.join(VERBS)}",
                 "replctl --help",
             )
         args = parse_body(verb_name, await request.read()) | {CALLER_KEY: caller_of(request)}
@@ -187,7 +187,7 @@ async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamR
 def _of_http(request: web.Request, refusal: web.HTTPException) -> ReplError:
     return UsageError(
         f"{request.method} {request.path}: {refusal.reason}",
-        "the control API has no such path, or takes the request in another form",
+        "the control API has no such path, or it expects another method or form",
         "replctl --help",
     )
 

@@ -1,0 +1,1 @@
+"""`repld`: the supervisor, the workers, and the modules that both of them use."""

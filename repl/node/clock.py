@@ -1,4 +1,4 @@
-"""The clock that volumes use, and the machine's boot id.
+"""The clock that volumes use.
 
 The clock is CLOCK_BOOTTIME, which keeps running during a suspend. A suspend must count as a process
 pause, because the peers carry on meanwhile. On Linux, `time.monotonic` would hide it.
@@ -10,19 +10,8 @@ No clock here detects the pause of a virtual machine whose hypervisor also stops
 from __future__ import annotations
 
 import time
-from pathlib import Path
-
-BOOT_ID_PATH = "/proc/sys/kernel/random/boot_id"
 
 
 def volume_now_s() -> float:
     """Return the seconds since boot. The value never decreases."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
-def boot_id() -> str:
-    """Return the kernel's boot id, or "" if it cannot be read."""
-    try:
-        return Path(BOOT_ID_PATH).read_text(encoding="ascii").strip()
-    except OSError:
-        return ""

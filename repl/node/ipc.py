@@ -41,7 +41,7 @@ _FDS_PER_MESSAGE_MAX: Final = 4
 _FD_BYTES: Final = array.array("i").itemsize
 _PR_SET_PDEATHSIG: Final = 1
 #: Errors which mean that too many descriptors are in flight, or that the kernel is out of memory.
-_NO_ROOM_FOR_FD: Final = frozenset({errno.ETOOMANYREFS, errno.ENOBUFS, errno.ENOMEM})
+_FD_REFUSED: Final = frozenset({errno.ETOOMANYREFS, errno.ENOBUFS, errno.ENOMEM})
 
 Message = dict[str, Any]
 OnMessage = Callable[[Message, list[int]], None]
@@ -182,7 +182,7 @@ class Channel:
         except OSError as error:
             if error.errno == errno.EBADF:
                 raise  # the caller passed a closed descriptor; the channel itself is fine
-            if not fds or error.errno not in _NO_ROOM_FOR_FD:
+            if not fds or error.errno not in _FD_REFUSED:
                 self._break(f"sending failed: {error.strerror}")
             # If only the descriptors were refused, just the connection being passed is lost. Its
             # client or peer will reconnect.

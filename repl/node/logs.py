@@ -86,12 +86,12 @@ def logger(part: str) -> structlog.stdlib.BoundLogger:
     return cast(structlog.stdlib.BoundLogger, structlog.get_logger("repl").bind(part=part))
 
 
-def log_event(log: structlog.stdlib.BoundLogger, said: dict[str, Any]) -> None:
+def log_event(log: structlog.stdlib.BoundLogger, entry: dict[str, Any]) -> None:
     """Log an event, or a plain line if it has no code, with its level and fields."""
-    write = {"warning": log.warning, "error": log.error}.get(said.get("level", ""), log.info)
-    facts = dict(said.get("fields") or {})
-    facts |= {key: said[key] for key in ("code", "time_s") if said.get(key)}
-    write(str(said.get("text", "")), **facts)
+    write = {"warning": log.warning, "error": log.error}.get(entry.get("level", ""), log.info)
+    fields = dict(entry.get("fields") or {})
+    fields |= {key: entry[key] for key in ("code", "time_s") if entry.get(key)}
+    write(str(entry.get("text", "")), **fields)
 
 
 class RepeatLimit:
@@ -124,11 +124,11 @@ class RepeatLimit:
 
     def write(self, log: Callable[..., Any], key: str, text: str, **fields: Any) -> None:
         """Write `text` with `log` (such as `logger.warning`), unless `key` is rate limited."""
-        held_back = self.admit(key)
-        if held_back is None:
+        suppressed = self.admit(key)
+        if suppressed is None:
             return
-        if held_back:
-            fields["repeated"] = held_back
+        if suppressed:
+            fields["repeated"] = suppressed
         log(text, **fields)
 
 

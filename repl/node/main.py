@@ -15,7 +15,7 @@ from repl.node import signals
 def main(argv: Sequence[str] | None = None, worker_command: Sequence[str] | None = None) -> int:
     """Run `repld` and return its exit status. Call it before any thread is started."""
     signals.block(signals.IGNORED)
-    from repl.node import daemon
+    from repl.node.supervisor import daemon
 
     return daemon.main(argv, worker_command)
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from repl.core.volume import Volume
 
 
-class DiskWitness:
+class WritebackWatch:
     """The supervisor's side of the watch: one open file of one volume's backing."""
 
     def __init__(self) -> None:
@@ -44,22 +44,22 @@ class DiskWitness:
             self._lost = None
 
 
-class Testament:
+class WritebackGuard:
     """The worker's side of the watch.
 
     It applies an error that the previous worker could not record, and gives the supervisor a file
     to watch.
     """
 
-    def __init__(self, lost_writes: bool, give: Callable[[int], None]) -> None:
+    def __init__(self, lost_writes: bool, send: Callable[[int], None]) -> None:
         """Set up the watch. `lost_writes` says whether the supervisor saw a writeback error.
 
-        `give` must pass a descriptor to the supervisor, and must not keep it.
+        `send` must pass a descriptor to the supervisor, and must not keep it.
         """
         self._lost_writes = lost_writes
-        self._give = give
+        self._send = send
         self._path = ""
-        self._failure_told = False
+        self._failure_stored = False
 
     def open(self, volume: Volume, path: str) -> None:
         """Fail the replica if an error was inherited; otherwise give the supervisor a new file.
@@ -68,16 +68,16 @@ class Testament:
         and before it does any I/O.
         """
         inherited, self._lost_writes = self._lost_writes, False
-        self._path, self._failure_told = path, False
+        self._path, self._failure_stored = path, False
         if inherited and not volume.facts.fresh:
-            volume.disk_failed("something could not be written before the process was restarted")
+            volume.disk_failed("a writeback failed before the process was restarted")
         else:
             self._renew()
 
-    def look(self, volume: Volume) -> None:
+    def check(self, volume: Volume) -> None:
         """Reset the watch once the metadata has recorded the disk failure. Call it periodically."""
-        if volume.failed and not self._failure_told and volume.commits.stored.everything_suspect:
-            self._failure_told = True
+        if volume.failed and not self._failure_stored and volume.commits.stored.everything_suspect:
+            self._failure_stored = True
             self._renew()
 
     def _renew(self) -> None:
@@ -86,6 +86,6 @@ class Testament:
         with contextlib.suppress(OSError):
             fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                self._give(fd)
+                self._send(fd)
             finally:
                 os.close(fd)

@@ -44,10 +44,10 @@ class Authority:
         """Load a CA from PEM. Raises ValueError unless the input is a matching EC key pair."""
         loaded = serialization.load_pem_private_key(key, password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-            raise ValueError("the authority's key is of another kind than tls init makes")
+            raise ValueError("the CA's key is not an EC key, as tls init creates it")
         read = x509.load_pem_x509_certificate(certificate)
         if read.public_key() != loaded.public_key():
-            raise ValueError("the authority's certificate and key do not belong together")
+            raise ValueError("the CA's certificate does not match its key")
         return cls(loaded, read)
 
     def pem(self) -> tuple[bytes, bytes]:

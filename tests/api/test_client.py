@@ -119,7 +119,7 @@ def test_connection_broken_off_leaves_the_outcome_open(daemon: FakeDaemon, raw: 
     assert "not known" not in reading.why
     acting = failure_of(lambda: Client(daemon.socket_path).act("r0", "demote", {}))
     assert acting.exit_status == 3
-    assert "whether it was carried out is not known" in acting.why
+    assert "not known whether the command was run" in acting.why
 
 
 def test_silent_daemon_is_unreachable_for_reading_and_timed_out_for_acting(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_silent_daemon_is_unreachable_for_reading_and_timed_out_for_acting(tmp_p
         assert failure_of(lambda: Client(path).volume("r0", 0.05)).exit_status == 3
         failure = failure_of(lambda: Client(path).act("r0", "promote", {}, 0.05))
     assert (failure.exit_status, failure.code) == (6, "TIMED_OUT")
-    assert "may still be carried out" in failure.why
+    assert "may still be run" in failure.why
 
 
 def test_no_request_is_ever_repeated(daemon: FakeDaemon) -> None:
@@ -147,7 +147,7 @@ def test_socket_comes_from_the_environment(
     daemon.serve_status(recorded.status(recorded.volume()))
     monkeypatch.setenv("REPL_SOCKET", daemon.socket_path)
     assert main(["status", "--check"]) == 0
-    assert capsys.readouterr().out == "OK 1 volume is well.\n"
+    assert capsys.readouterr().out == "OK 1 volume is healthy.\n"
 
 
 def test_a_daemon_whose_queue_is_full_is_waited_for(

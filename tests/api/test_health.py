@@ -1,4 +1,4 @@
-"""The rules of the verdict: what is critical, what is degraded, and what is well."""
+"""The rules of the verdict: what is critical, what is degraded, and what is healthy."""
 
 from __future__ import annotations
 
@@ -26,9 +26,8 @@ from tests.cli import recorded
         (recorded.alone(), Level.DEGRADED, "not connected to beta"),
         (recorded.cut_off(), Level.DEGRADED, "not connected to beta"),
         (recorded.secondary(worker_pid=None), Level.DEGRADED, "worker"),
-        (recorded.secondary(worker_silent=True), Level.DEGRADED, "worker"),
         (recorded.closed(code="WORKER_SILENT"), Level.DEGRADED, "worker"),
-        (recorded.volume(worker_pid=None, serving=False), Level.CRITICAL, "does not answer"),
+        (recorded.volume(worker_pid=None, serving=False), Level.CRITICAL, "does not respond"),
         (recorded.volume(peers=[], disk_state="failed"), Level.DEGRADED, "failed"),
         (recorded.secondary(disk_state="outdated"), Level.DEGRADED, "outdated"),
         (recorded.volume(frozen=True), Level.DEGRADED, "frozen"),
@@ -58,7 +57,7 @@ def test_peer_that_is_not_established_degrades(state: str | None) -> None:
 def test_slow_peer_degrades_before_it_is_dropped_though_nothing_is_lost_yet() -> None:
     slow = recorded.volume(peers=[recorded.peer(slow_s=2.1)])
     finding = judge_volume(read_volume(slow))
-    words = "beta is slow: no answer for 2.1s"
+    words = "beta is slow: no reply for 2.1s"
     assert (finding.level, finding.sentence) == (Level.DEGRADED, words)
     assert judge_node(read_node(recorded.status(slow))).sentence == f"r0: {words}."
 
@@ -66,7 +65,7 @@ def test_slow_peer_degrades_before_it_is_dropped_though_nothing_is_lost_yet() ->
 def test_one_bad_peer_of_two_degrades() -> None:
     peers = [recorded.peer(), recorded.peer(name="gamma", disk_state="failed")]
     finding = judge_volume(read_volume(recorded.volume(peers=peers)))
-    assert (finding.level, finding.sentence) == (Level.DEGRADED, "the copy on gamma is failed")
+    assert (finding.level, finding.sentence) == (Level.DEGRADED, "the replica on gamma is failed")
 
 
 def test_check_line_names_every_sick_volume_worst_first() -> None:
@@ -78,7 +77,7 @@ def test_check_line_names_every_sick_volume_worst_first() -> None:
     level, line = check_line(node)
     assert level is Level.CRITICAL
     assert line == (
-        "CRITICAL c: split-brain with beta: both copies were written without the other; "
+        "CRITICAL c: split-brain with beta: the replicas have diverged; "
         "b: not connected to beta (connecting), 4 KiB out of sync"
     )
 
@@ -87,8 +86,8 @@ def test_check_line_names_every_sick_volume_worst_first() -> None:
     ("volumes", "sentence"),
     [
         ([], "no volumes are configured."),
-        ([recorded.volume()], "1 volume is well."),
-        ([recorded.volume(), recorded.volume("r1")], "2 volumes are well."),
+        ([recorded.volume()], "1 volume is healthy."),
+        ([recorded.volume(), recorded.volume("r1")], "2 volumes are healthy."),
         ([recorded.alone()], "1 of 1 volume has lost redundancy; service is up."),
         ([recorded.cut_off()], "1 of 1 volume has lost redundancy."),
         (
@@ -99,7 +98,7 @@ def test_check_line_names_every_sick_volume_worst_first() -> None:
             [recorded.alone(), recorded.closed("r1")],
             "r1: not usable: The backing /srv/repl/r0.img is missing (1 more need attention).",
         ),
-        ([recorded.secondary(worker_pid=None)], "r1: its worker process does not answer."),
+        ([recorded.secondary(worker_pid=None)], "r1: its worker process does not respond."),
     ],
 )
 def test_sentence_of_the_node(volumes: list[dict[str, Any]], sentence: str) -> None:

@@ -30,9 +30,9 @@ handshakes = 2.5
 option = 3
 """
     assert problems(tmp_path, text + wrong) == [
-        "nbd.limits.option: unknown key; did you mean 'options'?",
         "nbd.limits.clients: clients must be 1 to 65536",
+        "nbd.limits.handshakes: handshakes must be a whole number, not '2.5'",
         "nbd.limits.total_bytes: total_bytes must be bytes, like \"64MiB\", not '64 MB'",
         'nbd.limits.idle_s: must be a number, or text like "64MiB"',
-        "nbd.limits.handshakes: handshakes must be a whole number, not '2.5'",
+        "nbd.limits.option: unknown key; did you mean 'options'?",
     ]

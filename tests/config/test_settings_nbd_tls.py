@@ -82,7 +82,7 @@ def test_only_required_tls_opens_the_listener_beyond_loopback(certified: Path) -
         (
             NODE + nbd('tls = "required"') + TLS + VOLUME + 'clients = [""]',
             "volumes.r0.clients",
-            "is not empty",
+            "must not be empty",
         ),
         (
             NODE + nbd('tls = "required"') + TLS + VOLUME + 'clients = "ann"',

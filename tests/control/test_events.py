@@ -16,7 +16,7 @@ import uvloop
 
 from repl.control import events as streams
 from repl.control.server import ControlServer
-from repl.node.supervisor.event_ring import EventRing
+from repl.node.supervisor.event_log import EventRing
 from repl.node.supervisor.sockets import listen_unix
 from tests.control.test_server import RecordingBackend
 
@@ -118,7 +118,9 @@ def test_one_volumes_events_are_asked_for_by_name(tmp_path: Path) -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("odd", ["x", "-1", "1.5", "9" * 30, "¹"])
+@pytest.mark.parametrize(
+    "odd", ["x", "-1", "1.5", "9" * 30, pytest.param("9" * 5000, id="huge"), "¹"]
+)
 def test_a_number_of_no_meaning_is_a_usage_error(tmp_path: Path, odd: str) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as served, served.get(f"?after={odd}") as answer:
@@ -154,7 +156,7 @@ def test_older_events_that_are_gone_show_as_a_gap(tmp_path: Path) -> None:
             assert await served.numbers() == [16, 17, 18, 19, 20], "who asks for all gets all"
             async with served.get("?after=5000") as answer:
                 gap, *rest = parsed(await answer.text())
-            assert "was never given here" in gap["text"] and len(rest) == 5
+            assert "was never assigned" in gap["text"] and len(rest) == 5
 
     run(scenario)
 
@@ -209,7 +211,7 @@ def test_a_follower_that_never_reads_is_cut_off(
 def test_a_follower_that_went_away_is_forgotten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "ALIVE_S", 0.05)
+    monkeypatch.setattr(streams, "KEEPALIVE_S", 0.05)
 
     async def scenario() -> None:
         async with serving(tmp_path) as served:
@@ -223,7 +225,7 @@ def test_a_follower_that_went_away_is_forgotten(
 
 
 def test_an_idle_stream_shows_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "ALIVE_S", 0.02)
+    monkeypatch.setattr(streams, "KEEPALIVE_S", 0.02)
 
     async def scenario() -> None:
         async with serving(tmp_path) as served, served.get("?follow=1") as answer:

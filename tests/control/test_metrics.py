@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import re
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -15,17 +13,18 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from nbdserver.counters import End, HandshakeCounters, TransmissionCounters
 from repl.api.commands import JsonObject
+from repl.api.placeholders import unknown_volume
 from repl.control import metrics
 from repl.control.metrics import (
+    CONNECTION_ENDS,
     CONNECTION_STATES,
     DISK_STATES,
+    HANDSHAKE_OUTCOMES,
     ROLES,
     MetricsServer,
     VolumeCollector,
 )
-from repl.control.nbd_metrics import CONNECTION_ENDS, HANDSHAKE_OUTCOMES
 from repl.node.supervisor.sockets import listen_tcp
-from repl.node.supervisor.volume_status import unknown_volume
 from repl.resolver import Endpoint
 from tests.control.test_server import RecordingBackend, run
 from tests.support.daemon import PORTS
@@ -216,18 +215,13 @@ def test_scrape_shows_what_nbd_clients_did() -> None:
     run(scenario)
 
 
-def test_every_metric_is_documented_and_no_other() -> None:
-    collected = VolumeCollector(StatusBackend()).collect()
-    rows = {
-        (
-            family.name + ("_total" if family.type == "counter" else ""),
-            ", ".join(sorted({key for s in family.samples for key in s.labels})) or "–",
-            family.documentation,
-        )
-        for family in collected
+def test_every_defined_metric_has_samples_under_its_name_and_labels() -> None:
+    found = {
+        (sample.name, tuple(sample.labels))
+        for family in VolumeCollector(StatusBackend()).collect()
+        for sample in family.samples
     }
-    text = (Path(metrics.__file__).parent / "README.md").read_text()
-    assert set(re.findall(r"^\| `(repl_[a-z_]+)` \| (.+?) \| (.+) \|$", text, re.MULTILINE)) == rows
+    assert found == {(metric.name, metric.labels) for metric in metrics.METRICS}
 
 
 def test_orders_waits_and_copies_are_shown() -> None:

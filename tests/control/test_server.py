@@ -21,11 +21,11 @@ import uvloop
 
 import repl
 from repl import build
-from repl.api.commands import BODY_BYTES_MAX, QUESTIONS, VERBS, JsonObject, caller_gone
+from repl.api.commands import BODY_BYTES_MAX, QUERIES, VERBS, JsonObject, caller_gone
 from repl.control.server import ControlServer
 from repl.errors import NoSuchThing, Refused, TimedOut
 from repl.node.supervisor.sockets import listen_unix
-from repl.node.worker.caller import Caller
+from repl.node.worker.main import Caller
 
 DEADLINE_S = 30.0
 VOLUME = {"name": "r0", "role": "primary"}
@@ -68,7 +68,7 @@ class RecordingBackend:
         await self.volume(name)
         if caller_fd is not None:
             # As a worker does: the server may not have seen yet that they hung up.
-            if not Caller(caller_fd, math.inf).waits():
+            if not Caller(caller_fd, math.inf).is_waiting():
                 raise caller_gone(verb)
             self.with_caller.append(verb)
         self.asked.append((name, verb, args, timeout_s))
@@ -173,7 +173,7 @@ def test_every_verb_is_forwarded_with_complete_arguments_and_its_timeout(tmp_pat
                 )
             code, _ = await caller.post("/v1/volumes/r0/demote", b'{"drop_clients": true}')
             assert backend.asked.pop()[2] == {"drop_clients": True, "by": f"uid {os.getuid()}"}
-            for path, question in QUESTIONS.items():
+            for path, question in QUERIES.items():
                 assert (await caller.get(f"/v1/volumes/r0/{path}"))[0] == 200
                 assert backend.asked.pop() == ("r0", question.request, {}, question.timeout_s)
             assert (await caller.get("/v1/volumes/r0/secrets"))[0] == 405

@@ -86,7 +86,7 @@ async def running(config: Config, times: WorkerTimes = TIMES) -> AsyncIterator[S
     await supervisor.start()
     try:
         for worker in supervisor.workers.values():
-            await until(worker, lambda worker=worker: worker.answers)  # type: ignore[misc]
+            await until(worker, lambda worker=worker: worker.is_responsive)  # type: ignore[misc]
         yield supervisor
     finally:
         for worker in supervisor.workers.values():
@@ -102,7 +102,7 @@ async def until(worker: WorkerProcess, condition: Callable[[], bool]) -> None:
 
 
 async def until_volume(worker: WorkerProcess, condition: Callable[[Message], bool]) -> None:
-    await until(worker, lambda: worker.answers and condition(worker.last_volume()))
+    await until(worker, lambda: worker.is_responsive and condition(worker.last_volume()))
 
 
 def alive(pid: int) -> bool:

@@ -17,7 +17,8 @@ import pytest
 from nbdserver.linux.writeback import LostWrites
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.worker.volume import ServedVolume
-from repl.node.writeback_watch import DiskWitness
+from repl.node.worker_settings import WorkerSettings
+from repl.node.writeback_watch import WritebackWatch
 from tests.node.daemon_parts import configuration, run, running, until, until_volume
 from tests.node.worker.test_volume import served, settings
 from tests.support.small_disk import device_that_writes_nothing, drop_cached, needs_loop
@@ -27,7 +28,7 @@ SIZE_BYTES = 1 << 20
 
 @needs_loop
 def test_a_witness_knows_what_only_a_closed_file_was_told(tmp_path: Path) -> None:
-    witness = DiskWitness()
+    witness = WritebackWatch()
     with device_that_writes_nothing(tmp_path / "full", SIZE_BYTES) as device:
         with contextlib.closing(LostWrites.of(device)) as told:
             witness.take(os.open(device, os.O_RDONLY))
@@ -54,10 +55,10 @@ def heir(folder: Path, lost_writes: bool, witnesses: list[str]) -> ServedVolume:
 
     return ServedVolume(
         asyncio.get_running_loop(),
-        given,
+        WorkerSettings.from_message(given),
         on_change=lambda: None,
         on_event=lambda _note: None,
-        on_witness=take,
+        on_watch_fd=take,
         on_fatal=pytest.fail,
     )
 
@@ -76,9 +77,9 @@ def test_a_copy_with_a_lost_write_fails_and_leaves_no_witness_before_that_is_sto
         assert witnesses == []
         async with asyncio.timeout(20.0):
             while not witnesses:
-                volume.look()
+                volume.poll()
                 await asyncio.sleep(0.01)
-        volume.look()
+        volume.poll()
         assert witnesses == [str(tmp_path / "r0.img")]
         await volume.stop()
         # Its metadata says so by itself now.
@@ -102,7 +103,7 @@ def test_the_next_worker_is_told_what_the_witness_saw(
         async with running(configuration(tmp_path)) as supervisor:
             worker = supervisor.workers["r0"]
             for lost in (False, True):
-                monkeypatch.setattr(DiskWitness, "saw_loss", Mock(return_value=lost))
+                monkeypatch.setattr(WritebackWatch, "saw_loss", Mock(return_value=lost))
                 await until_volume(worker, lambda volume: volume["problem"] is None)
                 starts, pid = worker.starts, worker.pid
                 assert pid is not None

@@ -1,6 +1,6 @@
-"""`replctl config check FILE`: would a daemon serve its volumes with this file? It needs no daemon.
+"""`replctl config check FILE`: check a configuration without a daemon.
 
-Beyond the rules of `load_config` it looks at this machine's backings. `repld` starts despite a
+Beyond the rules of `load_config` it checks this machine's backings. `repld` starts despite a
 wrong backing, and refuses only that volume.
 """
 
@@ -15,7 +15,7 @@ import click
 from repl.backing_layers import Layer, layers_of, overlap
 from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
-from repl.config.backing_identities import LOOK_S, look_at_each
+from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.errors import ConfigInvalid
 from repl.sanitize import one_line
@@ -74,13 +74,15 @@ class _Findings:
 def _check_storage(found: Config) -> tuple[list[str], list[str]]:
     """Return the problems and the warnings about the backings and the state directory."""
     state_dir = found.node.state_dir
-    in_ram = look_at_each([state_dir], lambda path: backing_checks.ram_warning("state_dir", path))
+    in_ram = check_each([state_dir], lambda path: backing_checks.ram_warning("state_dir", path))
     warnings = [warning for warning in in_ram.values() if warning]
     problems = []
-    backings = look_at_each(found.volumes, lambda name: _check_backing(found.volumes[name]))
+    backings = check_each(found.volumes, lambda name: _check_backing(found.volumes[name]))
     for name, volume in found.volumes.items():
-        silent = _Findings(f"the filesystem of {volume.backing} did not answer in {LOOK_S:g} s")
-        findings = backings.setdefault(name, silent)
+        hung = _Findings(
+            f"the filesystem of {volume.backing} did not respond in {LOOKUP_TIMEOUT_S:g} s"
+        )
+        findings = backings.setdefault(name, hung)
         if findings.problem:
             problems.append(f"volumes.{name}.backing: {findings.problem}")
         warnings += [f"volume {name}: {warning}" for warning in findings.warnings if warning]
@@ -98,7 +100,7 @@ def _check_backing(volume: VolumeSettings) -> _Findings:
     try:
         problem = backing_checks.path_problem(path)
     except PermissionError:
-        return _Findings(warnings=[f"{path} was not checked: this user may not look at it"])
+        return _Findings(warnings=[f"{path} was not checked: this user has no access to it"])
     if problem is not None:
         return _Findings(f"{problem.cause}. {problem.advice}".rstrip())
     size_bytes = backing_checks.size_of(path)

@@ -1,7 +1,7 @@
-"""`replctl events [VOL] [--follow]`: what happened, and what happens.
+"""`replctl events [VOL] [--follow]`: show past events, and optionally follow new ones.
 
-A follower stays through restarts of the daemon: it asks again after the last number that it saw,
-and a gap is shown as a gap.
+Following survives a restart of the daemon: the command reconnects and asks for the events after the
+last number that it saw. A gap is shown as an `EVENTS_LOST` line.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ _COLOURS = {"warning": "yellow", "error": "red"}
 
 @click.command()
 @click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
-@click.option("--follow", is_flag=True, help="Go on as events come, until interrupted.")
+@click.option("--follow", is_flag=True, help="Show new events until interrupted.")
 @click.option(
     "--after", metavar="N", type=click.IntRange(0), help="Only events with a higher number."
 )
-@click.option("--last", metavar="N", type=click.IntRange(0), help="Only the newest N at first.")
+@click.option("--last", metavar="N", type=click.IntRange(0), help="Only the newest N past events.")
 @pass_session
 def events(
     session: Session, volume: str | None, follow: bool, after: int | None, last: int | None
 ) -> None:
     """Show the events of VOL, or of the node and all its volumes.
 
-    With the global --json one object; with --follow one object a line.
+    With the global --json, print one object; with --follow too, one object per line.
     """
     if last is None and after is None:
         last = LAST_SHOWN_FOLLOWING if follow else LAST_SHOWN
@@ -57,17 +57,17 @@ def events(
 
 
 def _follow(session: Session, volume: str | None, cursor: int) -> None:
-    """Show events for ever; a daemon that is away is waited for."""
-    away = False
+    """Show events until interrupted. Wait for a daemon that is unreachable."""
+    is_unreachable = False
     while True:
         try:
             for event in session.client.events(cursor, volume, follow=True, alive=check_reader):
-                away = False
+                is_unreachable = False
                 cursor = _number(event)
                 _show(session, event)
         except DaemonUnreachable as failure:
-            if not away:
-                away = True
+            if not is_unreachable:
+                is_unreachable = True
                 session.say(f"{one_line(failure.what)} Waiting for it.")
         check_reader()
         time.sleep(RETRY_INTERVAL_S)

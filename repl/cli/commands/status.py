@@ -1,4 +1,4 @@
-"""`replctl status [VOL] [--check]`: what is, how bad it is, and what to do about it."""
+"""`replctl status [VOL] [--check]`: the volumes' state, their health, and what to do next."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from repl.api import health
 from repl.api.status import Node, read_node
 from repl.cli import names
 from repl.cli.output import Session, pass_session
-from repl.cli.render.status import picture
+from repl.cli.render.status import render_status
 from repl.errors import NoSuchThing
 from repl.sanitize import one_line
 
@@ -26,16 +26,16 @@ def status(session: Session, volume: str | None, check: bool) -> int:
 
     The verdict comes first: OK, DEGRADED or CRITICAL.
     """
-    answer = session.client.status()
+    reply = session.client.status()
     if volume is not None:
-        answer = _only(answer, volume)
-    node = read_node(answer)
+        reply = _only(reply, volume)
+    node = read_node(reply)
     if check:
         return _check(session, node)
     if session.as_json:
-        session.object(answer)
+        session.object(reply)
     else:
-        session.data(picture(node, sys.stdout), styled=True)
+        session.data(render_status(node, sys.stdout), styled=True)
     return 0
 
 
@@ -49,10 +49,7 @@ def _check(session: Session, node: Node) -> int:
                 "level": level.name.lower(),
                 "exit_status": level.value,
                 "sentence": line,
-                "volumes": [
-                    {"name": name, "level": found.level.name.lower(), "sentence": found.sentence}
-                    for name, found in findings.items()
-                ],
+                "volumes": [{"name": name, **found.to_json()} for name, found in findings.items()],
             }
         )
     else:
@@ -60,12 +57,15 @@ def _check(session: Session, node: Node) -> int:
     return level.value
 
 
-def _only(answer: dict[str, Any], name: str) -> dict[str, Any]:
-    """Return the same status with just the volume `name`; raises NoSuchThing with what exists."""
-    volumes = [item for item in answer.get("volumes", []) if isinstance(item, dict)]
+def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return the status as if `name` were the node's only volume. Raises NoSuchThing."""
+    volumes = [item for item in reply.get("volumes", []) if isinstance(item, dict)]
     found = [item for item in volumes if item.get("name") == name]
     if found:
-        return {**answer, "volumes": found}
+        narrowed = {**reply, "volumes": found}
+        if "health" in reply:
+            narrowed["health"] = health.judge_node(read_node(narrowed)).to_json()
+        return narrowed
     existing = sorted(str(item.get("name")) for item in volumes)
     close = difflib.get_close_matches(name, existing, n=1)
     raise NoSuchThing(

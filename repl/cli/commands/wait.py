@@ -1,8 +1,8 @@
-"""`replctl wait VOL --for STATE`: return when it is so, or say why it is not.
+"""`replctl wait VOL --for STATE`: return once the volume is in that state, or say why it is not.
 
-The daemon is asked again and again. One that stops answering is given some time, because a restart
-of the daemon is no reason to give up; one that does not answer at first may be just starting and is
-given a moment.
+The command polls the daemon. It tolerates `UNREACHABLE_GRACE_S` without a response, so that it
+survives a restart of the daemon. At the start it tolerates `STARTING_GRACE_S`, because the daemon
+may just be starting.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from repl.sanitize import one_line
 
 POLL_INTERVAL_S = 0.25
 PROGRESS_INTERVAL_S = 3.0
-"""Between two plain progress lines, where a line cannot be redrawn."""
+"""The time between two progress lines, where a line cannot be redrawn."""
 UNREACHABLE_GRACE_S = 15.0
 STARTING_GRACE_S = 3.0
 REQUEST_TIMEOUT_MIN_S = 0.5
@@ -40,7 +40,7 @@ class Duration(click.ParamType[float]):
     name = "duration"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> float:
-        """Return the seconds; a text that is no duration is a usage error."""
+        """Return the seconds; text that is not a duration is a usage error."""
         try:
             return units.parse_duration(str(value))
         except units.UnitInvalid as refusal:
@@ -48,8 +48,8 @@ class Duration(click.ParamType[float]):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """Whether the awaited state is there; if not, why and what would bring it."""
+class Outcome:
+    """Whether the awaited state is reached; if not, the reason and the next step."""
 
     reached: bool
     why: str = ""
@@ -66,7 +66,7 @@ class Answer:
     help="The state to wait for.",
 )
 @click.option("--timeout", "timeout_s", metavar="S", type=Duration(), help="Give up after S.")
-@click.option("--progress", "plain", is_flag=True, help="Print progress lines off a terminal too.")
+@click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
 def wait(session: Session, name: str, state: str, timeout_s: float | None, plain: bool) -> None:
     """Wait until VOL is in a state.
@@ -88,52 +88,52 @@ def _wait(
 ) -> Volume:
     now_s = last_contact_s = time.monotonic()
     deadline_s = None if timeout_s is None else now_s + timeout_s
-    answer: Answer | None = None
+    outcome: Outcome | None = None
     while True:
         left_s = READ_TIMEOUT_S if deadline_s is None else deadline_s - now_s
         request_timeout_s = max(min(left_s, READ_TIMEOUT_S), REQUEST_TIMEOUT_MIN_S)
         try:
             volume = read_volume(session.client.volume(name, request_timeout_s))
         except DaemonUnreachable as failure:
-            grace_s = STARTING_GRACE_S if answer is None else UNREACHABLE_GRACE_S
+            grace_s = STARTING_GRACE_S if outcome is None else UNREACHABLE_GRACE_S
             past_deadline = deadline_s is not None and time.monotonic() >= deadline_s
             if past_deadline or time.monotonic() - last_contact_s > grace_s:
                 raise
-            unreachable = Answer(False, failure.what, failure.next_step)
-            answer = answer and unreachable
+            unreachable = Outcome(False, failure.what, failure.next_step)
+            outcome = outcome and unreachable
         else:
             last_contact_s = time.monotonic()
-            answer = judge(volume, state)
-            if answer.reached:
+            outcome = judge(volume, state)
+            if outcome.reached:
                 return volume
             line.show(volume)
         now_s = time.monotonic()
         if deadline_s is not None and now_s >= deadline_s:
             raise TimedOut(
                 f"{name} is not {state} after {units.format_duration(timeout_s or 0.0)}.",
-                answer.why if answer else "",
-                (answer.next_step if answer else "") or f"replctl status {name}",
+                outcome.why if outcome else "",
+                (outcome.next_step if outcome else "") or f"replctl status {name}",
             )
         time.sleep(
             POLL_INTERVAL_S if deadline_s is None else min(POLL_INTERVAL_S, deadline_s - now_s)
         )
 
 
-def judge(volume: Volume, state: str) -> Answer:
-    """Return whether `volume` is in `state`. A state that can never come raises NoSuchThing."""
+def judge(volume: Volume, state: str) -> Outcome:
+    """Return whether `volume` is in `state`. Raises NoSuchThing if it never can be."""
     finding = health.judge_volume(volume)
     why, next_step = volume.why or f"{volume.name}: {finding.sentence}", volume.next_step
     if volume.problem is not None:
-        return Answer(False, volume.problem.what, volume.problem.next_step)
+        return Outcome(False, volume.problem.what, volume.problem.next_step)
     promotable = volume.promotable
     if state == "primary":
         if promotable is not None and not volume.resume_pending:
             next_step = promotable.next_step or f"replctl promote {volume.name}"
-        return Answer(volume.role == "primary", f"its role is {volume.role}", next_step)
+        return Outcome(volume.role == "primary", f"its role is {volume.role}", next_step)
     if state == "promotable":
         if promotable is None:
-            return Answer(False, "the daemon does not say whether it can be promoted", next_step)
-        return Answer(promotable.ok, promotable.reason, promotable.next_step)
+            return Outcome(False, "the daemon does not say whether it can be promoted", next_step)
+        return Outcome(promotable.ok, promotable.reason, promotable.next_step)
     if not volume.peers:
         raise NoSuchThing(
             f"{volume.name} has no peer, so it can never be {state}.",
@@ -142,14 +142,14 @@ def judge(volume: Volume, state: str) -> Answer:
             code="NO_SUCH_PEER",
         )
     if state == "connected":
-        return Answer(
+        return Outcome(
             all(peer.connection_state == "connected" for peer in volume.peers), why, next_step
         )
-    return Answer(volume.is_in_sync, why, next_step)
+    return Outcome(volume.is_in_sync, why, next_step)
 
 
 class _ProgressLine:
-    """The progress of a running resync on stderr: one redrawn line, or plain lines now and then."""
+    """The progress of a running resync on stderr: one redrawn line, or periodic lines."""
 
     def __init__(self, plain: bool) -> None:
         self._stream = sys.stderr
@@ -168,7 +168,7 @@ class _ProgressLine:
             self._stream.flush()
 
     def show(self, volume: Volume) -> None:
-        """Show the first resync of `volume`, if there is one and somebody reads it."""
+        """Show the first resync of `volume`, on a terminal or with --progress."""
         running = [(peer, peer.resync) for peer in volume.peers if peer.resync is not None]
         if not running or not (self._is_terminal or self._plain):
             return

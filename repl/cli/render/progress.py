@@ -1,6 +1,6 @@
-"""The progress of a resync as text: a share that is never 100 % before the end, and never negative.
+"""The progress of a resync as text. The percentage is never negative and never 100.
 
-A snapshot that still has a resync is unfinished by definition, whatever its numbers say.
+While the status shows a resync, it is unfinished, whatever its numbers say.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from repl.api.status import Peer, Resync
 
 BAR_CELLS = 30
 PERCENT_MAX = 99.9
-"""The largest share shown of an unfinished copy, in the precision that is printed."""
+"""The highest percentage of an unfinished resync, at the printed precision."""
 _EIGHTHS = " ▏▎▍▌▋▊▉"
 
 
 def percent(resync: Resync) -> float:
-    """Return the share copied, rounded down to tenths: 0 <= p <= 99.9."""
+    """Return the percentage done, rounded down to tenths: 0 <= p <= 99.9."""
     total_bytes = resync.done_bytes + resync.remaining_bytes
     if total_bytes <= 0:
         return 0.0
@@ -36,14 +36,14 @@ def bar(share_percent: float, unicode: bool) -> str:
 
 
 def describe(peer: Peer, resync: Resync) -> str:
-    """Return share, what remains, the rate and the time left: "62.3 %   6.1 GiB left ..."."""
+    """Return percentage, remainder, rate and time left: "62.3 %   6.1 GiB left ..."."""
     left = f"{percent(resync):4.1f} %   {units.format_size(resync.remaining_bytes)} left"
     if peer.replication_state == "paused":
         return f"{left}   {resync.stalled or 'paused'}"
     if resync.stalled:
         return f"{left}   stalled: {resync.stalled}"
     if resync.rate_bytes_per_s < 1:
-        return f"{left}   nothing moves at the moment"
+        return f"{left}   no progress at the moment"
     rate = units.format_rate(resync.rate_bytes_per_s)
     if resync.rate_limit_bytes_per_s:
         rate += f" (limit {units.format_rate(resync.rate_limit_bytes_per_s)})"
@@ -53,5 +53,5 @@ def describe(peer: Peer, resync: Resync) -> str:
 
 
 def line(peer: Peer, resync: Resync, unicode: bool) -> str:
-    """Return the bar and its words."""
+    """Return the bar and its description."""
     return f"{bar(percent(resync), unicode)}  {describe(peer, resync)}"

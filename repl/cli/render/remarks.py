@@ -1,20 +1,23 @@
-"""What is worth knowing about a volume beside its table: how long a peer has been away, what holds
-a copy back, who gave which permit and when. Each remark is a clause without a full stop.
+"""The remarks below the status table: a peer's absence, resync throttling, and permits.
+
+Each remark is a clause without a full stop. Times are shown in local time. They come from a daemon
+and may have any value, so one that is out of range is treated as unknown.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
+from datetime import datetime
 
 from repl import units
 from repl.api.health import describe_slow
 from repl.api.status import Peer, Volume
-from repl.cli.render.moments import ago, moment
 
 _KINDS = {
-    "alone": "leave to go on alone",
-    "peer-dead": "promotion on an operator's word",
-    "data-lost": "promotion that accepts the loss of data",
+    "alone": "permit to continue degraded",
+    "peer-dead": "promotion after confirming that the peer is down",
+    "data-lost": "promotion that accepts data loss",
 }
 
 
@@ -29,17 +32,17 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
             yield from _away(peer, now_s)
         if peer.slow is not None and not volume.why.startswith(f"{peer.name} is slow"):
             yield describe_slow(peer, peer.slow)
-    yield from _held_back(volume, now_s)
+    yield from _throttling(volume, now_s)
     if volume.waiting_clients is None:
-        yield from _served_nowhere(volume)
+        yield from _no_primary(volume)
 
 
 def permits(volume: Volume, now_s: float | None = None) -> Iterator[str]:
-    """Yield the permits that matter still, newest first: when, what, and in whose words."""
+    """Yield the permits that still apply, newest first: their time, kind and source."""
     for permit in volume.permits:
         when = moment(permit.at_s, now_s) or "at an unknown time"
         kind = _KINDS.get(permit.kind, permit.kind)
-        yield f"{when}: {kind}" + (f" ({permit.words})" if permit.words else "")
+        yield f"{when}: {kind}" + (f" ({permit.source})" if permit.source else "")
 
 
 def _contact(peer: Peer, now_s: float | None) -> Iterator[str]:
@@ -67,26 +70,46 @@ def _away(peer: Peer, now_s: float | None) -> Iterator[str]:
         yield f"{peer.name} was away {away} (link lost {lost}, back {back})"
 
 
-def _served_nowhere(volume: Volume) -> Iterator[str]:
+def _no_primary(volume: Volume) -> Iterator[str]:
     """Point out a healthy pair without a primary, although no client waits for it."""
     roles = {volume.role, *(peer.role for peer in volume.peers)}
     promotable = volume.promotable is not None and volume.promotable.ok
-    # A peer that is away may be primary; what there is to run then stands in the Next.
+    # A disconnected peer may be primary. The `Next` line gives the advice for that case.
     connected = all(peer.connection_state == "connected" for peer in volume.peers)
     if roles == {"secondary"} and connected and promotable and not volume.resume_pending:
         name = volume.name
         yield f"no node is primary of {name}; to serve it here: replctl promote {name}"
 
 
-def _held_back(volume: Volume, now_s: float | None) -> Iterator[str]:
-    order = volume.order
-    by = f" by {order.by}" if order.by else ""
-    if order.paused:
-        since = moment(order.since_s, now_s)
+def _throttling(volume: Volume, now_s: float | None) -> Iterator[str]:
+    throttle = volume.throttle
+    by = f" by {throttle.by}" if throttle.by else ""
+    if throttle.paused:
+        since = moment(throttle.since_s, now_s)
         at = f" at {since}" if since else ""
         yield (
-            f"copies of {volume.name} are paused here{by}{at}, until replctl resync {volume.name} "
+            f"resyncs of {volume.name} are paused here{by}{at}, until replctl resync {volume.name} "
             "resume"
         )
-    elif order.rate_limit_bytes_per_s and any(peer.resync is not None for peer in volume.peers):
-        yield f"copies are limited here to {units.format_rate(order.rate_limit_bytes_per_s)}"
+    elif throttle.rate_limit_bytes_per_s and any(peer.resync is not None for peer in volume.peers):
+        yield f"resyncs are limited here to {units.format_rate(throttle.rate_limit_bytes_per_s)}"
+
+
+def moment(time_s: float | None, now_s: float | None = None) -> str | None:
+    """Return "09:12:41", or with the date of another day "2026-11-22 09:12:41"; None if unknown."""
+    if time_s is None:
+        return None
+    try:
+        then = datetime.fromtimestamp(time_s)
+        today = datetime.fromtimestamp(time.time() if now_s is None else now_s)
+    except (OverflowError, ValueError, OSError):
+        return None
+    if then.date() == today.date():
+        return then.strftime("%H:%M:%S")
+    return then.strftime("%Y-%m-%d %H:%M:%S")
+
+
+def ago(time_s: float, now_s: float | None = None) -> str:
+    """Return "4 min 10 s ago"; "just now" for a future time, as after a clock was set back."""
+    passed_s = (time.time() if now_s is None else now_s) - time_s
+    return f"{units.describe_duration(passed_s)} ago" if passed_s >= 1 else "just now"

@@ -1,8 +1,8 @@
-"""`replctl status` as a person reads it: the verdict, a line per peer, then why and what next.
+"""The text of `replctl status`: the verdict, one line per peer, then reasons and next steps.
 
-Every state is a word; colour only repeats it, and off a terminal there is none. Nothing moves.
-Each volume is one line however wide, so that it can be searched. rich is imported when drawing
-begins.
+Every state is shown as a word. Colour only repeats it, and is used only on a terminal. Nothing is
+animated. Lines are never wrapped, so that they can be searched with grep. `rich` is imported only
+when the table is drawn.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ _REPLICATION_WORDS = {
 }
 
 
-def picture(node: Node, stream: TextIO) -> str:
-    """Return the whole picture, drawn for what `stream` is: its colours and its characters."""
+def render_status(node: Node, stream: TextIO) -> str:
+    """Return the whole status text, with the colours and characters that `stream` supports."""
     verdict = health.judge_node(node)
     header, *rows = (row.rstrip() for row in _table(node, stream))
     unicode = is_unicode(stream)
@@ -104,7 +104,7 @@ def _table(node: Node, stream: TextIO) -> list[str]:
 
 
 def _console(stream: TextIO) -> Console:
-    """Return a console that draws as for `stream` but into memory: nothing is half written."""
+    """Return a console like `stream` that draws into memory, so that no output is partial."""
     from rich.console import Console
 
     return Console(
@@ -130,7 +130,7 @@ def _peer_cells(volume: Volume, peer: Peer | None) -> list[str]:
         return ["none", "", "", ""]
     connected = peer.connection_state == "connected"
     behind = "unknown"
-    # A node that is cut off and not up to date itself cannot know what the other has.
+    # A disconnected node that is not up-to-date itself cannot know what its peer has.
     can_know = connected or volume.disk_state == "up-to-date"
     if peer.out_of_sync_bytes is not None and can_know:
         behind = units.format_size(peer.out_of_sync_bytes)
@@ -151,7 +151,7 @@ def _service(volume: Volume) -> str:
     if volume.serving:
         return "frozen" if volume.frozen else "serving"
     if volume.worker_silent:
-        return "no answer"
+        return "no response"
     if volume.problem is not None:
         return "closed"
     if volume.resume_pending:
@@ -160,7 +160,7 @@ def _service(volume: Volume) -> str:
 
 
 def _redundancy(volume: Volume) -> str:
-    """Return how many copies are known, at this moment, to hold everything."""
+    """Return how many replicas are known to be up-to-date now."""
     linked = [peer for peer in volume.peers if peer.connection_state == "connected"]
     good = (volume.disk_state == "up-to-date") + sum(
         peer.disk_state == "up-to-date" for peer in linked
@@ -168,12 +168,12 @@ def _redundancy(volume: Volume) -> str:
     total = 1 + len(volume.peers)
     if not good:
         return "unknown"
-    return f"{good} of {total} " + ("copy" if total == 1 else "copies")
+    return f"{good} of {total} " + ("replica" if total == 1 else "replicas")
 
 
 def _peer_state(peer: Peer) -> str:
     if peer.replication_state == "established" and peer.disk_state != "up-to-date":
-        return f"copy is {peer.disk_state}"
+        return f"replica is {peer.disk_state}"
     return _REPLICATION_WORDS.get(peer.replication_state, peer.replication_state)
 
 
@@ -193,24 +193,24 @@ def _explanations(node: Node) -> Iterator[tuple[str, str]]:
         elif not why and finding.level is not Level.OK:
             why = f"{finding.sentence}."
         if not next_step and finding.level is not Level.OK:
-            next_step = _otherwise_next(volume)
-        facts = list(remarks(volume))
+            next_step = _default_next_step(volume)
+        notes = list(remarks(volume))
         if why:
-            more = "".join(f"; {fact}" for fact in facts)
+            more = "".join(f"; {note}" for note in notes)
             yield "Why", prefix + one_line(f"{why.rstrip('.')}{more}." if more else why)
         else:
-            yield from (("Note", prefix + one_line(f"{fact}.")) for fact in facts)
+            yield from (("Note", prefix + one_line(f"{note}.")) for note in notes)
         yield from (("Given", prefix + one_line(words)) for words in permits(volume))
         if next_step:
             yield "Next", prefix + one_line(next_step)
 
 
-def _otherwise_next(volume: Volume) -> str:
-    """Return what to run where the daemon names nothing."""
+def _default_next_step(volume: Volume) -> str:
+    """Return the next step for a volume for which the daemon gives none."""
     connected = all(peer.connection_state == "connected" for peer in volume.peers)
     if volume.role == "secondary" and not connected and volume.promotable is not None:
-        # What a cut-off secondary needs is what its promotion needs.
+        # For a disconnected secondary, show what its promotion would need.
         return volume.promotable.next_step
     if volume.space_low_bytes is not None:
-        return f"make room under the backing of {volume.name} on this node"
+        return f"free some space under the backing of {volume.name} on this node"
     return ""

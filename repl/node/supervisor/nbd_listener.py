@@ -23,7 +23,7 @@ import dataclasses
 import socket
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final, cast
 
 from nbdserver import terms
 from nbdserver.admission import Credentials, TlsMode, refusal
@@ -33,22 +33,22 @@ from nbdserver.limits import Limits
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
-from repl.node.block_status import contexts_of
+from repl.api.schema import NegotiationStatus, VolumeStatus
+from repl.node.contexts import contexts_of
 from repl.node.logs import logger
-from repl.node.supervisor.volume_status import VolumeObject
 from repl.node.supervisor.waiting_clients import Refusals
 from repl.node.supervisor.worker_process import WorkerProcess
 
 #: How long a client is held for a restarting or hung worker before it is disconnected.
 WORKER_WAIT_S: Final = 10.0
 #: A held client is re-evaluated this often, even without a status update from the worker.
-HOLD_LOOK_S: Final = 5.0
+HOLD_RECHECK_S: Final = 5.0
 #: The most bytes that a client may send before negotiation ends. They are passed to the worker as
 #: base64 and must fit in one channel message.
 LEFTOVER_BYTES_MAX: Final = 64 << 10
 
 
-class NbdFront:
+class NbdListener:
     """The NBD listener. It negotiates with clients on each socket passed to `serve`."""
 
     def __init__(
@@ -76,7 +76,7 @@ class NbdFront:
         waiting_bytes = min(self._limits.waiting_bytes, LEFTOVER_BYTES_MAX)
         self._server = Server(
             self,
-            self._agreed,
+            self._on_agreed,
             dataclasses.replace(self._limits, waiting_bytes=waiting_bytes),
             tls,
             tls_files,
@@ -104,9 +104,10 @@ class NbdFront:
         """Stop the TLS proxies. Call it after the workers have disconnected their clients."""
         await self._server.end_tls()
 
-    def totals(self) -> dict[str, Any]:
+    def totals(self) -> NegotiationStatus:
         """Return the negotiation counters, and current handshake, held-client and proxy counts."""
-        return dataclasses.asdict(self._server.counters) | {
+        counters = cast(NegotiationStatus, dataclasses.asdict(self._server.counters))
+        return counters | {
             "handshakes": self._server.handshakes,
             "held": self._server.held,
             "tls_proxies": len(self._server.tls_proxy_pids),
@@ -116,7 +117,7 @@ class NbdFront:
         """Return how many clients are held until the volume is served."""
         return self._held[volume]
 
-    def is_retried(self, volume: VolumeObject) -> bool:
+    def is_retried(self, volume: VolumeStatus) -> bool:
         """Return whether a client keeps requesting the volume and would still be refused."""
         refuses = not volume["serving"] or volume["clients"] >= self._limits.clients
         return refuses and self._refusals[volume["name"]].is_retrying
@@ -139,24 +140,24 @@ class NbdFront:
         begins = option in (Option.GO, Option.EXPORT_NAME)
         self._held[worker.name] += 1
         try:
-            answer = await self._await_answer(worker, begins=begins)
+            decision = await self._await_decision(worker, begins=begins)
         finally:
             self._held[worker.name] -= 1
-        if begins and isinstance(answer, Refusal):
+        if begins and isinstance(decision, Refusal):
             self._refusals[worker.name].add()
         elif begins:
             self._refusals[worker.name].clear()
-        return answer
+        return decision
 
-    async def _await_answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal:
+    async def _await_decision(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal:
         waits_left_s = WORKER_WAIT_S
         while True:
-            if worker.answers:
+            if worker.is_responsive:
                 waits_left_s = WORKER_WAIT_S
-                answer = self._answer(worker, begins=begins)
-                if answer is not None:
-                    return answer
-                await worker.changed(HOLD_LOOK_S)
+                decision = self._decide(worker, begins=begins)
+                if decision is not None:
+                    return decision
+                await worker.changed(HOLD_RECHECK_S)
             else:
                 if waits_left_s <= 0:
                     raise TimeoutError(f"the worker of {worker.name} is not up")
@@ -175,7 +176,7 @@ class NbdFront:
             return next(iter(self._workers.values()))
         return self._workers.get(name)
 
-    def _answer(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal | None:
+    def _decide(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal | None:
         """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
         export = volume["export"]
@@ -197,7 +198,7 @@ class NbdFront:
             return None
         return Refusal(Reply.ERR_POLICY, self._description(volume))
 
-    def _description(self, volume: VolumeObject) -> str:
+    def _description(self, volume: VolumeStatus) -> str:
         """Describe in one line the volume's state on this node, and name its primary if known."""
         name, export, problem = volume["name"], volume["export"], volume["problem"]
         if problem is not None:
@@ -215,7 +216,7 @@ class NbdFront:
 
     # After negotiation.
 
-    def _agreed(
+    def _on_agreed(
         self, sock: socket.socket, agreed: Agreed, client: str, wire: socket.socket | None
     ) -> None:
         # From here on the worker counts and limits its clients.
@@ -231,7 +232,7 @@ class NbdFront:
             sockets = [sock] if wire is None else [sock, wire]
             if not self._workers[name].pass_socket(message, *sockets):
                 self._log.warning(
-                    "Disconnected a client: the worker takes none at the moment.",
+                    "Disconnected a client: the worker cannot accept it now.",
                     volume=name,
                     client=client,
                 )

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any, Final
 
+from repl.api.schema import VolumeStatus
 from repl.background import spawn
 from repl.config.addresses import Address
 from repl.link import preamble
@@ -36,12 +37,12 @@ DRAIN_TIMEOUT_S: Final = 1.0
 ACCEPT_PAUSE_S: Final = 0.5
 #: How long status shows a configuration mismatch after the last refusal. A refused peer redials
 #: every few seconds, so the note stays until the mismatch is fixed and then soon disappears.
-MISFIT_SHOWN_S: Final = 15.0
+MISMATCH_SHOWN_S: Final = 15.0
 #: The refusal code after `replctl disconnect`. It is the only one that is not a mismatch.
 CUT_OFF: Final = "disconnected"
 
 
-class PeerFront:
+class PeerListener:
     """The peer listener. It accepts connections on each socket passed to `serve`."""
 
     def __init__(
@@ -63,24 +64,26 @@ class PeerFront:
         self._log = logger("peers")
         self._limit = RepeatLimit()
         #: Volume name → the last mismatch between the nodes' configurations, and when it was seen.
-        self._misfits: dict[str, tuple[str, float]] = {}
+        self._mismatchs: dict[str, tuple[str, float]] = {}
 
-    def with_misfit(self, volume: dict[str, Any]) -> dict[str, Any]:
+    def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
         """Return `volume`, with the reason added if this node recently refused its peer.
 
         The worker never sees a refused connection, and would only report the peer as unreachable.
         """
-        sentence, seen_s = self._misfits.get(volume["name"], ("", 0.0))
-        apart = any(peer["connection_state"] == "disconnected" for peer in volume["peers"])
-        if not sentence or not apart or time.monotonic() - seen_s > MISFIT_SHOWN_S:
+        sentence, seen_s = self._mismatchs.get(volume["name"], ("", 0.0))
+        is_disconnected = any(
+            peer["connection_state"] == "disconnected" for peer in volume["peers"]
+        )
+        if not sentence or not is_disconnected or time.monotonic() - seen_s > MISMATCH_SHOWN_S:
             return volume
         # Keep the worker's own text, which may report a disk problem or a needed operator action.
         before, otherwise = volume["why"], volume["next"]
         why = f"a connection was refused on this node: {sentence.rstrip('.')}"
-        mend = "make the configurations of both nodes fit: names, addresses, volumes, [tls]"
+        fix = "make the configurations of both nodes match: names, addresses, volumes, [tls]"
         return volume | {
             "why": f"{before}; {why}" if before else why,
-            "next": f"{mend}; otherwise: {otherwise}" if otherwise else mend,
+            "next": f"{fix}; otherwise: {otherwise}" if otherwise else fix,
         }
 
     async def close(self) -> None:
@@ -105,13 +108,13 @@ class PeerFront:
             sock.setblocking(False)
             task = spawn(loop, self._admit(sock, remote), "peer preamble")
             self._unverified[task] = None
-            task.add_done_callback(partial(self._ended, sock=sock))
+            task.add_done_callback(partial(self._on_task_done, sock=sock))
             if len(self._unverified) > UNVERIFIED_CONNECTIONS_MAX:
                 oldest = next(iter(self._unverified))
                 del self._unverified[oldest]
                 oldest.cancel()
 
-    def _ended(self, task: asyncio.Task[None], sock: socket.socket) -> None:
+    def _on_task_done(self, task: asyncio.Task[None], sock: socket.socket) -> None:
         # A task that is cancelled before it first runs never closes its socket.
         sock.close()
         self._unverified.pop(task, None)
@@ -135,7 +138,7 @@ class PeerFront:
         if refusal is not None:
             code, sentence = refusal
             if code != CUT_OFF and asked.volume in self._peers_of:
-                self._misfits[asked.volume] = sentence, time.monotonic()
+                self._mismatchs[asked.volume] = sentence, time.monotonic()
             self._limit.write(
                 self._log.warning,
                 f"{host} {code} {asked.volume}",
@@ -148,11 +151,11 @@ class PeerFront:
             await _send_refusal(sock, preamble.encode_refusal(code, sentence, primary=primary))
             return
         worker = self._workers[asked.volume]
-        while not worker.answers:
+        while not worker.is_responsive:
             await worker.changed(PREAMBLE_TIMEOUT_S)
         message = {"kind": "peer", "from": asked.sender, "address": str(Address(host, port))}
         if not worker.pass_socket(message, sock):
-            self._drop(host, f"the worker of {asked.volume} takes no connection at the moment")
+            self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
 
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
         """Return the code and message of a refusal, or None if the connection is acceptable."""
@@ -170,11 +173,11 @@ class PeerFront:
             return "unknown-volume", f"{me} has no volume {asked.volume}."
         if asked.sender not in self._peers_of[asked.volume]:
             return "unknown-sender", (
-                f"{asked.sender} is no peer of the volume {asked.volume} on {me}."
+                f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
             )
         if self._tls and not asked.tls:
             return "tls-required", (
-                f"{me} takes encrypted connections only: {asked.sender} needs a [tls] table too."
+                f"{me} accepts encrypted connections only: {asked.sender} needs a [tls] table too."
             )
         if asked.tls and not self._tls:
             return "tls-unknown", (
@@ -182,7 +185,7 @@ class PeerFront:
             )
         if not self._tls and not self._insecure and not is_loopback(host):
             return "plaintext", (
-                f"{me} takes plaintext connections from its own machine only, as long as its "
+                f"{me} accepts plaintext connections from its own machine only, as long as its "
                 "configuration has no [tls] table and does not say [node] insecure = true."
             )
         if by := self._workers[asked.volume].cut_by:

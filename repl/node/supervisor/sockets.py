@@ -126,13 +126,13 @@ def _remove_stale(path: str, setting: str) -> None:
     raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
 
 
-def _failure(error: OSError, text: str, setting: str, look: str) -> ReplError:
+def _failure(error: OSError, text: str, setting: str, command: str) -> ReplError:
     what = f"cannot listen on {text}"
     if error.errno == errno.EADDRINUSE:
         return Refused(
             what,
             f"another process listens there ({setting})",
-            f"stop it ({look}), or write another address in {setting}",
+            f"stop it ({command}), or write another address in {setting}",
             code="ADDRESS_IN_USE",
         )
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):

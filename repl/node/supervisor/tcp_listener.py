@@ -17,6 +17,7 @@ import socket
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from repl.api.schema import ListenerStatus
 from repl.background import spawn
 from repl.config.addresses import Address, numeric_host
 from repl.errors import ReplError
@@ -38,11 +39,11 @@ Serve = Callable[[socket.socket], Coroutine[Any, Any, None]]
 class TcpListener:
     """The sockets of one `listen` or `metrics` setting. Call `open`, `start`, then `close`."""
 
-    def __init__(self, address: Address, setting: str, tell: Callable[..., None]) -> None:
-        """`setting` is the configuration key. `tell(code, text, **fields)` emits an event."""
+    def __init__(self, address: Address, setting: str, emit: Callable[..., None]) -> None:
+        """`setting` is the configuration key. `emit(code, text, **fields)` emits an event."""
         self._address = address
         self._setting = setting
-        self._tell = tell
+        self._emit = emit
         self._resolver = Resolver(address)
         self._bound: dict[Endpoint, Listener] = {}
         self._accepting: dict[Endpoint, asyncio.Task[None]] = {}
@@ -71,7 +72,7 @@ class TcpListener:
         for endpoint in list(self._bound):
             await self._unbind(endpoint)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ListenerStatus:
         """Return this listener's element of `listeners` in the status."""
         return {
             "setting": self._setting,
@@ -86,26 +87,26 @@ class TcpListener:
         loop = asyncio.get_running_loop()
         # Emit no event for a numeric address that works from the start.
         is_numeric = numeric_host(self._address.host) is not None
-        told = ("", set(self._usable) if is_numeric else set())
+        reported = ("", set(self._usable) if is_numeric else set())
         while True:
             for endpoint, listener in self._bound.items():
                 if endpoint not in self._accepting:
                     name = f"accept on {listener.text}"
                     task = spawn(loop, serve(listener.sock), name, essential=True)
                     self._accepting[endpoint] = task
-            if told != (self._why, set(self._usable)):
-                told = (self._why, set(self._usable))
-                self._tell_state()
+            if reported != (self._why, set(self._usable)):
+                reported = (self._why, set(self._usable))
+                self._emit_state()
             await asyncio.sleep(RETRY_S if self._why else RECHECK_S)
             await self._check()
 
-    def _tell_state(self) -> None:
+    def _emit_state(self) -> None:
         fields = {"setting": self._setting, "address": str(self._address)}
         if self._why:
-            self._tell("ADDRESS_WAITING", f"{self._why}. Next: {self._next}", **fields)
+            self._emit("ADDRESS_WAITING", f"{self._why}. Next: {self._next}", **fields)
         else:
             where = ", ".join(map(str, self._usable))
-            self._tell("ADDRESS_READY", f"{self._setting}: listening on {where}", **fields)
+            self._emit("ADDRESS_READY", f"{self._setting}: listening on {where}", **fields)
 
     async def _check(self) -> ReplError | None:
         """Make the sockets match the address. Return a failure that needs an operator, if any."""
@@ -116,8 +117,8 @@ class TcpListener:
         except OSError as error:
             # Sockets that were bound under the name's last addresses still work.
             self._usable = [endpoint for endpoint in self._usable if _is_present(endpoint)]
-            look = "ip address" if "%" in host else f"getent ahosts {shlex.quote(host)}"
-            self._note(error.strerror or f"the lookup of {host} has not finished", look)
+            command = "ip address" if "%" in host else f"getent ahosts {shlex.quote(host)}"
+            self._note(error.strerror or f"the lookup of {host} has not finished", command)
             return None
         failure = None
         for endpoint in wanted:

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from repl.api.schema import VolumeStatus
 from repl.attach.drivers.kernel import KernelWay
 from repl.attach.drivers.loop_device import binding_of
-from repl.attach.host.processes import boot_id
 from repl.attach.registry import Folder, Phase, Record
-from repl.node.supervisor.volume_status import VolumeObject
+from repl.boot import boot_id
 
 #: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
 RETRIES_MIN: Final = 3
@@ -58,8 +58,8 @@ class Refusals:
 
 
 def with_waiting_clients(
-    volume: VolumeObject, run: Path, held: int, is_retrying: bool
-) -> VolumeObject:
+    volume: VolumeStatus, run: Path, held: int, is_retrying: bool
+) -> VolumeStatus:
     """Return `volume` with `waiting_clients`, and with `why` and `next` extended if any wait.
 
     `run` is the directory of the control socket. `held` and `is_retrying` come from the NBD
@@ -75,7 +75,7 @@ def with_waiting_clients(
     # device is already reported. And if the peer is primary, a client that knows both nodes may be
     # refused here before it connects there.
     is_retrying = is_retrying and (no_primary or serving) and not device
-    stalled = volume.get("nbd", {}).get("stalled_clients", 0) if serving else 0
+    stalled = volume["nbd"].get("stalled_clients", 0) if serving and "nbd" in volume else 0
 
     who = [f"the attached device {device}"] if device else []
     who += [_clients(held, "held NBD client")] if held else []
@@ -90,7 +90,7 @@ def with_waiting_clients(
         assert record is not None
         cause, step = record.frozen or "its monitor process has ended", ""
     elif is_retrying:
-        cause = "the volume has as many clients as it may have"
+        cause = "the volume has reached its limit on clients"
         step = "disconnect a client, or raise `clients` in [nbd.limits] and restart repld"
     else:
         cause = "no request has completed for several seconds"
@@ -113,21 +113,23 @@ def with_waiting_clients(
     }
 
 
-def _not_served(volume: VolumeObject, primary: str | None) -> tuple[str, str]:
+def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
     """Return why the volume is not served here, and what to run."""
-    name, promotable = volume["name"], volume.get("promotable", {})
+    name, promotable = volume["name"], volume.get("promotable")
     if primary in [peer["name"] for peer in volume["peers"]]:
         return f"{primary} is primary", (
             f"use {name} on {primary}; or run  replctl demote {name}  there, then here:  "
             f"replctl promote {name}"
         )
     cause = "no node is known to be primary" if primary is None else "it is not served yet"
-    if promotable.get("ok") and not volume["export"].get("pending") and not volume["next"]:
+    is_promotable = promotable is not None and promotable["ok"]
+    if is_promotable and not volume["export"].get("pending") and not volume["next"]:
         return cause, f"replctl promote {name}"
-    return cause, volume["next"] or promotable.get("next") or f"replctl events {name}"
+    to_promote = "" if promotable is None else promotable["next"]
+    return cause, volume["next"] or to_promote or f"replctl events {name}"
 
 
-def _device_waits(record: Record, volume: VolumeObject) -> bool:
+def _device_waits(record: Record, volume: VolumeStatus) -> bool:
     """Return whether the attachment's device exists and gets no replies."""
     if record.phase is Phase.ATTACHING or record.guardian.boot_id != boot_id():
         return False

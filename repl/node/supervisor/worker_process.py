@@ -22,12 +22,14 @@ import signal
 import socket
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from repl import errors
+from repl.api.placeholders import error_status, unanswered_volume, unknown_volume
+from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.background import in_thread, spawn
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
@@ -35,8 +37,8 @@ from repl.node import signals
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.logs import log_event, logger
-from repl.node.supervisor.volume_status import VolumeObject, unanswered_volume
-from repl.node.writeback_watch import DiskWitness
+from repl.node.worker_settings import WorkerSettings, WorkerVolume
+from repl.node.writeback_watch import WritebackWatch
 from repl.sanitize import escaped_strings
 from repl.spawn import own_environment, own_program
 
@@ -111,7 +113,7 @@ class _Run:
     heard: bool = False
     #: True once the worker has pushed a status. Only then is it sent requests.
     up: bool = False
-    heard_since_look: bool = False
+    heard_since_check: bool = False
 
 
 class WorkerProcess:
@@ -119,23 +121,25 @@ class WorkerProcess:
 
     def __init__(
         self,
-        settings: Message,
-        unknown: VolumeObject,
+        settings: WorkerSettings,
         *,
         command: Sequence[str] = WORKER_COMMAND,
         times: WorkerTimes | None = None,
         on_event: Callable[[Message], None] | None = None,
     ) -> None:
-        """`settings` is the first message to the worker. `unknown` is shown until it reports."""
-        self.name: str = settings["volume"]["name"]
+        self.name = settings.volume.name
         self.state = WorkerState.STOPPED
         self.starts = 0
         self._settings = settings
         self._command = tuple(command)
         self._times = times or WorkerTimes()
         self._on_event = on_event or partial(log_event, logger("worker").bind(volume=self.name))
-        self._last_volume = unknown
-        self._problem: ReplError | None = self._silence("its worker process has not started yet")
+        self._last_volume = unknown_volume(
+            self.name, settings.volume.size_bytes, settings.peer_names
+        )
+        self._problem: ReplError | None = self._silent_error(
+            "its worker process has not started yet"
+        )
         self._run: _Run | None = None
         self._task: asyncio.Task[None] | None = None
         self._stop_asked = asyncio.Event()
@@ -144,17 +148,26 @@ class WorkerProcess:
         #: An ordered set, so that waiting commands reach the worker in their order of arrival. A
         #: promotion must not run after the demotion that was meant to undo it.
         self._waiters: dict[asyncio.Future[None], None] = {}
-        self._witness = DiskWitness()
+        self._writeback_watch = WritebackWatch()
         self._log = logger("worker").bind(volume=self.name)
 
-    def remember(self, key: str, value: Any) -> None:
-        """Add `key` to the volume settings that a restarted worker receives."""
-        self._settings["volume"][key] = value
+    # State that a restarted worker inherits.
+
+    def remember_throttle(self, throttle: ThrottleStatus) -> None:
+        """Keep the resync pause and rate limit that an operator has set."""
+        self._inherit(replace(self._settings.volume, resync_order=throttle))
+
+    def remember_disconnect(self, cut_by: str) -> None:
+        """Keep who disconnected the volume from its peer; "" if it may connect again."""
+        self._inherit(replace(self._settings.volume, cut_by=cut_by))
+
+    def _inherit(self, volume: WorkerVolume) -> None:
+        self._settings = replace(self._settings, volume=volume)
 
     @property
     def cut_by(self) -> str:
         """The operator who disconnected the volume from its peer, or "" if it may connect."""
-        return str(self._settings["volume"].get("cut_by", ""))
+        return self._settings.volume.cut_by or ""
 
     # Starting and stopping.
 
@@ -179,13 +192,13 @@ class WorkerProcess:
         return self._run.process.pid if self._run is not None else None
 
     @property
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the worker is running and has sent a message recently."""
         return self.state is WorkerState.RUNNING
 
     # Status.
 
-    def last_volume(self) -> VolumeObject:
+    def last_volume(self) -> VolumeStatus:
         """Return the last status that the worker pushed, with a `problem` while it is silent."""
         volume = self._last_volume
         if self._problem is not None:
@@ -196,20 +209,21 @@ class WorkerProcess:
             "worker_starts_total": self.starts,
         }
 
-    async def ask_volume(self) -> VolumeObject:
+    async def ask_volume(self) -> VolumeStatus:
         """Query the worker's current status. Fall back to `last_volume` if it does not respond.
 
         Only the first query to a hung worker waits for `STATUS_TIMEOUT_S`. The worker is then
         marked as silent, and is not queried again until it sends a message.
         """
-        if self.answers:
+        if self.is_responsive:
             try:
-                self._last_volume = await self.request("status", {}, STATUS_TIMEOUT_S)
+                result = await self.request("status", {}, STATUS_TIMEOUT_S)
+                self._last_volume = cast(VolumeStatus, result)
             except TimedOut:
                 if self.state is WorkerState.RUNNING:
-                    self._fell_silent()
+                    self._mark_silent()
             except ReplError as error:
-                return self.last_volume() | {"problem": error.to_json()}
+                return self.last_volume() | {"problem": error_status(error)}
         return self.last_volume()
 
     async def changed(self, timeout_s: float) -> float:
@@ -251,7 +265,7 @@ class WorkerProcess:
             caller_fds = () if caller_fd is None else (caller_fd,)
             message |= {"until_s": until_s, "needs_caller": bool(caller_fds)}
             if not run.channel.send(message, *caller_fds):
-                raise self._silence("its worker process takes no more messages")
+                raise self._silent_error("its worker process accepts no more messages")
             async with asyncio.timeout_at(deadline_s):
                 result = await reply
             # The metadata dump has several lines and escapes each one itself.
@@ -263,7 +277,7 @@ class WorkerProcess:
                     "its worker is alive and may still finish it",
                     f"replctl status {self.name}",
                 ) from None
-            raise self._silence(f"its worker did not answer within {timeout_s:g} s") from None
+            raise self._silent_error(f"its worker did not respond within {timeout_s:g} s") from None
         finally:
             self._pending.pop(number, None)
 
@@ -271,7 +285,7 @@ class WorkerProcess:
         """Send `message` with duplicates of `sockets` to the worker. Return False on failure."""
         run = self._run
         fds = [sock.fileno() for sock in sockets]
-        return self.answers and run is not None and run.channel.send(message, *fds)
+        return self.is_responsive and run is not None and run.channel.send(message, *fds)
 
     async def _ready(self, timeout_s: float) -> _Run:
         """Return the current run once its process can be sent messages."""
@@ -290,41 +304,41 @@ class WorkerProcess:
                 code="SHUTTING_DOWN",
             )
         if self._run is None or not self._run.up:
-            raise self._problem or self._silence("its worker process is not running")
+            raise self._problem or self._silent_error("its worker process is not running")
         return self._run
 
-    def _received(self, run: _Run, message: Message, fds: list[int]) -> None:
+    def _on_message(self, run: _Run, message: Message, fds: list[int]) -> None:
         if run is not self._run:
             return
-        run.heard_since_look = run.heard = True
+        run.heard_since_check = run.heard = True
         if self.state is WorkerState.SILENT:
-            self._up(run)
+            self._mark_running(run)
         match message:
             case {"kind": "status", "volume": dict(volume)}:
                 self._last_volume = escaped_strings(volume)
                 if "cut_by" in volume:
-                    self.remember("cut_by", volume["cut_by"])
+                    self.remember_disconnect(volume["cut_by"])
                 if self.state is WorkerState.STARTING:
-                    self._up(run)
+                    self._mark_running(run)
                     pid = run.process.pid
-                    self._tell("WORKER_STARTED", "The worker is up.", pid=pid)
-                self._tell_waiters()
+                    self._emit("WORKER_STARTED", "The worker is up.", pid=pid)
+                self._wake_waiters()
             case {"kind": "reply", "id": int(number)}:
-                self._answered(number, message)
+                self._on_reply(number, message)
             case {"kind": "event", "event": dict(said)}:
                 self._on_event(said)
             case {"kind": "witness"}:
                 if fds:  # none came if this process is out of descriptors
-                    self._witness.take(fds.pop(0))
+                    self._writeback_watch.take(fds.pop(0))
             case _:
-                self._log.error("The worker sent what nobody understands.", message=repr(message))
+                self._log.error("The worker sent an unknown message.", message=repr(message))
 
-    def _up(self, run: _Run) -> None:
+    def _mark_running(self, run: _Run) -> None:
         run.up = True
         self._problem = None
         self._enter(WorkerState.RUNNING)
 
-    def _answered(self, number: int, message: Message) -> None:
+    def _on_reply(self, number: int, message: Message) -> None:
         reply = self._pending.pop(number, None)
         if reply is None or reply.done():
             return
@@ -334,7 +348,7 @@ class WorkerProcess:
             case {"ok": False, "error": dict(error)}:
                 reply.set_exception(errors.from_json(escaped_strings(error)))
             case _:
-                reply.set_exception(ReplError(f"{self.name}: its worker's answer has no result"))
+                reply.set_exception(ReplError(f"{self.name}: its worker's reply has no result"))
 
     # The process.
 
@@ -342,26 +356,28 @@ class WorkerProcess:
         loop = asyncio.get_running_loop()
         delay_s = self._times.backoff_first_s
         while not self._stop_asked.is_set():
-            self._problem = self._silence("its worker process is being started")
+            self._problem = self._silent_error("its worker process is being started")
             self._enter(WorkerState.STARTING)
             started_s = loop.time()
             ended = await self._run_once()
-            self.remember("lost_writes", self._witness.saw_loss())
+            self._inherit(
+                replace(self._settings.volume, lost_writes=self._writeback_watch.saw_loss())
+            )
             if self._stop_asked.is_set():
                 self._log.info("The worker has stopped.", ended=ended)
                 break
             if loop.time() - started_s >= self._times.backoff_reset_s:
                 delay_s = self._times.backoff_first_s
-            self._problem = self._silence(f"its worker process {ended}; it is being restarted")
+            self._problem = self._silent_error(f"its worker process {ended}; it is being restarted")
             self._enter(WorkerState.RESTARTING)
-            text = f"The worker {ended}; it is started again."
-            self._tell("WORKER_ENDED", text, ended=ended, delay_s=delay_s)
+            text = f"The worker {ended}; it is being restarted."
+            self._emit("WORKER_ENDED", text, ended=ended, delay_s=delay_s)
             await _set_within(self._stop_asked, delay_s)
             delay_s = min(2 * delay_s, self._times.backoff_max_s)
-        self._witness.close()
+        self._writeback_watch.close()
         if self.state is not WorkerState.STOPPING:
             self._enter(WorkerState.STOPPING)
-        self._problem = self._silence("the daemon is stopping")
+        self._problem = self._silent_error("the daemon is stopping")
         self._enter(WorkerState.STOPPED)
 
     async def _run_once(self) -> str:
@@ -372,7 +388,7 @@ class WorkerProcess:
         except OSError as error:
             return f"could not be started: {error.strerror}"
         run = _Run(process, Channel(ours, loop), loop.time())
-        run.channel.on_message = lambda message, fds: self._received(run, message, fds)
+        run.channel.on_message = lambda message, fds: self._on_message(run, message, fds)
         run.channel.on_close = lambda _reason: run.attention.set()
 
         def ended(_exit_seen: object) -> None:
@@ -383,7 +399,7 @@ class WorkerProcess:
         self._run = run
         self.starts += 1
         try:
-            run.channel.send(self._settings)
+            run.channel.send(self._settings.to_message())
             return await self._watch(run)
         finally:
             self._run = None
@@ -433,16 +449,16 @@ class WorkerProcess:
                 await self._end_run(run)
                 return "closed its channel without ending, and was killed"
             limit_s = self._times.silent_s if run.heard else self._times.start_s
-            run.heard_since_look = False
+            run.heard_since_check = False
             await _set_within(run.attention, step_s)
-            silent_steps = 0 if run.heard_since_look else silent_steps + 1
+            silent_steps = 0 if run.heard_since_check else silent_steps + 1
             if run.attention.is_set():
                 continue
             if silent_steps >= SHOWN_SILENT_STEPS and self.state is WorkerState.RUNNING:
-                self._fell_silent()
+                self._mark_silent()
             if silent_steps * step_s >= limit_s:
                 await self._end_run(run)
-                return f"said nothing for {limit_s:g} s and was killed"
+                return f"sent nothing for {limit_s:g} s and was killed"
         return _how_ended(run.process.wait())
 
     async def _stop_run(self, run: _Run) -> str:
@@ -469,7 +485,9 @@ class WorkerProcess:
         for reply in self._pending.values():
             if not reply.done():
                 reply.set_exception(
-                    self._silence("its worker process ended; whether this was done is unknown")
+                    self._silent_error(
+                        "its worker process ended; it is unknown whether the command was run"
+                    )
                 )
         self._pending.clear()
 
@@ -478,25 +496,25 @@ class WorkerProcess:
     def _enter(self, state: WorkerState) -> None:
         assert state in TRANSITIONS[self.state], f"{self.state} -> {state}"
         self.state = state
-        self._tell_waiters()
+        self._wake_waiters()
 
-    def _tell_waiters(self) -> None:
+    def _wake_waiters(self) -> None:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _tell(self, code: str, text: str, **fields: Any) -> None:
+    def _emit(self, code: str, text: str, **fields: Any) -> None:
         self._on_event(event(code, text, fields)._asdict())
 
-    def _fell_silent(self) -> None:
-        self._problem = self._silence("its worker process does not answer")
+    def _mark_silent(self) -> None:
+        self._problem = self._silent_error("its worker process does not respond")
         self._enter(WorkerState.SILENT)
-        self._tell("WORKER_SILENT", "The worker does not answer.")
+        self._emit("WORKER_SILENT", "The worker does not respond.")
 
-    def _silence(self, why: str) -> ReplError:
+    def _silent_error(self, why: str) -> ReplError:
         return TimedOut(
             f"{self.name}: {why}",
-            "the volume's worker process does not answer; a new one takes over by itself",
+            "the volume's worker process does not respond; it is restarted automatically",
             f"replctl status {self.name}",
             code="WORKER_SILENT",
         )

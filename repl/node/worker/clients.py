@@ -1,4 +1,4 @@
-"""The state shared by one volume's NBD clients: limits, a memory budget and counters.
+"""The state shared by one volume's NBD clients: limits, a memory budget, counters and events.
 
 It also creates the `Connection` for a client that the supervisor has negotiated with. `Engine`
 decides whether and when that client is served.
@@ -9,21 +9,28 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import socket
-from collections.abc import Collection
-from typing import Any, Final, NamedTuple
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple, cast
 
 from nbdserver.buffers import ByteBudget
 from nbdserver.connection import Connection
 from nbdserver.counters import TransmissionCounters
 from nbdserver.export import Backend, ExportInfo, Writers
-from nbdserver.limits import Limits, make
+from nbdserver.limits import Limits
 from nbdserver.terms import Terms
-from repl.node.worker.stalled_clients import StalledClients
+from repl.api.schema import VolumeNbdStatus
 
 _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(TransmissionCounters))
+#: A client is stalled when it has had requests in flight this long, and none has completed.
+STALLED_S: Final = 5.0
+#: The shortest time between two summary events for one volume.
+INTERVAL_S: Final = 5.0
+#: The most client names in one summary event.
+NAMES_MAX: Final = 8
 
 
-class Arrived(NamedTuple):
+class NegotiatedClient(NamedTuple):
     """A negotiated client, as the supervisor passes it to the worker.
 
     `leftover` holds the bytes received after the handshake. For a TLS client, `sock` is the
@@ -44,17 +51,13 @@ class Arrived(NamedTuple):
 
 
 class VolumeClients:
-    """The shared state of one volume's clients.
-
-    `limits` maps names from `nbdserver.limits` to values; missing ones get their defaults.
-    `writers` is the volume's `writers` setting.
-    """
+    """The shared state of one volume's clients. `writers` is the volume's `writers` setting."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, limits: dict[str, float], writers: Writers = "many"
+        self, loop: asyncio.AbstractEventLoop, limits: Limits, writers: Writers = "many"
     ) -> None:
         self.writers = writers
-        self.limits: Limits = make(limits)
+        self.limits = limits
         self._loop = loop
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
@@ -69,7 +72,7 @@ class VolumeClients:
         return self.writers == "many"
 
     def connection(
-        self, client: Arrived, backend: Backend, others: Collection[Connection]
+        self, client: NegotiatedClient, backend: Backend, others: Collection[Connection]
     ) -> Connection | None:
         """Return an unstarted `Connection`. At the client limit, close `client` and return None."""
         if len(others) >= self.limits.clients:
@@ -91,14 +94,81 @@ class VolumeClients:
             client.wire,
         )
 
-    def totals(self, living: Collection[Connection]) -> dict[str, Any]:
+    def totals(self, connections: Collection[Connection]) -> VolumeNbdStatus:
         """Return the counters, including those of open connections, and the bytes held now."""
-        totals = self._counters.with_living(living)
+        totals = self._counters.with_living(connections)
         # Avoid `dataclasses.asdict`: this runs many times a second, and `asdict` took a third of
         # the time to build the whole status.
-        return {name: getattr(totals, name) for name in _COUNTERS} | {
+        counters = cast(VolumeNbdStatus, {name: getattr(totals, name) for name in _COUNTERS})
+        return counters | {
             "limits": dict(totals.limits),
             "over_limit": self._over_limit,
-            "stalled_clients": self._stalled.count(living),
+            "stalled_clients": self._stalled.count(connections),
             "bytes_held": self._budget.used_bytes,
         }
+
+
+class StalledClients:
+    """Detects connected clients whose requests have stopped completing, as on a hung disk.
+
+    It compares counters whenever the status is built, and so costs nothing per request.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        #: For each busy connection: its count of completed requests, and when that last changed.
+        self._progress: dict[Connection, tuple[int, float]] = {}
+
+    def count(self, connections: Iterable[Connection]) -> int:
+        """Return how many of the connections are stalled. Call it about once a second."""
+        now_s = self._clock()
+        before, self._progress = self._progress, {}
+        for connection in connections:
+            if connection.requests_in_flight:
+                completed = connection.requests - connection.requests_in_flight
+                seen, since_s = before.get(connection, (completed, now_s))
+                self._progress[connection] = (completed, since_s if seen == completed else now_s)
+        return sum(now_s - since_s >= STALLED_S for _, since_s in self._progress.values())
+
+
+class ClientTally:
+    """Emits summary events, through `emit(text, fields)`, as clients connect and disconnect.
+
+    A client that reconnects a hundred times a second causes one event every `INTERVAL_S`, with both
+    counts. No event is emitted from the data path.
+    """
+
+    def __init__(self, emit: Callable[[str, dict[str, object]], None]) -> None:
+        self._emit = emit
+        self.attached_total = 0
+        self._reported_attached = 0
+        self._reported_detached = 0
+        self._reported_s: float | None = None
+
+    def count_attached(self) -> None:
+        """Count a newly accepted client."""
+        self.attached_total += 1
+
+    def report(self, names: Sequence[str], now_s: float) -> None:
+        """Emit an event if clients came or went, at most once per `INTERVAL_S`.
+
+        `names` are the clients that are connected now.
+        """
+        detached_total = self.attached_total - len(names)
+        came = self.attached_total - self._reported_attached
+        went = detached_total - self._reported_detached
+        if not (came or went):
+            return
+        if self._reported_s is not None and now_s - self._reported_s < INTERVAL_S:
+            return
+        self._reported_s = now_s
+        self._reported_attached, self._reported_detached = self.attached_total, detached_total
+        parts = [f"{came} attached"] if came else []
+        parts += [f"{went} detached"] if went else []
+        shown = [str(name) for name in names[:NAMES_MAX]]
+        here = f": {', '.join(shown)}" if shown else ""
+        more = ", …" if len(names) > NAMES_MAX else ""
+        self._emit(
+            f"clients: {' and '.join(parts)}; {len(names)} connected now{here}{more}",
+            {"attached": came, "detached": went, "clients": len(names), "names": shown},
+        )

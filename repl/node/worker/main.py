@@ -18,6 +18,7 @@ import contextlib
 import gc
 import logging
 import os
+import select
 import socket
 import sys
 import threading
@@ -31,11 +32,12 @@ from repl.api.commands import caller_gone
 from repl.errors import Refused, ReplError
 from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
+from repl.node.clock import volume_now_s
 from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, MessageTooBig, die_with_parent
-from repl.node.worker.caller import Caller
-from repl.node.worker.clients import Arrived
+from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.volume import ServedVolume
+from repl.node.worker_settings import WorkerSettings
 from repl.sanitize import escaped, printable
 
 HEARTBEAT_S = 0.5
@@ -46,6 +48,30 @@ YOUNG_OBJECTS_MAX = 20_000
 LINE_CHARACTERS_MAX = 16_000
 EXIT_BUG = 70
 EXIT_METADATA = 71
+
+
+class Caller:
+    """The caller of one command. Owns the descriptor of its connection until `close`.
+
+    A node can be paused while a command is queued in a socket or partly done. The caller then gets
+    no result and may turn to the other node. The command must not run when this node resumes.
+    """
+
+    def __init__(self, fd: int, until_s: float) -> None:
+        """`fd` is the caller's connection. `until_s` is its deadline on the volume's clock."""
+        self._fd = fd
+        self._until_s = until_s
+
+    def is_waiting(self) -> bool:
+        """Return whether the caller is still connected and its deadline has not passed."""
+        poll = select.poll()
+        poll.register(self._fd, 0)
+        hung_up = any(happened & select.POLLHUP for _, happened in poll.poll(0))
+        return volume_now_s() <= self._until_s and not hung_up
+
+    def close(self) -> None:
+        """Close the descriptor."""
+        os.close(self._fd)
 
 
 class Worker:
@@ -66,12 +92,12 @@ class Worker:
     def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
         kind = message["kind"]
         if kind == "settings":
-            self._open(message)
+            self._open(WorkerSettings.from_message(message))
             return
         volume = self._volume
         assert volume is not None, "settings come first"
         if kind == "request":
-            self._spawn(self._answer(volume, message, fds.pop() if fds else None))
+            self._spawn(self._reply(volume, message, fds.pop() if fds else None))
         elif not fds and kind in ("client", "peer"):
             # This process is out of descriptors, so the message arrived without its socket.
             self._event(Note(ERROR, f"a {kind} connection was lost: out of file descriptors"))
@@ -81,7 +107,7 @@ class Worker:
             wire = socket.socket(fileno=fds.pop(0)) if fds else None
             agreed = terms.from_json(message["agreed"])
             leftover = base64.b64decode(message["leftover"])
-            volume.take_client(Arrived(sock, wire, agreed, leftover, message["peer_name"]))
+            volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, message["peer_name"]))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
         elif kind == "stop":
@@ -89,13 +115,13 @@ class Worker:
         else:
             raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
 
-    def _open(self, settings: dict[str, Any]) -> None:
+    def _open(self, settings: WorkerSettings) -> None:
         self._volume = ServedVolume(
             self._loop,
             settings,
             on_change=self._push_soon,
             on_event=self._event,
-            on_witness=self._leave_witness,
+            on_watch_fd=self._send_watch_fd,
             on_fatal=self._fatal,
         )
         self._volume.open()
@@ -109,25 +135,25 @@ class Worker:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            die_of(error)
+            exit_on_bug(error)
 
-    async def _answer(
+    async def _reply(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
     ) -> None:
         reply: dict[str, Any] = {"kind": "reply", "id": message["id"]}
         try:
-            reply |= {"ok": True, "result": await self._carry_out(volume, message, caller_fd)}
+            reply |= {"ok": True, "result": await self._run_command(volume, message, caller_fd)}
         except ReplError as error:
             reply |= {"ok": False, "error": error.to_json()}
         try:
             self._channel.send(reply)
         except MessageTooBig as error:
-            failure = ReplError("The answer is too long to be passed on.", str(error))
+            failure = ReplError("The result is too long to be passed on.", str(error))
             self._channel.send(
                 {"kind": "reply", "id": message["id"], "ok": False, "error": failure.to_json()}
             )
 
-    async def _carry_out(
+    async def _run_command(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
     ) -> dict[str, Any]:
         """Run a command and return its result. Raises ReplError.
@@ -140,17 +166,17 @@ class Worker:
             if not message.get("needs_caller"):
                 return await volume.request(verb, args)
             raise Refused(
-                f"{verb} was not carried out.",
-                "the volume's worker is out of file descriptors, and cannot see who waits for it",
-                "close NBD clients or raise the limit on open files (LimitNOFILE), then again",
+                f"{verb} was not run.",
+                "the worker is out of file descriptors, and cannot check that the client waits",
+                "close NBD clients or raise the limit on open files (LimitNOFILE), then retry",
                 code="CALLER_GONE",
             )
         with contextlib.closing(Caller(caller_fd, message["until_s"])) as caller:
-            if caller.waits():
+            if caller.is_waiting():
                 try:
-                    return await volume.request(verb, args | {"wanted": caller.waits})
+                    return await volume.request(verb, args | {"wanted": caller.is_waiting})
                 except Refused:
-                    if caller.waits():
+                    if caller.is_waiting():
                         raise
             raise caller_gone(verb)
 
@@ -163,7 +189,7 @@ class Worker:
 
     def _heartbeat(self) -> None:
         if self._volume is not None:
-            self._volume.look()
+            self._volume.poll()
         self._push()
         self._loop.call_later(HEARTBEAT_S, self._heartbeat)
 
@@ -186,7 +212,7 @@ class Worker:
         with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
             self._loop.call_soon_threadsafe(self._event, Note(level, text[:LINE_CHARACTERS_MAX]))
 
-    def _leave_witness(self, fd: int) -> None:
+    def _send_watch_fd(self, fd: int) -> None:
         self._channel.send({"kind": "witness"}, fd)
 
     def _fatal(self, reason: str) -> None:
@@ -204,7 +230,7 @@ class _SupervisorLog(logging.Handler):
         self._worker.log(ERROR if record.levelno >= logging.ERROR else WARNING, self.format(record))
 
 
-def die_of(error: BaseException) -> NoReturn:
+def exit_on_bug(error: BaseException) -> NoReturn:
     """Print the traceback of a bug and exit at once, before another write can be acknowledged."""
     # Indented parts are stack frames. The others hold messages, which may quote a peer.
     parts = (
@@ -224,7 +250,7 @@ def _exit(status: int, message: str) -> NoReturn:
 
 def _loop_exception(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     error = context.get("exception")
-    die_of(error if error is not None else RuntimeError(str(context.get("message"))))
+    exit_on_bug(error if error is not None else RuntimeError(str(context.get("message"))))
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -242,7 +268,7 @@ def main(argv: list[str] | None = None) -> int:
     loop = new_event_loop()
     asyncio.set_event_loop(loop)
     loop.set_exception_handler(_loop_exception)
-    threading.excepthook = lambda failure: die_of(failure.exc_value or failure.exc_type())
+    threading.excepthook = lambda failure: exit_on_bug(failure.exc_value or failure.exc_type())
     worker = Worker(loop, socket.socket(fileno=arguments.channel_fd))
     logging.getLogger().addHandler(_SupervisorLog(worker))
     logging.captureWarnings(True)

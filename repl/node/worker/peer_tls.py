@@ -10,38 +10,38 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from typing import Any
 
 from nbdserver.net.handshake_slots import Crowd
 from nbdserver.net.listeners import client_origin
 from repl.background import spawn
 from repl.link.tls import TlsFailure, TlsRefusal, TlsSocket, secure
-from repl.tls.files import TlsFiles
+from repl.node.worker_settings import WorkerSettings
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.
 HANDSHAKES_MAX = 8
 
 
 class PeerTls:
-    """The TLS handshakes of one worker. `settings` must have a "tls" table."""
+    """The TLS handshakes of one worker. `settings` must have a peer and TLS files."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        settings: dict[str, Any],
+        settings: WorkerSettings,
         accepted: Callable[[TlsSocket], None],
         refused: Callable[[str], None],
     ) -> None:
+        assert settings.tls is not None and settings.peer is not None
         self._loop = loop
-        self._files = TlsFiles(**settings["tls"])
-        self._peer: str = settings["peer"]["name"]
-        self._fingerprint: str = settings["peer"]["fingerprint"]
-        self._timeout_s: float = settings["timeouts"]["peer_timeout_s"]
+        self._files = settings.tls
+        self._peer = settings.peer.name
+        self._fingerprint = settings.peer.fingerprint
+        self._timeout_s = settings.timeouts.peer_timeout_s
         self._refusal: TlsRefusal | None = None
         self._accepted = accepted
         self._refused = refused
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._crowd: Crowd[asyncio.Task[None]] = Crowd(HANDSHAKES_MAX)
+        self._slots: Crowd[asyncio.Task[None]] = Crowd(HANDSHAKES_MAX)
 
     async def encrypt(self, sock: socket.socket) -> TlsSocket:
         """Run the handshake on a socket that this node dialled. Raises TlsFailure or OSError."""
@@ -58,29 +58,29 @@ class PeerTls:
 
     def take(self, sock: socket.socket) -> None:
         """Start the handshake on an accepted socket. It ends in `accepted` or `refused`."""
-        task = spawn(self._loop, self._shake_hands(sock), "TLS handshake with the peer")
+        task = spawn(self._loop, self._handshake(sock), "TLS handshake with the peer")
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
-        task.add_done_callback(self._crowd.leave)
+        task.add_done_callback(self._slots.leave)
         task.add_done_callback(lambda task: sock.close() if task.cancelled() else None)
-        goes = self._crowd.enter(task, client_origin(sock), self._loop.time())
-        if goes is not None:
-            goes.cancel()
-            self._refused(f"more than {HANDSHAKES_MAX} TLS handshakes were going on at once")
+        evicted = self._slots.enter(task, client_origin(sock), self._loop.time())
+        if evicted is not None:
+            evicted.cancel()
+            self._refused(f"more than {HANDSHAKES_MAX} TLS handshakes were in progress at once")
 
     def close(self) -> None:
         """Cancel all handshakes on accepted sockets."""
         for task in self._handshakes:
             task.cancel()
 
-    async def _shake_hands(self, sock: socket.socket) -> None:
+    async def _handshake(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         try:
             async with asyncio.timeout(self._timeout_s):
                 secured = await self._secure(sock, server=True)
         except (OSError, TimeoutError, TlsFailure) as error:
             sock.close()
-            self._refused(str(error) or "it did not end its TLS handshake in time")
+            self._refused(str(error) or "it did not finish its TLS handshake in time")
             return
         self._accepted(secured)
 

@@ -14,8 +14,11 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
+from repl.api.placeholders import closed_volume
+from repl.api.schema import SpaceStatus, VolumeStatus
+from repl.boot import boot_id
 from repl.core.cluster import identity
 from repl.core.cluster.permits import AskOperator, Manual
 from repl.core.model.timeouts import Timeouts
@@ -28,25 +31,22 @@ from repl.link.connection import PeerConnection
 from repl.link.dialer import Dialer
 from repl.link.preamble import Preamble
 from repl.link.tls import TlsSocket
-from repl.node.clock import boot_id, volume_now_s
+from repl.node.clock import volume_now_s
 from repl.node.worker import commands, resync_commands
-from repl.node.worker.client_tally import ClientTally
-from repl.node.worker.clients import Arrived, VolumeClients
-from repl.node.worker.closed_status import closed_status
+from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.commands import ORDERS
 from repl.node.worker.datapath.loop import Engine
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker.resync_commands import COPY_ORDERS
-from repl.node.writeback_watch import Testament
+from repl.node.worker_settings import WorkerSettings
+from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use, write_out
 from repl.store.open import Store, adopt_store, open_store
 from repl.store.space import space_of
 from repl.store.stamp import BackingKind
 
 #: How long a clean stop waits for the handover before it proceeds without one.
-LEAVE_TIMEOUT_S = 6.0
-
-Settings = dict[str, Any]
+HANDOVER_TIMEOUT_S = 6.0
 
 
 class ServedVolume:
@@ -55,11 +55,11 @@ class ServedVolume:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        settings: Settings,
+        settings: WorkerSettings,
         *,
         on_change: Callable[[], None],
         on_event: Callable[[Note], None],
-        on_witness: Callable[[int], None],
+        on_watch_fd: Callable[[int], None],
         on_fatal: Callable[[str], None],
     ) -> None:
         self._loop = loop
@@ -67,12 +67,12 @@ class ServedVolume:
         self._on_change = on_change
         self._on_event = on_event
         self._on_fatal = on_fatal
-        self.name: str = settings["volume"]["name"]
-        self._node: str = settings["node"]
-        self._peer: dict[str, Any] | None = settings["peer"]
+        self.name = settings.volume.name
+        self._node = settings.node
+        self._peer = settings.peer
         self._tls = (
             PeerTls(loop, settings, self._secured, self._refused)
-            if self._peer is not None and settings.get("tls") is not None
+            if self._peer is not None and settings.tls is not None
             else None
         )
         self._store: Store | None = None
@@ -81,56 +81,52 @@ class ServedVolume:
         self._problem: ReplError | None = None
         #: A description of the operator who disconnected the volume from its peer. Empty while the
         #: volume may connect.
-        self._cut_by: str = settings["volume"].get("cut_by", "")
+        self._cut_by = settings.volume.cut_by or ""
         self._link_failure = ""
-        self._link_said = ""
+        self._reported_failure = ""
         self._stopping = False
-        self._testament = Testament(settings["volume"].get("lost_writes", False), on_witness)
-        writers = settings.get("nbd_writers", "many")
-        self._clients = VolumeClients(loop, settings.get("nbd_limits", {}), writers)
+        self._writeback_guard = WritebackGuard(bool(settings.volume.lost_writes), on_watch_fd)
+        self._clients = VolumeClients(loop, settings.nbd_limits, settings.nbd_writers)
         self._tally = ClientTally(
-            lambda text, fields: self._tell("CLIENTS_CHANGED", text, **fields)
+            lambda text, fields: self._emit("CLIENTS_CHANGED", text, **fields)
         )
 
     # Opening and closing.
 
     def open(self) -> None:
         """Open the store and start the data path. On failure, keep the error for status."""
-        volume = self._settings["volume"]
+        volume = self._settings.volume
         try:
             store = open_store(
-                self._settings["state_dir"],
+                self._settings.state_dir,
                 self.name,
-                volume["size_bytes"],
-                volume["backing"],
-                self._peer_names(),
+                volume.size_bytes,
+                volume.backing,
+                self._settings.peer_names,
                 random_id,
             )
         except ReplError as problem:
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
                 text = f"{problem.what}: {problem.why}"
-                self._tell("VOLUME_NOT_OPENED", text, error=problem.code)
+                self._emit("VOLUME_NOT_OPENED", text, error=problem.code)
             self._on_change()
             return
         self._serve(store)
 
-    def _peer_names(self) -> tuple[str, ...]:
-        return (self._peer["name"],) if self._peer is not None else ()
-
     def _serve(self, store: Store, *, defers_to_peer: bool = False) -> None:
         self._problem, self._store = None, store
         for report in store.reports:
-            self._tell("METADATA_DAMAGED", report)
+            self._emit("METADATA_DAMAGED", report)
         for code, text in store.warnings:
-            self._tell(code, text)
-        if self._settings["volume"].get("preallocate"):
+            self._emit(code, text)
+        if self._settings.volume.preallocate:
             self._reserve_space(store)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
         # record.
-        for name in set(store.maps.dirty) - set(self._peer_names()):
+        for name in set(store.maps.dirty) - set(self._settings.peer_names):
             del store.maps.dirty[name]
-        timeouts = self._settings["timeouts"]
+        timeouts = self._settings.timeouts
         core = Volume(
             self.name,
             self._node,
@@ -141,14 +137,14 @@ class ServedVolume:
             now_s=volume_now_s(),
             wall_clock_s=int(time.time()),
             timeouts=Timeouts(
-                peer_timeout_s=timeouts["peer_timeout_s"],
-                reconnect_grace_s=timeouts["reconnect_grace_s"],
-                ping_interval_s=timeouts["ping_interval_s"],
-                meeting_s=(timeouts["connect_timeout_s"] + timeouts["reconnect_backoff_max_s"])
+                peer_timeout_s=timeouts.peer_timeout_s,
+                reconnect_grace_s=timeouts.reconnect_grace_s,
+                ping_interval_s=timeouts.ping_interval_s,
+                meeting_s=(timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s)
                 * self._address_count,
             ),
-            wish=resync_commands.wish_of(self._settings["volume"]),
-            provider=AskOperator() if self._settings["volume"].get("alone") == "ask" else Manual(),
+            wish=resync_commands.wish_of(self._settings.volume.to_json()),
+            provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             defers_to_peer=defers_to_peer,
         )
         self._engine = Engine(
@@ -160,9 +156,9 @@ class ServedVolume:
             on_lost=self._peer_lost,
             on_fatal=self._on_fatal,
             limits=self._clients.limits,
-            spin=self._settings["volume"].get("spin", False),
+            spin=self._settings.volume.spin,
         )
-        self._testament.open(core, store.backing.path)
+        self._writeback_guard.open(core, store.backing.path)
         self._engine.start()
         self._start_link()
         self._on_change()
@@ -173,11 +169,14 @@ class ServedVolume:
         try:
             reserved = backing.reserve(0, backing.size_bytes)
         except OSError as error:
-            self._tell("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: {error.strerror}")
+            self._emit("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: {error.strerror}")
             return
         backing.keeps_space = reserved
         if not reserved and backing.kind is BackingKind.FILE:
-            self._tell("SPACE_NOT_RESERVED", f"preallocate: {backing.path}: not possible there")
+            self._emit(
+                "SPACE_NOT_RESERVED",
+                f"preallocate: {backing.path}: its filesystem does not support it",
+            )
 
     async def stop(self) -> None:
         """Stop cleanly: hand over, sync, and record the clean close in the metadata."""
@@ -191,14 +190,14 @@ class ServedVolume:
         # Refresh the client list, which `Engine` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
         engine.volume.client_names = engine.client_names
-        engine.leave(lambda verdict: _settle(left, verdict))
+        engine.leave(lambda verdict: _resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(left, LEAVE_TIMEOUT_S)
+            await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
         engine.abandon_clients()
-        for name in self._peer_names():
+        for name in self._settings.peer_names:
             engine.drop_peer(name, "this node is stopping")
         closed: asyncio.Future[None] = self._loop.create_future()
-        engine.last_commit(lambda: _settle(closed, None))
+        engine.last_commit(lambda: _resolve(closed, None))
         await closed
         self._close_engine()
 
@@ -219,24 +218,24 @@ class ServedVolume:
 
     @property
     def _address_count(self) -> int:
-        return len(self._peer["addresses"]) if self._peer is not None else 1
+        return len(self._peer.addresses) if self._peer is not None else 1
 
     @property
     def _dials(self) -> bool:
-        return self._peer is not None and self._node < str(self._peer["name"])
+        return self._peer is not None and self._node < self._peer.name
 
     def _start_link(self) -> None:
         if self._peer is None or not self._dials:
             return
-        timeouts = self._settings["timeouts"]
+        timeouts = self._settings.timeouts
         self._dialer = Dialer(
             self._loop,
-            Preamble(self.name, self._node, self._peer["name"], self._tls is not None),
-            [_host_port(address) for address in self._peer["addresses"]],
+            Preamble(self.name, self._node, self._peer.name, self._tls is not None),
+            [(address.host, address.port) for address in self._peer.addresses],
             self._dialled,
             self._unreachable,
-            connect_timeout_s=timeouts["connect_timeout_s"],
-            backoff_max_s=timeouts["reconnect_backoff_max_s"],
+            connect_timeout_s=timeouts.connect_timeout_s,
+            backoff_max_s=timeouts.reconnect_backoff_max_s,
             encrypt=None if self._tls is None else self._tls.encrypt,
         )
         if not self._cut_by:
@@ -255,11 +254,11 @@ class ServedVolume:
 
     def _dial_failed(self, reason: str) -> None:
         self._link_failure = reason
-        if reason != self._link_said:
+        if reason != self._reported_failure:
             # Emit the event once per reason, not on every retry.
-            self._link_said = reason
+            self._reported_failure = reason
             assert self._peer is not None
-            self._tell("PEER_UNREACHABLE", reason, peer=str(self._peer["name"]))
+            self._emit("PEER_UNREACHABLE", reason, peer=self._peer.name)
 
     def take_peer(self, sock: socket.socket) -> None:
         """Take an incoming peer connection whose preamble the supervisor has checked."""
@@ -282,14 +281,14 @@ class ServedVolume:
 
     def _attach_peer(self, sock: socket.socket | TlsSocket) -> None:
         assert self._peer is not None and self._engine is not None
-        self._link_said = ""
-        engine, name = self._engine, str(self._peer["name"])
+        self._reported_failure = ""
+        engine, name = self._engine, self._peer.name
         peer = PeerConnection(
             self._loop,
             sock,
             partial(engine.frames_received, name),
             partial(engine.peer_lost, name),
-            self._settings["timeouts"]["peer_timeout_s"],
+            self._settings.timeouts.peer_timeout_s,
         )
         engine.add_peer(name, peer)
         self._on_change()
@@ -308,7 +307,7 @@ class ServedVolume:
 
     # Clients.
 
-    def take_client(self, client: Arrived) -> None:
+    def take_client(self, client: NegotiatedClient) -> None:
         """Take an NBD client that has completed negotiation for this volume."""
         engine = self._engine
         if engine is None or self._stopping:
@@ -317,10 +316,10 @@ class ServedVolume:
         connection = self._clients.connection(client, engine, engine.clients)
         if connection is None:
             text = f"{client.peer_name}: refused, {len(engine.clients)} clients attached"
-            self._tell("CLIENT_REFUSED", text, client=client.peer_name)
+            self._emit("CLIENT_REFUSED", text, client=client.peer_name)
             return
         if engine.volume.serving:
-            self._tally.attached()
+            self._tally.count_attached()
         engine.add_client(connection)
 
     # Operator commands.
@@ -328,7 +327,7 @@ class ServedVolume:
     async def request(self, verb: str, args: dict[str, Any]) -> dict[str, Any]:
         """Run the command `verb` and return its result. Raises ReplError if it is refused."""
         if verb == "status":
-            return self.status()
+            return dict(self.status())
         if verb == "adopt":
             return await self._adopt(bool(args.get("discard")), commands.giver(args))
         engine = self._engine
@@ -340,8 +339,8 @@ class ServedVolume:
             verdict = await (ORDERS.get(verb) or COPY_ORDERS[verb])(engine, args)
             if verb == "splitbrain-resolve":
                 keep, by = str(args.get("keep")), commands.giver(args)
-                text = f"{operator(by)} ordered that the copy on {keep} be kept"
-                self._tell("RESOLVE_ORDERED", text, keep=keep, by=by)
+                text = f"{operator(by)} chose to keep the replica on {keep}"
+                self._emit("RESOLVE_ORDERED", text, keep=keep, by=by)
             return {"reason": verdict.reason, "volume": self.status()}
         if verb == "resync-full":
             return await self._compare(engine, args)
@@ -357,8 +356,8 @@ class ServedVolume:
         if isinstance(ordered, Verdict):
             return {"reason": ordered.reason, "volume": self.status()}
         source, by = str(args["source"]), commands.giver(args)
-        text = f"the copy on {self._node} becomes a new one, and is compared with {source}'s"
-        self._tell("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
+        text = f"the replica on {self._node} is reset, and gets a full resync from {source}"
+        self._emit("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
         self._reopen(discard=True, defers_to_peer=True)
         return {"reason": text, "volume": self.status()}
 
@@ -366,12 +365,12 @@ class ServedVolume:
         if enabled == bool(self._cut_by):
             code = "PEER_ENABLED" if enabled else "PEER_DISABLED"
             did = f"lets {self._node}" if enabled else f"forbids {self._node} to"
-            self._tell(code, f"{operator(by)} {did} connect to its peer", by=by)
+            self._emit(code, f"{operator(by)} {did} connect to its peer", by=by)
             self._cut_by = "" if enabled else operator(by)
         if not enabled:
             if self._dialer is not None:
                 self._dialer.stop()
-            for name in self._peer_names():
+            for name in self._settings.peer_names:
                 engine.drop_peer(name, "an operator disconnected it")
         elif self._dialer is not None and not self._connected(engine):
             self._dialer.start()
@@ -384,19 +383,19 @@ class ServedVolume:
         if self._engine is None:
             # A freshly copied image may have many dirty pages. Write them out in a thread, because
             # the supervisor would kill a worker whose loop blocked on them.
-            await asyncio.to_thread(write_out, self._settings["volume"]["backing"])
+            await asyncio.to_thread(write_out, self._settings.volume.backing)
         engine = self._engine
         if engine is not None and engine.volume.is_primary and discard:
             raise Refused(
-                f"Cannot discard the copy of {self.name} on {self._node}: it is primary.",
-                "a primary's copy is the one in use",
+                f"Cannot discard the replica of {self.name} on {self._node}: it is primary.",
+                "a primary's replica is the one in use",
                 f"replctl demote {self.name}",
                 code="ADOPT_PRIMARY",
             )
         if engine is not None and discard and commands.may_be_last_copy(engine.volume):
             raise Refused(
-                f"Cannot discard the copy of {self.name} on {self._node}.",
-                "it may be the only complete one: no connected peer has all of its data",
+                f"Cannot discard the replica of {self.name} on {self._node}.",
+                "it may be the only one with all the data: no connected peer is known to have it",
                 f"connect the peer and wait: replctl wait {self.name} --for in-sync",
                 code="ADOPT_LAST_COPY",
             )
@@ -411,20 +410,20 @@ class ServedVolume:
         assert engine is not None
         if not discard:
             await commands.adopt(engine)
-        code, did = ("COPY_DISCARDED", "gave up") if discard else ("COPY_ADOPTED", "adopted")
-        self._tell(code, f"{operator(by)} {did} the copy on {self._node}", by=by)
+        code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
+        self._emit(code, f"{operator(by)} {did} the replica on {self._node}", by=by)
         return {"volume": self.status()}
 
     def _reopen(self, *, discard: bool, defers_to_peer: bool) -> None:
         self._close_engine()
-        volume = self._settings["volume"]
+        volume = self._settings.volume
         try:
             store = adopt_store(
-                self._settings["state_dir"],
+                self._settings.state_dir,
                 self.name,
-                volume["size_bytes"],
-                volume["backing"],
-                self._peer_names(),
+                volume.size_bytes,
+                volume.backing,
+                self._settings.peer_names,
                 random_id,
                 discard=discard,
             )
@@ -438,7 +437,7 @@ class ServedVolume:
     def _dump(self) -> dict[str, Any]:
         from repl.store.metadata.dump import dump_json, dump_text
 
-        state_dir = self._settings["state_dir"]
+        state_dir = self._settings.state_dir
         return {
             "text": dump_text(state_dir, self.name),
             "metadata": dump_json(state_dir, self.name),
@@ -446,7 +445,7 @@ class ServedVolume:
 
     # Events and status.
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Do the periodic work: retry a busy backing, update the error watch, report clients.
 
         Client changes are emitted as summary events.
@@ -456,25 +455,32 @@ class ServedVolume:
         # The likely user is a killed worker, which holds the backing until its last write ends.
         # Check with `is_in_use` first: if the backing stays busy, each `open` would read all the
         # metadata again.
-        if retry and not is_in_use(self._settings["volume"]["backing"], self.name):
+        if retry and not is_in_use(self._settings.volume.backing, self.name):
             self.open()
         if self._engine is not None:
-            self._testament.look(self._engine.volume)
+            self._writeback_guard.check(self._engine.volume)
         names = self._engine.client_names if self._engine is not None else []
-        self._tally.look(names, time.monotonic())
+        self._tally.report(names, time.monotonic())
 
-    def _tell(self, code: str, text: str, **fields: Any) -> None:
+    def _emit(self, code: str, text: str, **fields: Any) -> None:
         self._on_event(event(code, text, fields))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> VolumeStatus:
         """Return this volume's element of `volumes` in the status JSON."""
         if self._engine is None:
-            return closed_status(self._settings, self._problem, self._peer_names())
+            return closed_volume(
+                self.name,
+                self._settings.volume.size_bytes,
+                self._settings.peer_names,
+                self._problem,
+                os.getpid(),
+            )
         core = self._engine.volume
-        snapshot = volume_snapshot(core, self._cut_by)
+        # The core's status lacks the fields that only the worker knows. They are added below.
+        status = cast(VolumeStatus, volume_snapshot(core, self._cut_by))
         space = space_of(self._store.backing) if self._store is not None else None
         primary = self._node if core.is_primary else None
-        for peer in snapshot["peers"]:
+        for peer in status["peers"]:
             if peer["role"] == "primary":
                 primary = peer["name"]
             if peer["connection_state"] == "disconnected":
@@ -482,19 +488,19 @@ class ServedVolume:
                 peer["enabled"] = not self._cut_by
                 if not self._cut_by and self._dials:
                     peer["connection_state"] = "connecting"
-        return snapshot | {
+        return status | {
             "clients": len(self._engine.client_names),
             "client_names": self._engine.client_names[:32],
             "export": {
                 "serving": core.serving and not self._stopping,
                 "pending": core.roles.resume_pending,
-                "reason": snapshot["why"] or f"{self.name} is {core.role_text} on {self._node}",
+                "reason": status["why"] or f"{self.name} is {core.role_text} on {self._node}",
                 "primary": primary,
                 "read_only": False,
                 "can_multi_conn": self._clients.can_multi_conn,
             },
             "problem": None,
-            "space": None if space is None else space.to_json(),
+            "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
             "slow_turns": self._engine.slow_turns,
             "spun_s": self._engine.spin.spun_s,
@@ -507,11 +513,6 @@ def random_id() -> int:
     return secrets.randbits(63) or 1
 
 
-def _host_port(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
-def _settle(future: asyncio.Future[Any], value: Any) -> None:
+def _resolve(future: asyncio.Future[Any], value: Any) -> None:
     if not future.done():
         future.set_result(value)

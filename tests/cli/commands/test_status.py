@@ -1,4 +1,4 @@
-"""`replctl status`: the picture, the single line for monitoring, and the JSON."""
+"""`replctl status`: the text, the single line for monitoring, and the JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from repl.api.status import read_node
 from repl.cli.output import write_data
-from repl.cli.render.status import picture
+from repl.cli.render.status import render_status
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
@@ -25,9 +25,9 @@ def test_picture_of_a_resync(daemon: FakeDaemon, replctl: Operator) -> None:
     assert result.out.splitlines() == [
         " DEGRADED  1 of 2 volumes has lost redundancy; service is up.           node alpha",
         " VOLUME  ROLE       SERVICE  REDUNDANCY       SIZE  PEER  LINK  STATE       BEHIND",
-        " r0      primary    serving  1 of 2 copies  40 GiB  beta  up    resyncing  6.1 GiB",
+        " r0      primary    serving  1 of 2 replicas  40 GiB  beta  up    resyncing  6.1 GiB",
         "   ██████████████████▋───────────  62.1 %   6.1 GiB left   212 MB/s   about 33 s left",
-        " r1      secondary  standby  2 of 2 copies  40 GiB  beta  up    in sync        0 B",
+        " r1      secondary  standby  2 of 2 replicas  40 GiB  beta  up    in sync        0 B",
         " Why   r0: beta was away 4 min 10 s; only changed blocks are copied.",
         " Next  r0: nothing to do. To wait for it:  replctl wait r0 --for in-sync",
     ]
@@ -70,7 +70,7 @@ def test_little_space_is_made_on_the_node_that_lacks_it(
     daemon.serve_status(recorded.status(make("r0", promotable=promotable, space=space)))
     out = replctl("status").out
     assert "little space under its backing" in out and "demote" not in out
-    assert out.splitlines()[-1] == " Next  make room under the backing of r0 on this node"
+    assert out.splitlines()[-1] == " Next  free some space under the backing of r0 on this node"
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_little_space_is_made_on_the_node_that_lacks_it(
         ({}, "standby"),
         ({"export": {"pending": True}}, "resuming"),
         ({"resume_pending": True}, "resuming"),
-        ({"worker_pid": None}, "no answer"),
+        ({"worker_pid": None}, "no response"),
         ({"role": "primary", "serving": True, "frozen": True}, "frozen"),
         ({"role": "primary"}, "not serving"),
         ({"role": "primary", "serving": True}, "serving"),
@@ -99,7 +99,7 @@ def test_silent_worker_is_explained_once(daemon: FakeDaemon, replctl: Operator) 
     fields["problem"]["why"] = ""
     daemon.serve_status(recorded.status(fields))
     lines = replctl("status").out.splitlines()
-    assert " no answer " in lines[2]
+    assert " no response " in lines[2]
     assert [line.split()[0] for line in lines[3:]] == ["What", "Next"]
 
 
@@ -125,7 +125,7 @@ def test_ascii_terminal_gets_ascii_bars_and_no_crash(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("sys.stdout", stream)
     fields = recorded.resyncing()
     fields["why"] = "größer"
-    write_data(picture(read_node(recorded.status(fields)), stream))
+    write_data(render_status(read_node(recorded.status(fields)), stream))
     text = stream.buffer.getvalue().decode("ascii")
     assert "[##################------------]  62.1 %" in text
     assert "gr??er" in text
@@ -189,3 +189,9 @@ def test_unknown_volume_names_the_nearest(daemon: FakeDaemon, replctl: Operator)
         "Why   it has database, r1",
         "Next  replctl status database",
     ]
+
+
+def test_health_in_the_json_of_one_volume_is_about_that_volume(daemon, replctl):
+    status = recorded.status(recorded.volume("r0"), recorded.split_brain("r1"))
+    daemon.serve_status(status | {"health": {"level": "critical", "sentence": "r1"}})
+    assert json.loads(replctl("--json", "status", "r0").out)["health"]["level"] == "ok"

@@ -65,7 +65,7 @@ def test_more_done_never_shows_less(done: list[int]) -> None:
     [
         ({}, "62.1 %   6.1 GiB left   212 MB/s   about 33 s left"),
         ({"eta_s": None}, "62.1 %   6.1 GiB left   212 MB/s   time left not known yet"),
-        ({"rate_bytes_per_s": 0}, "62.1 %   6.1 GiB left   nothing moves at the moment"),
+        ({"rate_bytes_per_s": 0}, "62.1 %   6.1 GiB left   no progress at the moment"),
         ({"stalled": "waiting for beta"}, "62.1 %   6.1 GiB left   stalled: waiting for beta"),
         ({"remaining_bytes": 0, "done_bytes": 5}, "99.9 %   0 B left   212 MB/s   about 33 s left"),
         ({"remaining_bytes": 1, "done_bytes": 10**15}, "99.9 %   1 B left"),

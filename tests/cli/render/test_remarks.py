@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from repl.api.status import read_volume
-from repl.cli.render.moments import ago, moment
-from repl.cli.render.remarks import permits, remarks
+from repl.cli.render.remarks import ago, moment, permits, remarks
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
@@ -83,7 +82,7 @@ def test_a_slow_peer_is_said_once() -> None:
 def test_a_pause_is_remembered_even_where_nothing_is_copied() -> None:
     order = {"paused": True, "rate_limit_bytes_per_s": 0, "by": "uid 0", "since_s": NOW_S - 60}
     assert said(recorded.volume(resync_order=order)) == [
-        "copies of r0 are paused here by uid 0 at 11:59:00, until replctl resync r0 resume"
+        "resyncs of r0 are paused here by uid 0 at 11:59:00, until replctl resync r0 resume"
     ]
 
 
@@ -91,7 +90,7 @@ def test_a_limit_is_said_while_something_is_copied() -> None:
     order = {"paused": False, "rate_limit_bytes_per_s": 50_000_000, "by": "", "since_s": None}
     assert said(recorded.volume(resync_order=order)) == []
     assert said({**recorded.resyncing(), "resync_order": order}) == [
-        "copies are limited here to 50 MB/s"
+        "resyncs are limited here to 50 MB/s"
     ]
 
 
@@ -142,7 +141,7 @@ def test_picture_of_a_slow_peer(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.serve_status(recorded.status(recorded.volume(peers=[slow])))
     lines = replctl("status").out.splitlines()
     assert lines[0].startswith(" DEGRADED  r0: beta is slow: it has said nothing for 2s; it is")
-    assert "  slow 2.0 s  " in lines[2] and "2 of 2 copies" in lines[2]
+    assert "  slow 2.0 s  " in lines[2] and "2 of 2 replicas" in lines[2]
     assert replctl("status", "--check").exit_status == 10
 
 

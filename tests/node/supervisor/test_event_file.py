@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from repl.node.supervisor.event_file import (
+from repl.node.supervisor.event_log import (
     FILE_NAME,
     OLDER_NAME,
     SKIPPED_NUMBERS,

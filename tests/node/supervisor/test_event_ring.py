@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.node.supervisor.event_ring import BURST_MAX, INTERVAL_S, EventRing
+from repl.node.supervisor.event_log import BURST_MAX, INTERVAL_S, EventRing
 
 
 class Clock:

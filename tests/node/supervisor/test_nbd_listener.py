@@ -23,7 +23,7 @@ from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
 from nbdserver.protocol import Option, Reply
 from repl.node.supervisor import nbd_listener
-from repl.node.supervisor.nbd_listener import NbdFront
+from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.supervisor import Supervisor
 from tests.node.daemon_parts import configuration, run, running, until, until_volume
 
@@ -152,7 +152,7 @@ def test_export_that_nobody_serves_says_so_and_nothing_twice() -> None:
     export = {"serving": False, "pending": False, "primary": None, "reason": here}
     volume = {"name": "r0", "role": "secondary", "export": export, "problem": None}
     worker = SimpleNamespace(last_volume=lambda: volume)
-    front = NbdFront("alpha", cast(Any, {"r0": worker}), hold_secondary=False)
+    front = NbdListener("alpha", cast(Any, {"r0": worker}), hold_secondary=False)
     [(_, said)] = asyncio.run(front.list(LOCAL))
     assert said == f"{here}; no node is known to be primary"
     export["reason"] = "beta is not connected"
@@ -163,7 +163,7 @@ def test_export_that_nobody_serves_says_so_and_nothing_twice() -> None:
 def test_client_that_comes_right_after_the_promotion_is_granted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
-            front = NbdFront("alpha", supervisor.workers, hold_secondary=False)
+            front = NbdListener("alpha", supervisor.workers, hold_secondary=False)
             for _ in range(20):
                 await supervisor.request("r0", "promote", {}, 20.0)
                 assert isinstance(await front.find("r0", Option.GO, LOCAL), ExportInfo)
@@ -244,7 +244,7 @@ def test_client_is_held_while_the_worker_is_replaced(tmp_path: Path) -> None:
             worker = supervisor.workers["r0"]
             assert worker.pid is not None
             os.kill(worker.pid, signal.SIGKILL)
-            await until(worker, lambda: not worker.answers)
+            await until(worker, lambda: not worker.is_responsive)
             async with Client(socket_of(tmp_path)) as client:
                 await client.ask(Option.GO, "r0")
                 assert (await client.replies())[-1][0] == Reply.ACK
@@ -317,7 +317,7 @@ def test_context_of_every_peer_is_offered(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
             await promoted(supervisor)
-            front = NbdFront("alpha", supervisor.workers, hold_secondary=False)
+            front = NbdListener("alpha", supervisor.workers, hold_secondary=False)
             export = await front.find("r0", Option.LIST_META_CONTEXT, LOCAL)
             assert isinstance(export, ExportInfo)
             assert export.contexts == ("base:allocation", "x-repl:out-of-sync:beta")
@@ -331,7 +331,7 @@ def test_client_beyond_the_limit_is_refused_by_go_and_may_still_look(tmp_path: P
         async with running(configuration(tmp_path)) as supervisor:
             await promoted(supervisor)
             worker = supervisor.workers["r0"]
-            front = NbdFront(
+            front = NbdListener(
                 "alpha", supervisor.workers, hold_secondary=False, limits=Limits(clients=2)
             )
             worker._last_volume = worker._last_volume | {"clients": 2}

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from repl.link import preamble
 from repl.link.preamble import PREAMBLE_BYTES, Preamble
 from repl.node.supervisor import peer_listener
-from repl.node.supervisor.peer_listener import PeerFront, is_loopback
+from repl.node.supervisor.peer_listener import PeerListener, is_loopback
 from repl.node.supervisor.supervisor import Supervisor
 from tests.node.daemon_parts import configuration, run, running, until
 
@@ -192,7 +192,7 @@ def test_connection_waits_for_a_worker_that_is_being_replaced(tmp_path: Path) ->
         async with running(configuration(tmp_path)) as supervisor:
             worker = supervisor.workers["r0"]
             exits = asyncio.create_task(worker.request("exit", {}, 30.0))
-            await until(worker, lambda: not worker.answers)
+            await until(worker, lambda: not worker.is_responsive)
             await welcomed(supervisor)
             assert worker.starts == 2
             assert isinstance((await asyncio.gather(exits, return_exceptions=True))[0], Exception)
@@ -216,7 +216,7 @@ def test_plaintext_from_beyond_loopback_needs_insecure(tmp_path: Path) -> None:
         async with running(configuration(tmp_path)) as supervisor:
             for insecure, code in ((False, "plaintext"), (True, None)):
                 # The decision itself: no test may open a listener to the outside.
-                front = PeerFront(
+                front = PeerListener(
                     "alpha",
                     insecure,
                     False,

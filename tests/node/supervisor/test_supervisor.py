@@ -14,10 +14,13 @@ import aiohttp
 import pytest
 from structlog.testing import capture_logs
 
+from repl.api.health import judge_node
+from repl.api.schema import NodeStatus, conform
+from repl.api.status import read_node
 from repl.config.addresses import Address
 from repl.config.settings import Config, NbdSettings
 from repl.errors import ConfigInvalid, NoSuchThing, PermissionRefused, Refused, ReplError
-from repl.node.supervisor.event_ring import BURST_MAX
+from repl.node.supervisor.event_log import BURST_MAX
 from repl.node.supervisor.supervisor import Supervisor
 from tests.node.daemon_parts import (
     FAKE_WORKER,
@@ -235,7 +238,7 @@ def test_events_of_workers_outlive_them_and_their_ends_are_told(tmp_path: Path) 
             await worker.request("event", event, 10.0)
             with pytest.raises(ReplError):
                 await worker.request("exit", {}, 10.0)
-            await until(worker, lambda: worker.answers and worker.starts == 2)
+            await until(worker, lambda: worker.is_responsive and worker.starts == 2)
             assert codes(supervisor, "r0") == [
                 "WORKER_STARTED",
                 "PEER_SLOW",
@@ -283,7 +286,7 @@ def test_a_pause_is_given_to_the_next_worker(tmp_path: Path) -> None:
             await supervisor.request("r0", "resync-pause", {"by": "uid 0"}, 10.0)
             with pytest.raises(ReplError):
                 await worker.request("exit", {}, 10.0)
-            await until(worker, lambda: worker.answers and worker.starts == 2)
+            await until(worker, lambda: worker.is_responsive and worker.starts == 2)
             settings = await worker.request("settings", {}, 10.0)
             assert settings["volume"]["resync_order"] == {"paused": True, "by": "uid 0"}
 
@@ -362,5 +365,18 @@ def test_metrics_are_served_where_configured(tmp_path: Path) -> None:
         ):
             text = await answer.text()
         assert 'repl_volume_disk_state{disk_state="up-to-date",volume="r0"} 1.0' in text
+
+    run(scenario)
+
+
+def test_the_status_fits_the_schema_and_carries_the_health_that_replctl_computes(tmp_path):
+    async def scenario():
+        async with running(configuration(tmp_path)) as supervisor:
+            healthy = await supervisor.status()
+            assert conform(NodeStatus, healthy) == healthy
+            assert (await supervisor.volume("r0"))["health"]["level"] == "ok"
+        for status, level in ((healthy, "ok"), (supervisor.last_status(), "degraded")):
+            assert status["health"]["level"] == status["volumes"][0]["health"]["level"] == level
+            assert status["health"] == judge_node(read_node(status)).to_json()
 
     run(scenario)

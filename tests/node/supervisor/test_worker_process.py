@@ -15,9 +15,8 @@ from structlog.testing import capture_logs
 
 from repl.errors import Refused, TimedOut
 from repl.node.ipc import MESSAGE_BYTES_MAX
-from repl.node.supervisor.supervisor import worker_settings
-from repl.node.supervisor.volume_status import unknown_volume
 from repl.node.supervisor.worker_process import TRANSITIONS, WorkerProcess, WorkerState, WorkerTimes
+from repl.node.worker_settings import WorkerSettings
 from tests.node.daemon_parts import (
     TIMES,
     alive,
@@ -33,8 +32,8 @@ def worker_that_runs(
     folder: Path, command: Sequence[str], times: WorkerTimes = TIMES
 ) -> WorkerProcess:
     config = configuration(folder)
-    settings = worker_settings(config, config.volumes["r0"])
-    return WorkerProcess(settings, unknown_volume("r0", 1 << 20, ()), command=command, times=times)
+    settings = WorkerSettings.of(config, config.volumes["r0"])
+    return WorkerProcess(settings, command=command, times=times)
 
 
 def pid_of(worker: WorkerProcess) -> int:

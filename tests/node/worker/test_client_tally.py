@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.node.worker.client_tally import INTERVAL_S, NAMES_MAX, ClientTally
+from repl.node.worker.clients import INTERVAL_S, NAMES_MAX, ClientTally
 
 
 class Told:
@@ -23,16 +23,16 @@ class Told:
 
 def test_the_first_client_is_told_at_once_and_the_next_ones_together() -> None:
     told = Told()
-    told.tally.attached()
-    told.tally.look(["qemu"], 10.0)
+    told.tally.count_attached()
+    told.tally.report(["qemu"], 10.0)
     assert told.texts == ["clients: 1 attached; 1 there now: qemu"]
-    told.tally.attached()
-    told.tally.attached()
-    told.tally.look(["fio", "qemu"], 10.1)
+    told.tally.count_attached()
+    told.tally.count_attached()
+    told.tally.report(["fio", "qemu"], 10.1)
     assert len(told.events) == 1
-    told.tally.look(["fio"], 10.0 + INTERVAL_S)
+    told.tally.report(["fio"], 10.0 + INTERVAL_S)
     assert told.texts[1] == "clients: 2 attached and 2 detached; 1 there now: fio"
-    told.tally.look(["fio"], 99.0)
+    told.tally.report(["fio"], 99.0)
     assert len(told.events) == 2, "nothing changed"
 
 
@@ -40,8 +40,8 @@ def test_many_names_are_cut_short() -> None:
     told = Told()
     names = [f"client{number}" for number in range(20)]
     for _ in names:
-        told.tally.attached()
-    told.tally.look(names, 0.0)
+        told.tally.count_attached()
+    told.tally.report(names, 0.0)
     assert told.events[0]["clients"] == 20
     assert told.events[0]["names"] == names[:NAMES_MAX]
     assert told.texts[0].endswith(", …")
@@ -52,11 +52,11 @@ def test_the_sums_account_for_every_client(steps: list[tuple[int, int, float]]) 
     told, present, now_s = Told(), 0, 0.0
     for came, went, passed_s in steps:
         for _ in range(came):
-            told.tally.attached()
+            told.tally.count_attached()
         present = max(0, present + came - went)
         now_s += passed_s
-        told.tally.look(["c"] * present, now_s)
-    told.tally.look(["c"] * present, now_s + 2 * INTERVAL_S)
+        told.tally.report(["c"] * present, now_s)
+    told.tally.report(["c"] * present, now_s + 2 * INTERVAL_S)
     attached = sum(event["attached"] for event in told.events)
     detached = sum(event["detached"] for event in told.events)
     assert attached - detached == present

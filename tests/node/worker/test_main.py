@@ -13,6 +13,7 @@ from repl.errors import Refused
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.worker import main
+from repl.node.worker_settings import WorkerSettings, WorkerVolume
 
 DEADLINE_S = 30.0
 
@@ -60,7 +61,7 @@ def test_order_is_void_when_its_giver_hung_up_or_its_time_is_over(
 
         channel = Channel(ours, loop, received, lambda _reason: None)
         serving = main.Worker(loop, theirs)
-        channel.send({"kind": "settings"})
+        channel.send(WorkerSettings("alpha", WorkerVolume("r0", 1 << 20, ""), "").to_message())
         giver, connection = socket.socketpair()
         now_s = volume_now_s()
 

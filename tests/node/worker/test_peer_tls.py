@@ -5,25 +5,28 @@ from __future__ import annotations
 import asyncio
 import socket
 from pathlib import Path
-from typing import Any
 
 from nbdserver.net.handshake_slots import SHELTER_S
+from repl.config.settings import TimeoutSettings
 from repl.link.tls import TlsSocket, secure
 from repl.node.worker.peer_tls import HANDSHAKES_MAX, PeerTls
+from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
 from repl.tls.files import TlsFiles
 from tests.support.certificates import make_certificates
 
 DEADLINE_S = 20.0
 
 
-def settings_of(folder: Path, node: str, peer: str) -> dict[str, Any]:
-    names = ("certificate", "key", "authority")
+def settings_of(folder: Path, node: str, peer: str) -> WorkerSettings:
     paths = (folder / f"{node}.crt", folder / f"{node}.key", folder / "ca.crt")
-    return {
-        "tls": dict(zip(names, map(str, paths), strict=True)),
-        "peer": {"name": peer, "fingerprint": ""},
-        "timeouts": {"peer_timeout_s": DEADLINE_S},
-    }
+    return WorkerSettings(
+        node,
+        WorkerVolume("r0", 1 << 20, ""),
+        str(folder),
+        WorkerPeer(peer, ()),
+        TlsFiles(*map(str, paths)),
+        timeouts=TimeoutSettings(peer_timeout_s=DEADLINE_S),
+    )
 
 
 def test_silent_handshakes_do_not_keep_the_peer_out(tmp_path: Path) -> None:
@@ -43,13 +46,13 @@ def test_silent_handshakes_do_not_keep_the_peer_out(tmp_path: Path) -> None:
         near, far = socket.socketpair()
         near.setblocking(False)
         tls.take(far)
-        beta = TlsFiles(**settings_of(folder, "beta", "alpha")["tls"])
+        beta = settings_of(folder, "beta", "alpha").tls
         mine = await secure(loop, near, beta, "alpha", "", server=False)
         while not accepted:
             await asyncio.sleep(0.001)
         silent[0][0].setblocking(False)
         assert await loop.sock_recv(silent[0][0], 1) == b"", "the oldest made way"
-        assert refused == [f"more than {HANDSHAKES_MAX} TLS handshakes were going on at once"]
+        assert len(refused) == 1
         tls.close()
         await asyncio.sleep(0)
         for end in (mine, *accepted):

@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
+from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.events import Note
 from repl.node.worker.volume import ServedVolume
+from repl.node.worker_settings import WorkerSettings
 from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
 
 SIZE_BYTES = 1 << 20
@@ -40,10 +42,10 @@ def settings(folder: Path) -> dict[str, Any]:
 def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None) -> ServedVolume:
     return ServedVolume(
         asyncio.get_running_loop(),
-        settings(folder),
+        WorkerSettings.from_message(settings(folder)),
         on_change=lambda: None,
         on_event=on_event,
-        on_witness=lambda _fd: None,
+        on_watch_fd=lambda _fd: None,
         on_fatal=pytest.fail,
     )
 
@@ -59,9 +61,9 @@ def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(tmp_pa
         with (tmp_path / "r0.img").open("rb") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
             volume.open()
-            volume.look()
+            volume.poll()
             assert volume.status()["problem"]["code"] == "BACKING_IN_USE"
-        volume.look()
+        volume.poll()
         assert volume.status()["problem"] is None
         await volume.stop()
 
@@ -90,7 +92,7 @@ def test_a_backing_that_stays_in_use_costs_no_reading_of_metadata(
             volume = served(tmp_path)
             volume.open()
             for _ in range(5):
-                volume.look()
+                volume.poll()
             assert volume.status()["problem"]["code"] == "BACKING_IN_USE"
 
     asyncio.run(look())
@@ -132,3 +134,26 @@ def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) 
         await volume.stop()
 
     asyncio.run(follow())
+
+
+def test_the_reported_status_is_that_of_the_schema(tmp_path):
+    async def scenario():
+        message = settings(tmp_path) | {"peer": {"name": "aaron", "addresses": ["127.0.0.1:1"]}}
+        volume = ServedVolume(
+            asyncio.get_running_loop(),
+            WorkerSettings.from_message(message),
+            on_change=lambda: None,
+            on_event=lambda _note: None,
+            on_watch_fd=lambda _fd: None,
+            on_fatal=pytest.fail,
+        )
+        closed = volume.status()
+        volume.open()
+        opened = volume.status()
+        await volume.stop()
+        return closed, opened
+
+    for status in asyncio.run(scenario()):
+        assert conform(VolumeStatus, status) == status
+        assert status.keys() >= VolumeStatus.__required_keys__
+        assert status["peers"][0].keys() >= PeerStatus.__required_keys__

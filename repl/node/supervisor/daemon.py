@@ -20,8 +20,8 @@ from repl.config.settings import Config, load_config
 from repl.errors import ReplError, UsageError
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
-from repl.node.failures import FailureWatch
 from repl.node.supervisor import systemd
+from repl.node.supervisor.failures import FailureWatch
 from repl.node.supervisor.supervisor import Supervisor
 from repl.node.supervisor.worker_process import WORKER_COMMAND
 from repl.spawn import open_closed_streams
@@ -38,7 +38,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """Return `config` and `log_format`. Raises UsageError; --help and --version exit."""
     parser = _Arguments(
         prog="repld",
-        description="Serve replicated volumes as NBD block devices. See replctl for the operator.",
+        description="Serve replicated volumes as NBD block devices. Use replctl to operate them.",
         allow_abbrev=False,
     )
     parser.add_argument(

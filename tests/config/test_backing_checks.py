@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from repl.config import backing_identities
-from repl.config.backing_identities import identities
+from repl.config import backing_checks
+from repl.config.backing_checks import identities
 
 
 def test_a_link_and_its_target_have_something_in_common(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_a_backing_that_cannot_be_looked_at_costs_only_its_own_comparison(
         return stat(path, **options)
 
     monkeypatch.setattr(os, "stat", look)
-    monkeypatch.setattr(backing_identities, "LOOK_S", 0.5)
+    monkeypatch.setattr(backing_checks, "LOOKUP_TIMEOUT_S", 0.5)
     known = identities([hung, backing])
     answers.set()
     assert known[hung] == (hung,)

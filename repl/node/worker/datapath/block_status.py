@@ -12,7 +12,7 @@ is lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
@@ -22,19 +22,14 @@ from nbdserver.wire.contexts import BASE_ALLOCATION
 from nbdserver.wire.replies import Extents
 from repl.core.status import out_of_sync
 from repl.core.volume import Volume
+from repl.node.contexts import OUT_OF_SYNC_PREFIX
 from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
 
-OUT_OF_SYNC_PREFIX = "x-repl:out-of-sync:"
 STATE_OUT_OF_SYNC = 1
 #: The most dirty bitmap extents in one reply. The bitmap is scanned on the event loop, and in one
 #: turn a client can send as many status requests as it may have in flight.
 OUT_OF_SYNC_EXTENTS_MAX = 256
-
-
-def contexts_of(peers: Iterable[str]) -> tuple[str, ...]:
-    """Return the metadata contexts that a volume with these peers offers."""
-    return (BASE_ALLOCATION, *(OUT_OF_SYNC_PREFIX + peer for peer in peers))
 
 
 def allocation_of(backing: Backing, next_data: NextData) -> Allocation:

@@ -1,0 +1,392 @@
+"""The schema of the status JSON. The daemon writes it; `replctl` and the metrics read it.
+
+The fields are a public interface: they may be added, but never renamed. Each one's description
+goes into `docs/reference/control-api.md`. A `NotRequired` field is absent in some states, such as
+while a volume is not open.
+
+`conform` and the reference read the annotations at run time, so this module must not use
+`from __future__ import annotations`.
+"""
+
+import math
+from functools import cache
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    NotRequired,
+    TypedDict,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
+
+
+class ErrorStatus(TypedDict):
+    """An error."""
+
+    code: Annotated[str, "The stable error code."]
+    exit_status: Annotated[int, "The exit status of `replctl` for this error."]
+    what: Annotated[str, "What failed."]
+    why: Annotated[str, "The cause."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class HealthStatus(TypedDict):
+    """The health verdict. `replctl status` applies the same rules."""
+
+    level: Annotated[str, "`ok`, `degraded` or `critical`."]
+    sentence: Annotated[str, "The reason for the level."]
+
+
+class GenerationStatus(TypedDict):
+    """The replica's current generation."""
+
+    counter: Annotated[int, "Its position in the lineage; 0 if there is none."]
+    id: Annotated[str, "Its random id in hexadecimal; empty if there is none."]
+    origin: NotRequired[Annotated[str, "The kind of change that created it."]]
+    permit: NotRequired[Annotated[str, "What permitted that change."]]
+    made_at_s: NotRequired[Annotated[float | None, "When it was created."]]
+
+
+class PromotableStatus(TypedDict):
+    """Whether `replctl promote` without options would be granted now."""
+
+    ok: Annotated[bool, "True if it would."]
+    reason: Annotated[str, "The evidence, or the reason for the refusal."]
+    next: Annotated[str, "What would make the promotion possible."]
+    code: Annotated[str, "The error code of the refusal."]
+
+
+class ThrottleStatus(TypedDict):
+    """This node's pause and rate limit for resyncs."""
+
+    paused: Annotated[bool, "True while an operator has paused resyncs."]
+    rate_limit_bytes_per_s: Annotated[int, "The rate limit; 0 for none."]
+    by: Annotated[str, "Who paused them."]
+    since_s: Annotated[int | None, "When they were paused."]
+
+
+class PermitWaitStatus(TypedDict):
+    """A frozen primary's wait for a permit to continue degraded."""
+
+    peer: Annotated[str, "The peer that was lost."]
+    generation: Annotated[int, "The counter of the generation for which the permit is requested."]
+    since_s: Annotated[float | None, "When the wait began."]
+    for_s: Annotated[float, "How long it has lasted."]
+
+
+class PermitStatus(TypedDict):
+    """A permit that let the volume run without a peer."""
+
+    generation: Annotated[int, "The counter of the generation that it created."]
+    kind: Annotated[str, "That generation's origin, such as `alone`, `peer-dead` or `data-lost`."]
+    at_s: Annotated[float | None, "When it was given."]
+    permit: Annotated[str, "Who or what gave it."]
+    answered: Annotated[bool, "Whether that generation may have acknowledged writes."]
+
+
+class RemovedMemberStatus(TypedDict):
+    """A member of the in-sync set that is no longer a configured peer. It may still be primary."""
+
+    name: Annotated[str, "The node's name."]
+    contact_lost_time_s: Annotated[float | None, "When contact with it was lost."]
+
+
+class AwayStatus(TypedDict):
+    """A time during which a peer was disconnected."""
+
+    from_s: Annotated[float, "When the connection was lost."]
+    to_s: Annotated[float, "When it came back."]
+
+
+class ResyncStatus(TypedDict):
+    """A resync in progress."""
+
+    done_bytes: Annotated[int, "The bytes that are done."]
+    remaining_bytes: Annotated[int, "The bytes that remain."]
+    rate_bytes_per_s: Annotated[float, "The current rate."]
+    eta_s: Annotated[float | None, "The estimated time left; null if it cannot be estimated."]
+    stalled: Annotated[str, "Why it makes no progress; empty while it does."]
+    rate_limit_bytes_per_s: Annotated[int, "The limit in force, from either node; 0 for none."]
+
+
+class HandshakeStatus(TypedDict):
+    """The decision of a handshake."""
+
+    rule: Annotated[str, "The rule that decided it."]
+    action: Annotated[str, "What this node does as a result."]
+    sentence: Annotated[str, "The decision in words."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class PeerStatus(TypedDict):
+    """A peer of a volume, as this node knows it."""
+
+    name: Annotated[str, "The peer's name."]
+    connection_state: Annotated[
+        str, "`disconnected`, `connecting`, `connected`, `split-brain` or `refused`."
+    ]
+    disk_state: Annotated[str, "The disk state that it last reported, or `unknown`."]
+    replication_state: Annotated[
+        str, "`off`, `established`, `settling`, `sync-source`, `sync-target` or `paused`."
+    ]
+    role: Annotated[str, "The role that it last reported, or `unknown`."]
+    out_of_sync_bytes: Annotated[int, "The bytes that are known to be out of sync."]
+    resync: Annotated[ResyncStatus | None, "The resync in progress."]
+    phase: NotRequired[Annotated[str, "The connection's phase in the peer protocol."]]
+    refusal: NotRequired[Annotated[str, "Why the connection was refused."]]
+    refusal_code: NotRequired[Annotated[str, "The code of that refusal."]]
+    in_sync: NotRequired[Annotated[bool, "True while it is connected and has every write."]]
+    split_brain: NotRequired[
+        Annotated[bool, "True while a split-brain is unresolved, even if it is disconnected."]
+    ]
+    member: NotRequired[Annotated[bool, "True while it is in the in-sync set."]]
+    slow_s: NotRequired[Annotated[float | None, "While it is slow: how long a request has waited."]]
+    slow_why: NotRequired[Annotated[str, "While it is slow: which request is outstanding."]]
+    dropped_after_s: NotRequired[
+        Annotated[float | None, "While it is slow: the timeout that will disconnect it."]
+    ]
+    round_trip_s: NotRequired[Annotated[float | None, "How long the last ping took."]]
+    contact_lost_time_s: NotRequired[Annotated[float | None, "When contact with it was lost."]]
+    contact_lost_before_s: NotRequired[
+        Annotated[float | None, "If that time is unknown: when this node started without contact."]
+    ]
+    last_away: NotRequired[Annotated[AwayStatus | None, "Its last absence that has ended."]]
+    resync_sent_bytes_total: NotRequired[Annotated[int, "Resync data and digests sent to it."]]
+    broken_connections_total: NotRequired[
+        Annotated[int, "Connections that ended with corrupt data or a protocol violation."]
+    ]
+    last_handshake: NotRequired[Annotated[HandshakeStatus | None, "The last handshake."]]
+    last_failure: NotRequired[
+        Annotated[str, "While disconnected: why the last connection or attempt failed."]
+    ]
+    enabled: NotRequired[Annotated[bool, "While disconnected: false after `replctl disconnect`."]]
+
+
+class ExportStatus(TypedDict):
+    """A volume's NBD export on this node."""
+
+    serving: Annotated[bool, "True while new clients are accepted."]
+    pending: NotRequired[Annotated[bool, "True while clients are held until the role is decided."]]
+    reason: Annotated[str, "The text for a client that is refused."]
+    primary: Annotated[str | None, "The node that is known to be primary."]
+    read_only: Annotated[bool, "Always false."]
+    can_multi_conn: NotRequired[Annotated[bool, "True if a client may use several connections."]]
+
+
+class SpaceStatus(TypedDict):
+    """The free space under a backing file."""
+
+    free_bytes: Annotated[int, "The free space of its filesystem."]
+    needed_bytes: Annotated[int, "The part of the backing that is not allocated yet."]
+    low: Annotated[bool, "True if the backing may soon run out of space."]
+
+
+class VolumeNbdStatus(TypedDict):
+    """The counters of a volume's NBD clients. They restart at zero with the worker."""
+
+    connections: Annotated[int, "Connections, open and ended."]
+    requests: Annotated[int, "Requests."]
+    errors: Annotated[int, "Requests that got an error."]
+    bytes_read: Annotated[int, "Bytes that clients asked to read."]
+    bytes_written: Annotated[int, "Bytes that clients sent to be written."]
+    limit_waits: Annotated[int, "How often a limit paused reading from a client."]
+    limits: Annotated[dict[str, int], "How often each limit was hit, by its name."]
+    finished: Annotated[int, "Connections that ended in order."]
+    hung_up: Annotated[int, "Connections on which a send or receive failed."]
+    violations: Annotated[int, "Connections closed for a protocol violation."]
+    stalled: Annotated[int, "Connections closed for holding buffers without progress."]
+    idle: Annotated[int, "Connections closed after `idle_s` without a request."]
+    file_failures: Annotated[int, "Connections closed because a read failed in mid-reply."]
+    abandoned: Annotated[int, "Connections that the server closed, as on a demotion."]
+    bugs: Annotated[int, "Connections closed because of a bug in the server."]
+    over_limit: Annotated[int, "Clients refused at the `clients` limit."]
+    stalled_clients: Annotated[int, "Clients whose requests have had no reply for 5 s, now."]
+    bytes_held: Annotated[int, "The bytes that count against `total_bytes` now."]
+
+
+class WaitingClientsStatus(TypedDict):
+    """The clients on this node that wait for a volume."""
+
+    device: Annotated[str | None, "The attached block device whose requests wait."]
+    held: Annotated[int, "NBD clients that are held in negotiation until the volume is served."]
+    retrying: Annotated[
+        bool, "True while a client keeps being refused: 3 times or more, over a second or more."
+    ]
+    stalled: Annotated[int, "Connected clients with requests in flight and no reply for 5 s."]
+    no_primary: Annotated[bool, "True if no node is known to be primary."]
+    why: Annotated[str, "One sentence that names the clients and the cause."]
+
+
+class VolumeStatus(TypedDict):
+    """A volume on this node."""
+
+    name: Annotated[str, "The volume's name."]
+    size_bytes: Annotated[int, "Its size."]
+    role: Annotated[str, "`primary` or `secondary`."]
+    disk_state: Annotated[
+        str, "`diskless`, `failed`, `inconsistent`, `outdated`, `consistent` or `up-to-date`."
+    ]
+    generation: Annotated[GenerationStatus, "The current generation."]
+    serving: Annotated[bool, "True while this node serves the volume."]
+    promotable: Annotated[PromotableStatus, "Whether this node could be promoted."]
+    peers: Annotated[list[PeerStatus], "The configured peers."]
+    why: Annotated[str, "The most important fact about its state; empty if all is well."]
+    next: Annotated[str, "What to run or do next."]
+    clients: Annotated[int, "The number of connected NBD clients."]
+    client_names: Annotated[list[str], "The names of the first 32 of them."]
+    export: Annotated[ExportStatus, "Its NBD export."]
+    problem: Annotated[ErrorStatus | None, "Why it is not open, or why its worker is silent."]
+    worker_pid: Annotated[int | None, "The process id of its worker."]
+
+    # The worker reports these while the volume is open.
+    frozen: NotRequired[Annotated[bool, "True while client requests wait."]]
+    disk_full: NotRequired[Annotated[str, "Why writes find no free space; empty if they do."]]
+    resume_pending: NotRequired[
+        Annotated[bool, "True while a restarted primary waits to resume its role."]
+    ]
+    pending_requests: NotRequired[Annotated[int, "Client requests that are not acknowledged yet."]]
+    hot_extents: NotRequired[Annotated[int, "The number of active write-intent extents."]]
+    intent_bytes: NotRequired[Annotated[int, "The bytes that are compared after a crash."]]
+    resync_order: NotRequired[Annotated[ThrottleStatus, "The throttle for resyncs."]]
+    cut_by: NotRequired[Annotated[str, "Who ran `replctl disconnect`; empty if it may connect."]]
+    alone: NotRequired[Annotated[PermitWaitStatus | None, "Set while it waits for a permit."]]
+    released: NotRequired[
+        Annotated[bool, "True if this node gave its peer a promotion grant when it stopped."]
+    ]
+    frozen_s_total: NotRequired[Annotated[float, "The total time spent waiting for permits."]]
+    permits: NotRequired[
+        Annotated[list[PermitStatus], "The permits since all peers were in sync, newest first."]
+    ]
+    removed_members: NotRequired[
+        Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]
+    ]
+    space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
+    slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
+    spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]
+    nbd: NotRequired[Annotated[VolumeNbdStatus, "The counters of its NBD clients."]]
+
+    # The supervisor adds these. They are not in the `volume` of a command's result.
+    worker_state: NotRequired[
+        Annotated[str, "`stopped`, `starting`, `running`, `silent`, `restarting` or `stopping`."]
+    ]
+    worker_starts_total: NotRequired[Annotated[int, "How often its worker was started."]]
+    waiting_clients: NotRequired[
+        Annotated[WaitingClientsStatus | None, "Null while no client on this node waits for it."]
+    ]
+    health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
+
+
+class NegotiationStatus(TypedDict, total=False):
+    """The counters of the node's NBD listener. They are absent until it has started."""
+
+    accepted: Annotated[int, "Connections accepted."]
+    agreed: Annotated[int, "Handshakes that ended with an export."]
+    ended: Annotated[int, "Clients that disconnected or were refused in the handshake."]
+    dropped: Annotated[int, "Clients that violated the protocol or a per-client limit."]
+    timed_out: Annotated[int, "Handshakes that timed out."]
+    over_limit: Annotated[int, "Clients rejected at a limit of the whole node."]
+    tls_refused: Annotated[int, "Clients that failed the TLS handshake."]
+    encrypted: Annotated[int, "Clients that completed the TLS handshake."]
+    tls_proxies_lost: Annotated[int, "TLS proxy processes that died."]
+    limits: Annotated[dict[str, int], "How often each limit was hit, by its name."]
+    handshakes: Annotated[int, "Clients in their handshake now."]
+    held: Annotated[int, "Clients that are held now until their export is served."]
+    tls_proxies: Annotated[int, "TLS proxy processes that run now."]
+
+
+class NodeNbdStatus(NegotiationStatus):
+    """Where the node exports its volumes, and the counters of its NBD listener."""
+
+    socket: Annotated[str | None, "`[nbd] socket`."]
+    listen: Annotated[str | None, "`[nbd] listen`."]
+    tls: Annotated[str, "`[nbd] tls`."]
+
+
+class ListenerStatus(TypedDict):
+    """One of `[node] listen`, `[node] metrics` and `[nbd] listen`, if it is set."""
+
+    setting: Annotated[str, "The configuration key."]
+    address: Annotated[str, "Its value."]
+    listening: Annotated[list[str], "The numeric addresses that accept connections now."]
+    waiting: Annotated[bool, "True while there is none. The node is then degraded."]
+    why: Annotated[str, "Why it waits; empty unless it does."]
+    next: Annotated[str, "What to run; empty unless it waits."]
+
+
+class EventCounts(TypedDict):
+    """The counters of events since the daemon started."""
+
+    last_number: Annotated[int, "The number of the newest event."]
+    info: Annotated[int, "Events of this severity."]
+    warning: Annotated[int, "Events of this severity."]
+    error: Annotated[int, "Events of this severity."]
+    suppressed: Annotated[int, "Events that the rate limit suppressed."]
+    unstored: Annotated[int, "Events that could not be stored on disk."]
+    followers: Annotated[int, "Clients that follow the events now."]
+    followers_dropped: Annotated[int, "Followers whose stream ended because they were too slow."]
+
+
+class NodeStatus(TypedDict):
+    """The node: the result of `GET /v1/status`."""
+
+    node: Annotated[str, "The node's name."]
+    version: Annotated[str, "The daemon's version."]
+    build: Annotated[str, "The build of the hot path: `compiled` or `interpreted`."]
+    nbd: Annotated[NodeNbdStatus, "The NBD listener."]
+    listeners: Annotated[list[ListenerStatus], "The TCP listeners."]
+    uptime_s: Annotated[float, "How long the daemon has run."]
+    events: Annotated[EventCounts, "The counters of events."]
+    volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]
+
+
+Status = TypeVar("Status")
+
+_INVALID = object()
+
+
+def conform(schema: type[Status], fields: object) -> Status:
+    """Return a copy of a JSON object with only those fields that fit `schema`.
+
+    Unknown fields, values of another type, and negative or infinite numbers are left out. So are
+    missing fields, even required ones: read the result with `get`.
+    """
+    found = _conformed(schema, fields)
+    return cast(Status, {} if found is _INVALID else found)
+
+
+@cache
+def _field_types(schema: Any) -> dict[str, Any]:
+    return get_type_hints(schema)
+
+
+def _conformed(kind: Any, value: Any) -> Any:
+    """Return `value` as the type `kind`, or `_INVALID`."""
+    if kind in (str, bool):
+        return value if isinstance(value, kind) else _INVALID
+    if kind in (int, float):
+        return kind(value) if _is_amount(value) else _INVALID
+    origin, inner = get_origin(kind), get_args(kind)
+    if origin in (Union, UnionType):  # always `X | None`
+        return None if value is None else _conformed(inner[0], value)
+    if not isinstance(value, origin or dict):
+        return _INVALID
+    if origin is list:
+        items = (_conformed(inner[0], item) for item in value)
+        return [item for item in items if item is not _INVALID]
+    types = _field_types(kind) if is_typeddict(kind) else dict.fromkeys(value, inner[1])
+    pairs = ((key, _conformed(types[key], item)) for key, item in value.items() if key in types)
+    return {key: item for key, item in pairs if item is not _INVALID}
+
+
+def _is_amount(value: Any) -> bool:
+    try:
+        return type(value) in (int, float) and 0 <= float(value) < math.inf
+    except OverflowError:
+        return False

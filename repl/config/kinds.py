@@ -1,0 +1,166 @@
+"""The kinds of values that configuration keys take: names, paths, addresses, sizes and so on."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from typing import Any
+
+from nbdserver import limits as nbd_limits
+from repl import units
+from repl.config.addresses import Address, parse_address
+from repl.config.schema import Kind, Place, expect, shown
+
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
+NAME_RULE = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+ADDRESSES_PER_PEER_MAX = 4
+UNIX_PATH_BYTES_MAX = 107
+SIZE_BYTES_MIN = 1 << 20
+#: On a larger volume, one block of the dirty bitmap would not fit into a frame.
+SIZE_BYTES_MAX = 64 << 40
+BLOCK_BYTES = 4096
+RATE_BYTES_PER_S_MAX = 1 << 60
+
+
+def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
+    """Return the kind whose value is one of `words`."""
+
+    def listed(quoted: list[str]) -> str:
+        return f"{', '.join(quoted[:-1])} or {quoted[-1]}"
+
+    def parse(value: Any, _place: Place) -> Any:
+        if value not in words:
+            raise ValueError(f"must be {listed([repr(w) for w in words])}, not {shown(value)}")
+        return convert(value)
+
+    return Kind(listed([f'`"{word}"`' for word in words]), parse)
+
+
+def seconds(low_s: float, high_s: float) -> Kind:
+    """Return the kind whose value is a time from `low_s` to `high_s`."""
+    form = f"{low_s:g} to {high_s:g} seconds"
+
+    def parse(value: Any, _place: Place) -> float:
+        expect(value, (int, float), "a number")
+        if not low_s <= value <= high_s:
+            raise ValueError(f"must be {form}, not {value}")
+        return float(value)
+
+    return Kind(form, parse)
+
+
+def nbd_limit(name: str) -> Kind:
+    """Return the kind of the limit `name`. `nbdserver.limits` defines its form and its range."""
+
+    def parse(value: Any, _place: Place) -> float:
+        if type(value) not in (int, float, str):
+            raise ValueError('must be a number, or text like "64MiB"')
+        return nbd_limits.parse(name, str(value))
+
+    if name.endswith("_bytes"):
+        return Kind('bytes, or text like `"64MiB"`', parse)
+    return Kind("a whole number" if nbd_limits.is_count(name) else "seconds", parse)
+
+
+def _flag(value: Any, _place: Place) -> bool:
+    expect(value, bool, "true or false")
+    return bool(value)
+
+
+def _text(value: Any) -> str:
+    expect(value, str, "text in quotes")
+    return str(value)
+
+
+def _texts(value: Any, _place: Place) -> tuple[str, ...]:
+    expect(value, list, "a list")
+    if not all(isinstance(item, str) for item in value):
+        raise ValueError(f"must be a list that holds only text in quotes, not {shown(value)}")
+    return tuple(value)
+
+
+def _name(value: Any, place: Place) -> str:
+    name = _text(value)
+    if not NAME_PATTERN.fullmatch(name):
+        place.report(f"the name {name!r} is not usable; a name is {NAME_RULE}")
+    return name
+
+
+def _path(value: Any, place: Place) -> str:
+    """Return an absolute path. A relative one is resolved against the main file's directory."""
+    text = _text(value)
+    if not text or "\0" in text:
+        raise ValueError("must be a path, not empty and without NUL")
+    return os.fspath(place.contents.folder / text)
+
+
+def _socket_path(value: Any, place: Place) -> str:
+    path = _path(value, place)
+    if (length := len(os.fsencode(path))) > UNIX_PATH_BYTES_MAX:
+        place.report(
+            f"{path} has {length} bytes; "
+            f"the path of a Unix socket has {UNIX_PATH_BYTES_MAX} at most"
+        )
+    return path
+
+
+def _address(value: Any, _place: Place) -> Address:
+    return parse_address(_text(value))
+
+
+def _addresses(value: Any, place: Place) -> tuple[Address, ...]:
+    texts = _texts(value, place)
+    if not 1 <= len(texts) <= ADDRESSES_PER_PEER_MAX:
+        place.report(f"must hold 1 to {ADDRESSES_PER_PEER_MAX} addresses, not {len(texts)}")
+    found = []
+    for text in texts:
+        try:
+            found.append(parse_address(text))
+        except ValueError as problem:
+            place.report(str(problem))
+    return tuple(found)
+
+
+def _fingerprint(value: Any, place: Place) -> str:
+    """Return the fingerprint in lower case without colons, as `replctl tls show` prints it."""
+    plain = _text(value).replace(":", "").lower()
+    if plain and not re.fullmatch(r"[0-9a-f]{64}", plain):
+        place.report("must be a SHA-256 of 64 hexadecimal digits; replctl tls show")
+    return plain
+
+
+def _size(value: Any, _place: Place) -> int:
+    size = units.parse_size(value) if isinstance(value, str) else value
+    if type(size) is not int:
+        raise ValueError('must be text like "10GiB" or a whole number of bytes')
+    if not SIZE_BYTES_MIN <= size <= SIZE_BYTES_MAX:
+        raise ValueError(f"must be 1MiB to 64TiB, not {size} bytes")
+    if size % BLOCK_BYTES:
+        lower = size - size % BLOCK_BYTES
+        raise ValueError(
+            f"{size} is not a multiple of {BLOCK_BYTES}; "
+            f"near it are {lower} and {lower + BLOCK_BYTES}"
+        )
+    return size
+
+
+def _rate(value: Any, _place: Place) -> int:
+    rate = units.parse_rate(_text(value))
+    if not 1 <= rate <= RATE_BYTES_PER_S_MAX:
+        raise ValueError(f"must be 1 to 2**60 bytes per second, not {rate}")
+    return rate
+
+
+FLAG = Kind("`true` or `false`", _flag)
+NAME = Kind("a name", _name)
+NAMES = Kind("a list of names", _texts, placeholder=())
+PATH = Kind("a path", _path)
+SOCKET_PATH = Kind(f"a path of at most {UNIX_PATH_BYTES_MAX} bytes", _socket_path)
+ADDRESS = Kind("an address", _address)
+#: One address, read into a field that holds several.
+ONLY_ADDRESS = Kind("an address", lambda value, place: (_address(value, place),))
+ADDRESSES = Kind(f"a list of 1 to {ADDRESSES_PER_PEER_MAX} addresses", _addresses)
+FINGERPRINT = Kind("64 hexadecimal digits, with or without colons", _fingerprint)
+SIZE = Kind('bytes, or text like `"10GiB"`', _size, placeholder=0)
+RATE = Kind('text like `"100MB/s"`', _rate)

@@ -1,0 +1,168 @@
+"""The means to declare configuration keys on dataclass fields, and to read tables by them.
+
+A key is declared once, with its name, its kind of value, its default and its description. Reading,
+the error messages and `docs/reference/configuration.md` all follow from that declaration.
+
+An invalid value is reported and replaced by its default or by a placeholder. Reading continues, so
+one run reports every mistake.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import MISSING, dataclass
+from typing import Any
+
+from repl.config.files import FileContents, KeyPath
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """The position of a value in the configuration."""
+
+    contents: FileContents
+    path: KeyPath = ()
+
+    def below(self, key: str) -> Place:
+        """Return the position of `key` in the table at this position."""
+        return Place(self.contents, (*self.path, key))
+
+    def report(self, problem: str) -> None:
+        """Record a problem with the value at this position."""
+        self.contents.report(self.path, problem)
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """A kind of value."""
+
+    #: The accepted values, as the reference describes them.
+    form: str
+    #: Converts a TOML value. It reports a problem at the `Place`, or raises ValueError with it.
+    parse: Callable[[Any, Place], Any]
+    #: Replaces a required value that is missing or invalid, so that the other checks can run.
+    placeholder: Any = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """One key of a table."""
+
+    name: str
+    kind: Kind | Table | NamedTables
+    description: str
+    #: What to add if the key is missing. A key is required if and only if this is set.
+    example: str = ""
+    #: The default as the reference shows it, where the field's default would not be understood.
+    default_text: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A key, and the dataclass field that takes its value. `default` may be MISSING."""
+
+    key: Key
+    field: str
+    default: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A TOML table with fixed keys. It is read into the dataclass `settings`."""
+
+    settings: Callable[..., Any]
+    entries: Sequence[Entry]
+
+    form = "a table"
+
+    @classmethod
+    def of(cls, settings: type[Any]) -> Table:
+        """Return the table whose keys are declared on the fields of `settings`."""
+        entries = [
+            Entry(key, field.name, field.default)
+            for field in dataclasses.fields(settings)
+            for key in field.metadata.get("keys", ())
+        ]
+        return cls(settings, entries)
+
+    @property
+    def placeholder(self) -> Any:
+        return self.settings(**self._placeholders())
+
+    def parse(self, table: Any, place: Place, **other_fields: Any) -> Any:
+        """Return the settings in `table`. `other_fields` are the fields that have no key."""
+        expect(table, dict, "a table")
+        values = self._placeholders()
+        for entry in self.entries:
+            key = entry.key
+            here = place.below(key.name)
+            if key.name in table:
+                try:
+                    values[entry.field] = key.kind.parse(table[key.name], here)
+                except ValueError as problem:
+                    here.report(str(problem))
+            elif key.example:
+                here.report(f"required; add  {key.example}")
+        known = [entry.key.name for entry in self.entries]
+        for name in table:
+            if name not in known:
+                close = difflib.get_close_matches(name, known, n=1)
+                hint = f"; did you mean '{close[0]}'?" if close else ""
+                place.below(name).report(f"unknown key{hint}")
+        return self.settings(**values, **other_fields)
+
+    def _placeholders(self) -> dict[str, Any]:
+        return {
+            entry.field: entry.key.kind.placeholder
+            for entry in self.entries
+            if entry.default is MISSING
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class NamedTables:
+    """Any number of `[KEY.NAME]` tables. Each one's name goes into its field `name`."""
+
+    table: Table
+    name: Kind
+
+    form = "tables"
+
+    @property
+    def placeholder(self) -> Mapping[str, Any]:
+        return {}
+
+    def parse(self, tables: Any, place: Place) -> dict[str, Any]:
+        """Return the settings of each table by its name."""
+        expect(tables, dict, "a table")
+        found = {}
+        for name, table in tables.items():
+            here = place.below(name)
+            try:
+                found[name] = self.table.parse(table, here, name=self.name.parse(name, here))
+            except ValueError as problem:
+                here.report(str(problem))
+        return found
+
+
+def setting(*keys: Key, default: Any = MISSING) -> Any:
+    """Declare a dataclass field that is read from a key, or from one of several."""
+    return dataclasses.field(default=default, metadata={"keys": keys})
+
+
+def expect(value: Any, types: type | tuple[type, ...], wanted: str) -> None:
+    """Raise ValueError unless `value` has exactly one of the types; a bool is not an int."""
+    if type(value) not in (types if isinstance(types, tuple) else (types,)):
+        raise ValueError(f"must be {wanted}, not {shown(value)}")
+
+
+def shown(value: Any) -> str:
+    """Return a TOML value for an error message, on one short line."""
+    if isinstance(value, dict):
+        return "a table"
+    if isinstance(value, bool):
+        return str(value).lower()
+    text = repr(value)
+    return text if len(text) <= 60 else text[:60] + "…"

@@ -1,0 +1,14 @@
+"""The NBD metadata contexts of a volume. The supervisor offers them; the worker serves them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from nbdserver.wire.contexts import BASE_ALLOCATION
+
+OUT_OF_SYNC_PREFIX = "x-repl:out-of-sync:"
+
+
+def contexts_of(peers: Iterable[str]) -> tuple[str, ...]:
+    """Return the metadata contexts that a volume with these peers offers."""
+    return (BASE_ALLOCATION, *(OUT_OF_SYNC_PREFIX + peer for peer in peers))

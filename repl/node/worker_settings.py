@@ -1,0 +1,142 @@
+"""The `settings` message: everything that a worker needs to know to serve its volume.
+
+After an upgrade, a running supervisor starts workers of the new release. So no key of the message
+may be renamed, every new key needs a default, and unknown keys are ignored.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from nbdserver.export import Writers
+from nbdserver.limits import Limits
+from repl.api.schema import ThrottleStatus
+from repl.config.addresses import Address, parse_address
+from repl.config.settings import Config, TimeoutSettings, VolumeSettings
+from repl.node.ipc import Message
+from repl.tls.files import TlsFiles
+
+Settings = TypeVar("Settings")
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerVolume:
+    """The volume's own settings, and the state that the supervisor keeps from earlier workers."""
+
+    name: str
+    size_bytes: int
+    backing: str
+    preallocate: bool = False
+    spin: bool = False
+    alone: str = "continue"
+    resync_rate_bytes_max: int = 0
+
+    # Each of these is None until an earlier worker has left it.
+    #: The resync pause and rate limit that an operator has set.
+    resync_order: ThrottleStatus | None = None
+    #: Who ran `replctl disconnect`; empty if the volume may connect.
+    cut_by: str | None = None
+    #: Whether the kernel reported a writeback error, possibly only to the previous worker.
+    lost_writes: bool | None = None
+
+    def to_json(self) -> Message:
+        """Return the `volume` object of the message."""
+        return {key: value for key, value in dataclasses.asdict(self).items() if value is not None}
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerPeer:
+    """The volume's peer. `fingerprint` is the SHA-256 of its certificate, or "" for any."""
+
+    name: str
+    addresses: tuple[Address, ...]
+    fingerprint: str = ""
+
+    def to_json(self) -> Message:
+        """Return the `peer` object of the message."""
+        addresses = [str(address) for address in self.addresses]
+        return {"name": self.name, "addresses": addresses, "fingerprint": self.fingerprint}
+
+    @classmethod
+    def from_json(cls, fields: Message) -> WorkerPeer:
+        """Invert `to_json`."""
+        return _build(cls, fields, addresses=tuple(map(parse_address, fields["addresses"])))
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """One worker's settings. The field names are the keys of the message."""
+
+    node: str
+    volume: WorkerVolume
+    state_dir: str
+    peer: WorkerPeer | None = None
+    tls: TlsFiles | None = None
+    listen_peer_port: int | None = None
+    insecure: bool = False
+    timeouts: TimeoutSettings = dataclasses.field(default_factory=TimeoutSettings)
+    when_secondary: str = "refuse"
+    nbd_limits: Limits = dataclasses.field(default_factory=Limits)
+    nbd_writers: Writers = "many"
+
+    @property
+    def peer_names(self) -> tuple[str, ...]:
+        return () if self.peer is None else (self.peer.name,)
+
+    @classmethod
+    def of(cls, config: Config, volume: VolumeSettings) -> WorkerSettings:
+        """Return the settings for the first worker of `volume`."""
+        peer = config.peers[volume.peers[0]] if volume.peers else None
+        return cls(
+            node=config.node.name,
+            volume=WorkerVolume(
+                name=volume.name,
+                size_bytes=volume.size_bytes,
+                backing=volume.backing,
+                preallocate=volume.preallocate,
+                spin=volume.spin,
+                alone=volume.alone,
+                resync_rate_bytes_max=volume.resync_rate_bytes_max,
+            ),
+            state_dir=config.node.state_dir,
+            peer=None if peer is None else WorkerPeer(peer.name, peer.addresses, peer.fingerprint),
+            tls=config.tls,
+            listen_peer_port=None if config.node.listen is None else config.node.listen.port,
+            insecure=config.node.insecure,
+            timeouts=config.timeouts,
+            when_secondary=config.nbd.when_secondary,
+            nbd_limits=config.nbd.limits,
+            nbd_writers=cast(Writers, volume.writers),
+        )
+
+    def to_message(self) -> Message:
+        """Return the message, the first that a worker receives."""
+        return {
+            "kind": "settings",
+            **dataclasses.asdict(self),
+            "volume": self.volume.to_json(),
+            "peer": None if self.peer is None else self.peer.to_json(),
+        }
+
+    @classmethod
+    def from_message(cls, message: Message) -> WorkerSettings:
+        """Read the message of a supervisor of any release."""
+        peer, tls = message.get("peer"), message.get("tls")
+        return _build(
+            cls,
+            message,
+            volume=_build(WorkerVolume, message["volume"]),
+            peer=None if peer is None else WorkerPeer.from_json(peer),
+            tls=None if tls is None else _build(TlsFiles, tls),
+            timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
+            nbd_limits=_build(Limits, message.get("nbd_limits", {})),
+        )
+
+
+def _build(settings: type[Settings], given: Mapping[str, Any], **converted: Any) -> Settings:
+    """Build a dataclass from those keys of `given` that it knows, overridden by `converted`."""
+    known = {field.name for field in dataclasses.fields(cast(Any, settings))}
+    return settings(**{key: value for key, value in given.items() if key in known} | converted)

@@ -1,0 +1,37 @@
+"""The pages in docs/reference say what the code says."""
+
+import re
+
+import pytest
+
+from repl import reference
+from repl.config.settings import load_config
+
+PAGES = sorted(reference.PAGES.glob("*.md"))
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_page_is_current(page):
+    text = page.read_text(encoding="utf-8")
+    assert reference.updated(text) == text, "run:  python -m repl.reference"
+
+
+def test_every_section_is_in_exactly_one_page():
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    assert sorted(re.findall(r"<!-- generated: (\S+) -->", text)) == sorted(reference.SECTIONS)
+
+
+def test_a_stale_section_is_replaced_and_the_prose_is_kept(tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text("before\n<!-- generated: event-codes -->\nSTALE\n<!-- end -->\nafter\n")
+    reference.main(tmp_path)
+    text = page.read_text(encoding="utf-8")
+    assert text.startswith("before\n") and text.endswith("after\n")
+    assert "DAEMON_STARTED" in text and "STALE" not in text
+
+
+def test_the_example_configuration_is_valid(tmp_path):
+    text = (reference.PAGES / "configuration.md").read_text(encoding="utf-8")
+    [example] = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
+    (tmp_path / "repld.toml").write_text(example)
+    assert list(load_config(tmp_path / "repld.toml").volumes) == ["r0"]
