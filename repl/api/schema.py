@@ -68,7 +68,7 @@ class ThrottleStatus(TypedDict):
     paused: Annotated[bool, "True while an operator has paused resyncs."]
     rate_limit_bytes_per_s: Annotated[int, "The rate limit; 0 for none."]
     by: Annotated[str, "Who paused them."]
-    since_s: Annotated[int | None, "When they were paused."]
+    since_s: Annotated[float | None, "When they were paused."]
 
 
 class PermitWaitStatus(TypedDict):

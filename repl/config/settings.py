@@ -374,7 +374,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
 def _check_listeners(config: Config, contents: FileContents) -> None:
     node, nbd = config.node, config.nbd
     has_export = contents.has("nbd", "socket") or contents.has("nbd", "listen")
-    if contents.has("nbd") and not has_export:
+    if isinstance(contents.values.get("nbd"), dict) and not has_export:
         contents.report(("nbd",), 'needs socket = "/run/repl/nbd.sock", or listen, or both')
     if nbd.socket == node.control:
         contents.report(("nbd", "socket"), "is the same socket as node.control")

@@ -64,14 +64,14 @@ class PeerListener:
         self._log = logger("peers")
         self._limit = RepeatLimit()
         #: Volume name → the last mismatch between the nodes' configurations, and when it was seen.
-        self._mismatchs: dict[str, tuple[str, float]] = {}
+        self._mismatches: dict[str, tuple[str, float]] = {}
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
         """Return `volume`, with the reason added if this node recently refused its peer.
 
         The worker never sees a refused connection, and would only report the peer as unreachable.
         """
-        sentence, seen_s = self._mismatchs.get(volume["name"], ("", 0.0))
+        sentence, seen_s = self._mismatches.get(volume["name"], ("", 0.0))
         is_disconnected = any(
             peer["connection_state"] == "disconnected" for peer in volume["peers"]
         )
@@ -138,7 +138,7 @@ class PeerListener:
         if refusal is not None:
             code, sentence = refusal
             if code != CUT_OFF and asked.volume in self._peers_of:
-                self._mismatchs[asked.volume] = sentence, time.monotonic()
+                self._mismatches[asked.volume] = sentence, time.monotonic()
             self._limit.write(
                 self._log.warning,
                 f"{host} {code} {asked.volume}",

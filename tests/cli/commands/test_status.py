@@ -23,8 +23,8 @@ def test_picture_of_a_resync(daemon: FakeDaemon, replctl: Operator) -> None:
     assert result.exit_status == 0
     assert result.err == ""
     assert result.out.splitlines() == [
-        " DEGRADED  1 of 2 volumes has lost redundancy; service is up.           node alpha",
-        " VOLUME  ROLE       SERVICE  REDUNDANCY       SIZE  PEER  LINK  STATE       BEHIND",
+        " DEGRADED  1 of 2 volumes has lost redundancy; service is up.             node alpha",
+        " VOLUME  ROLE       SERVICE  REDUNDANCY         SIZE  PEER  LINK  STATE       BEHIND",
         " r0      primary    serving  1 of 2 replicas  40 GiB  beta  up    resyncing  6.1 GiB",
         "   ██████████████████▋───────────  62.1 %   6.1 GiB left   212 MB/s   about 33 s left",
         " r1      secondary  standby  2 of 2 replicas  40 GiB  beta  up    in sync        0 B",

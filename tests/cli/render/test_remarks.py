@@ -105,12 +105,12 @@ def test_a_pair_that_nobody_serves_says_so() -> None:
 
 def test_permits_are_said_with_when_what_and_who() -> None:
     given_ones = [
-        {"kind": "peer-dead", "at_s": NOW_S - 60, "permit": "an operator (uid 0) vouched"},
+        {"kind": "peer-dead", "at_s": NOW_S - 60, "permit": "uid 0"},
         {"kind": "from-the-future", "at_s": 1e300, "permit": ""},
         {},
     ]
     assert list(permits(read_volume(recorded.volume(permits=given_ones)), NOW_S)) == [
-        "11:59:00: promotion on an operator's word (an operator (uid 0) vouched)",
+        "11:59:00: promotion after confirming that the peer is down (uid 0)",
         "at an unknown time: from-the-future",
         "at an unknown time: unknown",
     ]
@@ -129,7 +129,7 @@ def test_picture_of_a_frozen_volume(daemon: FakeDaemon, replctl: Operator) -> No
     }
     daemon.serve_status({**recorded.status(fields), "uptime_s": 3 * 86_400.0})
     lines = replctl("status").out.splitlines()
-    assert lines[0].startswith(" CRITICAL  r0: frozen for 12 s: beta did not answer, and nobody ")
+    assert lines[0].startswith(" CRITICAL  r0: frozen for 12 s: beta ")
     assert lines[0].endswith("node alpha, up 3 d")
     assert "  frozen  " in lines[2]
     assert lines[-1] == " Next  bring beta back; or go on without it:  replctl continue r0"

@@ -91,7 +91,7 @@ def test_preamble_may_come_byte_by_byte(tmp_path: Path) -> None:
     ("asked", "code", "words"),
     [
         (Preamble("r9", "beta", "alpha"), "unknown-volume", "no volume r9"),
-        (Preamble("r0", "gamma", "alpha"), "unknown-sender", "gamma is no peer"),
+        (Preamble("r0", "gamma", "alpha"), "unknown-sender", "gamma is not a peer"),
         (Preamble("r0", "beta", "gamma"), "wrong-node", "this is alpha"),
         (Preamble("r0", "alpha", "beta"), "own-address", "named alpha as well"),
     ],
@@ -113,7 +113,7 @@ def test_refused_preamble_gets_one_frame_and_one_log_line(
             [volume] = (await supervisor.status())["volumes"]
             assert words not in volume["why"], "another connection is up"
             volume["peers"][0]["connection_state"] = "disconnected"
-            shown = supervisor._shown(volume)["why"]
+            shown = supervisor._completed(volume)["why"]
             assert (words in shown) == (asked.volume == "r0"), "the status says so too"
             await welcomed(supervisor)
 

@@ -25,13 +25,13 @@ def test_the_first_client_is_told_at_once_and_the_next_ones_together() -> None:
     told = Told()
     told.tally.count_attached()
     told.tally.report(["qemu"], 10.0)
-    assert told.texts == ["clients: 1 attached; 1 there now: qemu"]
+    assert told.texts == ["clients: 1 attached; 1 connected now: qemu"]
     told.tally.count_attached()
     told.tally.count_attached()
     told.tally.report(["fio", "qemu"], 10.1)
     assert len(told.events) == 1
     told.tally.report(["fio"], 10.0 + INTERVAL_S)
-    assert told.texts[1] == "clients: 2 attached and 2 detached; 1 there now: fio"
+    assert told.texts[1] == "clients: 2 attached and 2 detached; 1 connected now: fio"
     told.tally.report(["fio"], 99.0)
     assert len(told.events) == 2, "nothing changed"
 

@@ -39,10 +39,10 @@ def settings(folder: Path) -> dict[str, Any]:
     }
 
 
-def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None) -> ServedVolume:
+def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None, message=None):
     return ServedVolume(
         asyncio.get_running_loop(),
-        WorkerSettings.from_message(settings(folder)),
+        WorkerSettings.from_message(message or settings(folder)),
         on_change=lambda: None,
         on_event=on_event,
         on_watch_fd=lambda _fd: None,
@@ -124,8 +124,9 @@ def test_an_image_that_is_adopted_is_written_out_beside_the_loop(
 @pytest.mark.parametrize("spin", [True, False])
 def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) -> None:
     async def follow() -> None:
-        volume = served(tmp_path)
-        volume._settings["volume"]["spin"] = spin
+        message = settings(tmp_path)
+        message["volume"]["spin"] = spin
+        volume = served(tmp_path, message=message)
         volume.open()
         assert volume._engine is not None
         assert volume._engine.spin._enabled is spin
@@ -139,14 +140,7 @@ def test_the_setting_of_the_spin_reaches_the_engine(tmp_path: Path, spin: bool) 
 def test_the_reported_status_is_that_of_the_schema(tmp_path):
     async def scenario():
         message = settings(tmp_path) | {"peer": {"name": "aaron", "addresses": ["127.0.0.1:1"]}}
-        volume = ServedVolume(
-            asyncio.get_running_loop(),
-            WorkerSettings.from_message(message),
-            on_change=lambda: None,
-            on_event=lambda _note: None,
-            on_watch_fd=lambda _fd: None,
-            on_fatal=pytest.fail,
-        )
+        volume = served(tmp_path, message=message)
         closed = volume.status()
         volume.open()
         opened = volume.status()
