@@ -107,7 +107,7 @@ def test_volume_with_two_peers_takes_two_lines(daemon: FakeDaemon, replctl: Oper
     peers = [recorded.peer(), recorded.peer(name="gamma", connection_state="disconnected")]
     daemon.serve_status(recorded.status(recorded.volume(peers=peers)))
     lines = replctl("status").out.splitlines()
-    assert "2 of 3 copies" in lines[2]
+    assert "2 of 3 replicas" in lines[2]
     assert lines[3].split()[:2] == ["gamma", "disconnected"]
 
 
