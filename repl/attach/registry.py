@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.attach.host.processes import ProcessId
-from repl.config.settings import UNIX_PATH_BYTES_MAX
+from repl.config.kinds import UNIX_PATH_BYTES_MAX
 from repl.errors import DaemonUnreachable, Refused, ReplError
 
 FOLDER_NAME = "attached"

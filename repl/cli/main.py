@@ -32,7 +32,8 @@ from repl.cli.commands.version import version
 from repl.cli.commands.volume import volume
 from repl.cli.commands.wait import wait
 from repl.cli.output import ReaderGone, Session, report
-from repl.config.settings import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
+from repl.config.kinds import UNIX_PATH_BYTES_MAX
+from repl.config.settings import CONTROL_DEFAULT
 from repl.errors import ReplError, UsageError
 from repl.spawn import open_closed_streams
 

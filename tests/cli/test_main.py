@@ -175,7 +175,7 @@ def test_status_check_needs_no_drawing(daemon: FakeDaemon) -> None:
     done = subprocess.run(
         [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=60
     )
-    assert (done.returncode, done.stdout) == (0, "OK 1 volume is well.\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "OK 1 volume is healthy.\n"), done.stderr
 
 
 def test_reader_that_leaves_early_causes_no_traceback(daemon: FakeDaemon) -> None:

@@ -147,4 +147,4 @@ def test_version_without_a_daemon_is_no_failure(replctl: Operator, tmp_path: Pat
     replctl.socket_path = str(tmp_path / "absent.sock")
     result = replctl("version")
     assert (result.exit_status, result.out) == (0, f"{HERE}\n")
-    assert "No repld answers" in result.err
+    assert "No repld responds" in result.err

@@ -15,7 +15,7 @@ from repl import errors
 from repl.attach.registry import Folder
 from repl.cli.main import cli
 from repl.config.settings import CONTROL_DEFAULT
-from repl.node.daemon import parse_arguments
+from repl.node.supervisor.daemon import parse_arguments
 from tests.support.daemon import ROOT
 
 UNITS = ROOT / "deploy/systemd"

@@ -61,10 +61,10 @@ def test_workers_are_started_and_replaced_without_pidfd_open(start_with, fault):
     [
         ("repl.node.supervisor.worker_process", "WorkerProcess._watch"),
         pytest.param(
-            "repl.node.supervisor.peer_listener", "PeerFront._admit", marks=pytest.mark.slow
+            "repl.node.supervisor.peer_listener", "PeerListener._admit", marks=pytest.mark.slow
         ),
         pytest.param("nbdserver.server", "Server._accept", marks=pytest.mark.slow),
-        pytest.param("repl.node.supervisor.event_file", "EventFile._run", marks=pytest.mark.slow),
+        pytest.param("repl.node.supervisor.event_log", "EventFile._run", marks=pytest.mark.slow),
     ],
 )
 def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, module, name):
@@ -89,8 +89,8 @@ def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, 
     [
         (WORKER, "repl.link.dialer", "Dialer._connect"),
         (WORKER, "repl.node.worker.datapath.iothreads", "IoThreads._work"),
-        (SUPERVISOR, "repl.node.supervisor.event_file", "EventFile._write"),
-        (SUPERVISOR, "repl.node.writeback_watch", "DiskWitness.take"),
+        (SUPERVISOR, "repl.node.supervisor.event_log", "EventFile._write"),
+        (SUPERVISOR, "repl.node.writeback_watch", "WritebackWatch.take"),
     ],
 )
 def test_other_failures_are_logged_while_the_daemon_runs_on(start_with, program, module, name):

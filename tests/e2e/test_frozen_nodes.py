@@ -132,7 +132,7 @@ def test_promotion_that_was_given_up_is_not_carried_out_by_a_node_that_runs_agai
     pair.beta.freeze()
     order_and_leave(pair.beta.control, "/v1/volumes/r0/promote", b'{"peer_dead": "alpha"}')
     pair.beta.thaw()
-    wait_for(lambda: "promote was not carried out" in pair.beta.log_text())
+    wait_for(lambda: "promote was not run" in pair.beta.log_text())
     assert pair.beta.volume()["role"] == "secondary"
 
 

@@ -53,7 +53,7 @@ def test_node_without_tls_is_refused_with_the_reason(pair: Pair) -> None:
     pair.alpha.tls_folder = None
     pair.alpha.write_config()
     pair.alpha.start()
-    wait_for(lambda: failure_seen(pair.beta, "takes encrypted connections only"), what="refused")
+    wait_for(lambda: failure_seen(pair.beta, "encrypted connections only"), what="refused")
     pair.alpha.kill()
     pair.alpha.tls_folder = pair.beta.tls_folder
     pair.alpha.write_config()

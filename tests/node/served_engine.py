@@ -16,7 +16,7 @@ from nbdserver.terms import ReplyStyle, Terms
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.node.block_status import contexts_of
+from repl.node.contexts import contexts_of
 from repl.node.worker.datapath.loop import Engine
 from repl.store.open import adopt_store, open_store
 from tests.nbdserver.raw_client import LoopClient, eventually

@@ -26,8 +26,9 @@ from repl.attach.drivers import partitions
 from repl.attach.drivers.driver import Availability, permitted
 from repl.attach.drivers.kernel_reconnect import Keeper, Plan
 from repl.attach.drivers.nbd_control import NbdControl
-from repl.attach.host.processes import ProcessId, boot_id
+from repl.attach.host.processes import ProcessId
 from repl.attach.keeper import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S, device_index, open_control
+from repl.boot import boot_id
 from repl.errors import ReplError
 
 DETACH_TIMEOUT_S: Final = 15.0

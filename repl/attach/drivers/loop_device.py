@@ -17,7 +17,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from repl.attach.host.processes import boot_id
+from repl.boot import boot_id
 
 CONTROL: Final = "/dev/loop-control"
 _CTL_GET_FREE: Final = 0x4C82

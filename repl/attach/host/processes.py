@@ -6,11 +6,11 @@ import contextlib
 import os
 import signal
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
+from repl.boot import boot_id
+
 #: What a closed terminal sends, and what operators send to daemons to reload or rotate logs.
 HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -66,12 +66,3 @@ def _start_of(pid: int) -> int | None:
     except OSError:
         return None
     return None if fields[0] in "ZX" else int(fields[19])
-
-
-@cache
-def boot_id() -> str:
-    """Return the kernel's id of this boot; "" when it cannot be told."""
-    try:
-        return Path(BOOT_ID).read_text(encoding="ascii").strip()
-    except OSError:
-        return ""

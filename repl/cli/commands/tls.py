@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from repl.cli.output import Session, pass_session
-from repl.config.settings import NAME_PATTERN, NAME_RULE
+from repl.config.kinds import NAME_PATTERN, NAME_RULE
 from repl.errors import PermissionRefused, Refused, ReplError, UsageError
 
 if TYPE_CHECKING:

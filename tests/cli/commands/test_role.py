@@ -8,10 +8,10 @@ import json
 import pytest
 
 from repl import errors
+from repl.api.placeholders import unanswered_volume, unknown_volume
 from repl.attach.attachments import Attachment, Attachments
 from repl.attach.host.machine import Machine
 from repl.attach.host.mounts import Mount
-from repl.node.supervisor.volume_status import unanswered_volume, unknown_volume
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon

@@ -17,8 +17,8 @@ from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from repl.core.model.timeouts import AWAY_S
 from repl.core.volume import Volume
-from repl.node.block_status import BlockStatus, allocation_of
 from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
 from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
 

@@ -293,7 +293,7 @@ def test_space_that_is_reserved_is_zero_and_no_hole(tmp_path: Path) -> None:
         await served.close()
 
     asyncio.run(scenario())
-    from repl.node.block_status import allocation_of
+    from repl.node.worker.datapath.block_status import allocation_of
 
     backing = Backing.open(str(tmp_path / "r0.img"), "r0")
     backing.keeps_space = True
