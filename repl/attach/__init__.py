@@ -1,6 +1,14 @@
-"""A volume's export as a block device of this node, and as a mounted filesystem.
+"""A volume as a local block device and as a mounted filesystem.
 
-One guardian process for each attached volume (`guardian.py`) holds the device and what carries its
-requests to the daemon; `attaching.py` starts, finds and ends guardians; `mounting.py` is the whole
-way from a secondary to a mounted filesystem and back. `README.md` has the picture.
+Each attached volume has one monitor process, which holds the device and keeps it connected to the
+daemon. The layers, from the top; each imports only those below it:
+
+- `mount`: promote, attach and mount in one step, and the reverse.
+- `attachments`: start, find and stop monitors.
+- `monitor`: the monitor process.
+- `registry`: the records under RUN/attached/.
+- `kernel_nbd`, then `keeper`: attach a remote export with the kernel driver, without a monitor.
+- `drivers`: create the block device, with the kernel's nbd driver or with nbdfuse.
+- `client`: the NBD client handshake and the replay proxy.
+- `host`: this host's programs, mounts, processes and block devices.
 """

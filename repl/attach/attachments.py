@@ -1,8 +1,8 @@
-"""`attach` and `detach`, from the side of the command: start a guardian, find it again, end it.
+"""The command's side of `attach` and `detach`: start, find and stop attachment monitors.
 
-What is attached is known from the records beside the daemon's control socket, and each is checked
-against what is really there. A record whose guardian is dead is what a crash has left: it is
-cleared before anything else happens, whichever command comes first.
+The records beside the daemon's control socket list the attachments. Each record is checked against
+the running system. A record whose monitor is dead was left by a crash, and the next command cleans
+it up before it does anything else.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ from repl.attach.registry import (
 )
 from repl.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
 
-#: For a guardian to say that the device is there: the daemon may hold a client that long.
+#: How long a monitor may take to report its device. The daemon may hold a new client that long.
 ATTACH_TIMEOUT_S: Final = 60.0
-#: For a guardian to end: it flushes the device first.
+#: How long a monitor may take to exit. It flushes the device first.
 END_TIMEOUT_S: Final = 40.0
 CUT_TIMEOUT_S: Final = 20.0
-#: For a device that is being given back to be gone, before a command that wants it says so.
+#: How long a command waits for a detach in progress before it refuses.
 GIVEN_BACK_TIMEOUT_S: Final = 5.0
-#: The same while others have it open: udev does, but only for a moment.
+#: The same while other processes have the device open. udev opens it, but only briefly.
 HELD_TIMEOUT_S: Final = 0.5
-#: For one filesystem to be synced before the daemon restarts.
+#: How long the sync of one filesystem may take before the daemon restarts.
 SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
 ANSWER_BYTES_MAX: Final = 64 << 10
 
 
 class Started(Protocol):
-    """A guardian that was started: its process, and the pipe on which it answers with one line."""
+    """A monitor process that was just started. It reports its result as one line on `stdout`."""
 
     stdout: Any
 
@@ -62,13 +62,13 @@ class Started(Protocol):
     def send_signal(self, number: int) -> None: ...
 
 
-#: Starts a guardian with its order; the command line knows which program that is.
+#: Starts a monitor with the given settings. The CLI supplies it, because it owns the program.
 Start = Callable[[dict[str, Any]], Started]
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A volume's device; `new` if this command attached it."""
+    """A volume's block device. `new` is true if this command attached it."""
 
     volume: str
     device: str
@@ -76,28 +76,28 @@ class Attachment:
     made_by: str
     frozen: str = ""
     new: bool = False
-    #: The process that holds the volume as a client of the daemon.
+    #: The monitor process, which is a client of the daemon.
     guardian_pid: int = 0
-    #: False when the program that serves the device has ended: its guardian is about to notice.
+    #: False if the program that serves the device has exited and the monitor has not noticed yet.
     served: bool = True
 
     @property
     def clients(self) -> int:
-        """How many clients of the daemon it is."""
+        """The number of NBD connections that this attachment has to the daemon."""
         return CLIENTS.get(self.way, 1)
 
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """An attachment whose guardian is dead; `works` if its device may not be."""
+    """An attachment whose monitor is dead. `works` is true if its device may still work."""
 
     volume: str
     works: bool
 
 
 def ways_for(machine: Machine, folder: Folder, record: Record | None = None) -> list[Way]:
-    """Return every way there is, best first; with a record, so that they know its device again."""
-    # Loaded only where a device is made or taken away: the command line starts with this module.
+    """Return all drivers, best first. Given a record, they can recognize its device."""
+    # Imported here to keep the start of `replctl` fast: most commands need no driver.
     from repl.attach.drivers.kernel import KernelWay
     from repl.attach.drivers.nbdfuse import NbdfuseWay
 
@@ -106,7 +106,7 @@ def ways_for(machine: Machine, folder: Folder, record: Record | None = None) -> 
 
 
 class Attachments:
-    """The attachments of one node; `run` is the folder of the daemon's control socket."""
+    """The attachments of one node. `run` is the directory of the daemon's control socket."""
 
     def __init__(self, run: Path, machine: Machine, start: Start) -> None:
         self._run = run
@@ -118,17 +118,18 @@ class Attachments:
         if not self._machine.is_root():
             raise PermissionRefused(
                 "Only root may attach and mount volumes.",
-                "the kernel lets nobody else make a block device or a mount",
+                "creating a block device or a mount requires root",
                 "run the command as root",
             )
 
     def locked(
         self, volume: str, *, force: bool = False
     ) -> contextlib.AbstractContextManager[None]:
-        """Hold the volume's lock; every method below that changes something needs it.
+        """Hold the volume's lock. Every method below that changes state requires it.
 
-        force: for a `detach` by force. A guardian that lives is cut off by a signal to it, which
-        needs no lock: the command that has it may wait for the very device that is to be cut off.
+        force: for a forced `detach`. If the monitor is alive, no lock is taken, because a signal to
+            the monitor is enough. The command that holds the lock may be blocked on this very
+            device.
         """
         folder = Folder(self._run, volume)
         record = folder.load() if force else None
@@ -137,15 +138,15 @@ class Attachments:
         return folder.locked()
 
     def name_guardian(self, volume: str) -> None:
-        """Tell a service manager, by `guardian.pid`, which process is the volume's guardian."""
+        """Write the monitor's pid to `guardian.pid`, for a service manager."""
         Folder(self._run, volume).name_guardian()
 
     def note_unmount(self, volume: str, directory: str, pid: int) -> None:
-        """Keep which process unmounts a volume from where."""
+        """Record which process is unmounting the volume, and from which directory."""
         Folder(self._run, volume).note_unmount(directory, pid)
 
     def unmount_of(self, volume: str) -> Unmount | None:
-        """Return the unmounting of a volume that is under way."""
+        """Return the volume's unmount in progress, if there is one."""
         return Folder(self._run, volume).unmount()
 
     def locked_directory(self, directory: str) -> contextlib.AbstractContextManager[None]:
@@ -153,14 +154,14 @@ class Attachments:
         return locked_directory(self._run, directory)
 
     def all(self) -> Iterator[Attachment]:
-        """Yield what is attached and guarded."""
+        """Yield the attachments that have a live monitor."""
         for folder in folders(self._run):
             found = self.find(folder.volume)
             if found is not None:
                 yield found
 
     def find(self, volume: str) -> Attachment | None:
-        """Return the volume's attachment if it is guarded."""
+        """Return the volume's attachment if it is complete and its monitor is alive."""
         record = Folder(self._run, volume).load()
         if record is None or record.phase is not Phase.ATTACHED or not record.guardian.alive:
             return None
@@ -175,7 +176,7 @@ class Attachments:
         )
 
     def left_with(self, mount: Mount) -> Leftover | None:
-        """Return what a crash has left under this mount; None if that is guarded or not ours."""
+        """Return the crashed attachment under a mount; None if it is monitored or not ours."""
         for folder in folders(self._run):
             record = folder.load()
             if record is None or record.guardian.alive or not record.device:
@@ -190,9 +191,9 @@ class Attachments:
         return next(way for way in ways if way.name == record.way)
 
     def clear_leftovers(self, volume: str, *, force: bool = False) -> None:
-        """Take away what a crash has left of the volume's attachment.
+        """Remove what a crashed monitor left of the volume's attachment.
 
-        Raises Refused (DEVICE_IN_USE) for a device that still works and is used, unless forced.
+        Unless forced, raises Refused (DEVICE_IN_USE) if the device still works and is in use.
         """
         folder = Folder(self._run, volume)
         record = folder.load()
@@ -221,10 +222,10 @@ class Attachments:
         dead_after_s: float = DEAD_AFTER_S,
         way: str = "",
     ) -> Attachment:
-        """Return the volume's device, attaching it if it is not. Raises ReplError.
+        """Return the volume's attachment, creating it if necessary. Raises ReplError.
 
-        address: where its export is, the path of a Unix socket or `HOST:PORT`.
-        way: the name of the way to take; the best there is if none is named.
+        address: the export's Unix socket path or `HOST:PORT`.
+        driver: the name of the driver to use; by default the best available one.
         """
         self.await_settled(volume)
         self.clear_leftovers(volume)
@@ -248,25 +249,27 @@ class Attachments:
             started.send_signal(FORCE_SIGNAL)
             with contextlib.suppress(subprocess.TimeoutExpired, ReplError):
                 started.wait(CUT_TIMEOUT_S)
-                # One that was just starting has not taken its folder away.
+                # A monitor that was signalled while starting has not removed its directory.
                 self.clear_leftovers(volume)
             raise
         record = Folder(self._run, volume).load()
         if record is None:
-            # It was cut off at once; whoever uses the device will notice.
+            # The device was force-detached at once. Its user will get I/O errors.
             return Attachment(volume, device, "", made_by, new=True)
         guardian_pid = record.guardian.pid
         return Attachment(volume, device, record.way, made_by, new=True, guardian_pid=guardian_pid)
 
     def detach(self, volume: str, *, force: bool = False) -> None:
-        """End the volume's attachment. Raises ReplError, and then it is as it was.
+        """Detach the volume.
 
-        Unless it raises TimedOut: then the device is given back as soon as nothing holds it, and
-        `await_settled` refuses what would use it until then. Or an error with the code WRITES_LOST:
-        then the attachment has ended, but its device was cut off before all of it was written out.
-        By force that is what was asked for, and no error.
+        Raises ReplError and leaves the attachment unchanged, with two exceptions:
 
-        force: cut it off, whoever uses it and whether or not its requests are answered.
+        - TimedOut: the monitor detaches the device as soon as it is closed. Until then
+          `await_settled` refuses commands that would use it.
+        - WRITES_LOST: the device is gone, but it was force-detached before it was flushed. With
+          `force` that is expected, and not an error.
+
+        force: detach even if the device is in use or its requests are blocked.
         """
         record = Folder(self._run, volume).load()
         if record is None or not record.guardian.alive:
@@ -274,8 +277,8 @@ class Attachments:
                 return
             raise Refused(
                 f"{volume} is not attached on this node.",
-                "it was not attached, or it was cut off: because the daemon was gone, or another "
-                "node became primary",
+                "it was never attached, or it was force-detached because the daemon was gone or "
+                "another node became primary",
                 f"nothing is left to do; its state:  replctl status {volume}",
                 code="NOT_ATTACHED",
             )
@@ -314,7 +317,7 @@ class Attachments:
         return reason or folder.why_lost(record.guardian)
 
     def sync_filesystems(self) -> None:
-        """Sync what is mounted, so that a daemon that fails to restart loses nothing of it."""
+        """Sync all mounted volumes, so that no data is lost if the daemon fails to restart."""
         for attachment in self.all():
             mounted = mounts.of_device(self._machine.mounts(), attachment.device)
             points = [mount.point for mount in mounted]
@@ -335,26 +338,26 @@ class Attachments:
             elsewhere = self._machine.holders_elsewhere(device)
             raise Refused(
                 f"{device}, the device of {volume}, is in use.",
-                "it is still mounted in containers or services with a file tree of their own: "
+                "it is still mounted in containers or services with their own mount namespace: "
                 + ", ".join(elsewhere[:8])
                 if elsewhere
-                else "something has it for itself: swap, a volume group, a RAID, fsck or mkfs",
-                f"end these, then:  replctl detach {volume}"
+                else "it is opened exclusively, by swap, a volume group, a RAID, fsck or mkfs",
+                f"stop these, then:  replctl detach {volume}"
                 if elsewhere
-                else f"see what:  lsblk {device}",
+                else f"find the user:  lsblk {device}",
                 code="DEVICE_IN_USE",
             )
 
     def _await_closed(self, record: Record) -> None:
-        """Raise Refused (DEVICE_IN_USE) if processes have the device open, and keep it open."""
+        """Wait briefly for processes to close the device. Raises Refused (DEVICE_IN_USE)."""
         began_s = time.monotonic()
         while holders := self._holders(record):
             if time.monotonic() - began_s > HELD_TIMEOUT_S:
                 raise Refused(
                     f"{record.device}, the device of {record.volume}, is in use.",
                     f"these processes have it open: {', '.join(holders[:8])}",
-                    "end them, and run the command again   "
-                    f"(or cut them off:  replctl detach {record.volume} --force)",
+                    "stop them, and run the command again   "
+                    f"(or force-detach it:  replctl detach {record.volume} --force)",
                     code="DEVICE_IN_USE",
                 )
             time.sleep(POLL_PAUSE_S)
@@ -367,9 +370,9 @@ class Attachments:
         return True
 
     def await_settled(self, volume: str) -> None:
-        """Wait while a guardian is between two states: its command has been killed, or timed out.
+        """Wait while a monitor is attaching or detaching for a killed or timed-out command.
 
-        Raises Refused (ATTACH_BUSY) for a device that is being given back and is not gone soon.
+        Raises Refused (ATTACH_BUSY) if a detach in progress does not finish soon.
         """
         began_s = time.monotonic()
         while True:
@@ -393,21 +396,20 @@ class Attachments:
             time.sleep(POLL_PAUSE_S)
 
     def _check_written_out(self, record: Record) -> None:
-        """Raise ReplError (WRITES_LOST) if a guardian ended without giving its device back."""
+        """Raise ReplError (WRITES_LOST) if the monitor exited without a clean detach."""
         volume = record.volume
         folder = Folder(self._run, volume)
         why = folder.why_lost(record.guardian)
         left = folder.load()
         if left is not None and left.guardian == record.guardian:
-            # It was killed. A device that outlives it was written out when it was closed.
-            why = "" if self._way_of(folder, left).outlives_guardian else "its guardian was killed"
+            # The monitor was killed. A device that outlives it was flushed on its last close.
+            why = "" if self._way_of(folder, left).outlives_monitor else "its guardian was killed"
             self.clear_leftovers(volume)
         if why:
             raise ReplError(
-                f"{volume} is detached, but what was not written yet is lost.",
-                f"its device {record.device} was cut off: {why}",
-                "write again what was written last, once the volume is well:  "
-                f"replctl status {volume}",
+                f"{volume} is detached, but unflushed writes are lost.",
+                f"its device {record.device} was force-detached: {why}",
+                f"repeat the last writes once the volume is healthy:  replctl status {volume}",
                 code="WRITES_LOST",
             )
 
@@ -417,12 +419,12 @@ class Attachments:
             f"{record.volume} is still attached.",
             f"these processes use {record.device}: {', '.join(holders)}"
             if holders
-            else "its guardian did not end; it may wait for the daemon",
-            f"it ends by itself, or:  replctl detach {record.volume} --force",
+            else "its monitor did not exit; it may be waiting for the daemon",
+            f"wait for the detach to finish, or:  replctl detach {record.volume} --force",
         )
 
     def _holders(self, record: Record) -> list[str]:
-        """Return who uses the device besides its guardian, as `Machine.holders` does."""
+        """Return the processes that use the device, other than its monitor (see `Host.holders`)."""
         if not record.device:
             return []
         own = f"{record.guardian.pid} ("
@@ -430,14 +432,14 @@ class Attachments:
         return [holder for holder in found if not holder.startswith(own)]
 
     def _answer_of(self, started: Started, volume: str) -> str:
-        """Return the device that a guardian announces. Raises its error, or TimedOut."""
+        """Return the device that a new monitor reports. Raises the monitor's error, or TimedOut."""
         deadline_s = time.monotonic() + ATTACH_TIMEOUT_S
         line = b""
         while not line.endswith(b"\n") and len(line) < ANSWER_BYTES_MAX:
             left_s = deadline_s - time.monotonic()
             if left_s <= 0 or not select.select([started.stdout], [], [], left_s)[0]:
                 record = Folder(self._run, volume).load()
-                held = "the daemon holds the connection, since it does not serve the volume yet"
+                held = "the daemon is holding the connection until it can serve the volume"
                 raise TimedOut(
                     f"{volume} could not be attached within {ATTACH_TIMEOUT_S:g} s.",
                     (record.frozen if record is not None else "") or held,
@@ -456,45 +458,44 @@ class Attachments:
             folder = Folder(self._run, volume)
             raise ReplError(
                 f"{volume} could not be attached.",
-                f"its guardian ended without a word: {folder.last_words() or 'no log'}",
+                f"its monitor exited without a result: {folder.last_words() or 'no log'}",
                 f"see {folder.log_path}",
                 code="ATTACH_FAILED",
             ) from None
 
 
 def not_primary(volume: str, role: str, command: str) -> Refused:
-    """Return the refusal to attach a volume in this role; `command` makes it primary first."""
+    """Return the error for attaching a volume that is not primary. `command` promotes it."""
     return Refused(
         f"{volume} is {role} on this node; only a primary has a device.",
-        "another node may be using it, and this copy may be older",
+        "another node may be using it, and this replica may be older",
         f"make this node the primary:  {command}",
         code="NOT_PRIMARY",
     )
 
 
 def still_detaching(record: Record, holders: list[str]) -> Refused:
-    """Return the refusal of what would use a device that is being given back."""
-    why = "its guardian writes out what is not written yet"
+    """Return the error for a command that needs a device which is being detached."""
+    why = "its monitor is flushing the device"
     if holders:
         why = f"these processes use {record.device}: {', '.join(holders[:8])}"
     elif record.frozen:
-        why = f"its requests wait: {record.frozen}"
+        why = f"its I/O is blocked: {record.frozen}"
     volume = record.volume
     return Refused(
         f"{volume} is still being detached.",
         why,
-        f"{'end them' if holders else 'wait'}, then run the command again   "
-        f"(or give up what is not written yet:  replctl detach {volume} --force)",
+        f"{'stop them' if holders else 'wait'}, then run the command again   "
+        f"(or discard unflushed writes:  replctl detach {volume} --force)",
         code="ATTACH_BUSY",
     )
 
 
 def frozen_refusal(volume: str, reason: str, force: str) -> Refused:
-    """Return the refusal of what would wait for a device whose requests wait."""
+    """Return the error for a command that would block on a frozen device."""
     return Refused(
-        f"{volume} is frozen: its requests wait.",
+        f"{volume} is frozen: its I/O is blocked.",
         reason,
-        f"see what would bring it back:  replctl status {volume}   "
-        f"(or give up what is not written yet:  {force})",
+        f"see how to resume it:  replctl status {volume}   (or discard unflushed writes:  {force})",
         code="ATTACH_FROZEN",
     )

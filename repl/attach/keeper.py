@@ -1,14 +1,14 @@
-"""The process that keeps one kernel block device supplied with connections (`keeping.py`).
+"""The reconnector process, which creates one kernel nbd device and keeps it connected.
 
     python -m repl.attach.keeper --export r0 --address 10.0.0.1:10809 --address 10.0.0.2:10809
     python -m repl.attach.keeper --resume /dev/nbd0
 
-It makes the device, says on its standard output what became of that, as one line of JSON (`device`
-or `error`), and stays until the device is taken down. SIGTERM ends it and leaves the device as it
-is, so that `--resume` can go on. `kernel_nbd.py` starts and stops it.
+It prints the result as one line of JSON (`device` or `error`) and runs until the device is
+disconnected. SIGTERM stops the process but leaves the device, which `--resume` can take over.
+`repl.attach.kernel_nbd` starts and stops it.
 
-It must never wait for its own device: it keeps its memory out of the way of swapping and
-write-back, and opens no file once it runs.
+The process must never block on its own device. It therefore locks its memory, exempts itself from
+write-back throttling, and opens no file after it has started.
 """
 
 from __future__ import annotations
@@ -36,13 +36,14 @@ from repl.errors import NoSuchThing, PermissionRefused, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 
-#: One, because the driver sends what times out on one of several again over another without asking
-#: anybody, and a server that was frozen would read both in any order (KERNEL_NBD.md).
+#: With several connections, the kernel resends a timed-out request on another one by itself. A
+#: server that was paused could then apply the two copies in either order.
 CONNECTIONS: Final = 1
-#: Above `peer_timeout_s` + `reconnect_grace_s`, so that a write that waits for a lost peer to be
-#: dropped is not sent again for it. After a death, this is how long a request waits that was sent.
+#: Longer than `peer_timeout_s` + `reconnect_grace_s`, so that a write is not resent merely because
+#: the primary is waiting for a lost peer. After a connection dies, requests in flight wait this
+#: long.
 REQUEST_TIMEOUT_S: Final = 10
-#: Freeze, don't fail: an operator has a day to bring the volume back.
+#: Block I/O instead of failing it: an operator has a day to bring the volume back.
 DEAD_CONN_TIMEOUT_S: Final = 86_400
 
 PR_SET_IO_FLUSHER: Final = 57
@@ -56,7 +57,7 @@ def device_index(device: Path) -> int:
     number = device.name.removeprefix("nbd")
     if device.parent != Path("/dev") or not number.isdecimal() or device.name == number:
         raise NoSuchThing(
-            f"{device} is no device of the kernel's nbd driver.",
+            f"{device} is not a device of the kernel's nbd driver.",
             "they are called /dev/nbd0, /dev/nbd1 and so on",
             code="NOT_ATTACHED",
         )
@@ -64,14 +65,14 @@ def device_index(device: Path) -> int:
 
 
 class Record:
-    """What is known of one device: a file in `RUNTIME_DIR`, locked by the keeper that lives."""
+    """One device's state file in `RUNTIME_DIR`. The running reconnector holds a lock on it."""
 
     def __init__(self, index: int, folder: Path = RUNTIME_DIR) -> None:
         self.path = folder / f"nbd{index}.json"
         self._file: IO[str] | None = None
 
     def lock(self) -> bool:
-        """Take the record; return False if another keeper has it."""
+        """Lock the record. Return False if another reconnector holds it."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         file = self.path.open("a+", encoding="utf-8")
         try:
@@ -91,7 +92,7 @@ class Record:
                 except BlockingIOError:
                     return int(json.loads(file.read())["pid"])
         except (FileNotFoundError, ValueError):
-            # No record, or one that its keeper is about to write.
+            # There is no record, or its reconnector has not written it yet.
             pass
         return None
 
@@ -111,12 +112,12 @@ class Record:
         return fields
 
     def remove(self) -> None:
-        """Forget the device."""
+        """Delete the record."""
         self.path.unlink(missing_ok=True)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Attach or resume, report, and keep. Return the exit status."""
+    """Attach or resume, report the result, and keep reconnecting. Return the exit status."""
     arguments = _parse(argv)
     if arguments.background:
         if os.fork():
@@ -133,11 +134,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     _stay_clear_of_the_device()
     try:
         _report({"device": f"/dev/nbd{keeper.index}"})
-        # Whoever reads the report may wait for its end.
+        # Close stdout, because the caller may read it until EOF.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except BrokenPipeError:
-        # Whoever wanted the device waits for it no longer, and nobody else knows of it.
-        log.error("nobody waits for /dev/nbd%d any more", keeper.index)
+        # The caller has gone, and no other process knows of the device.
+        log.error("the caller has gone; disconnecting /dev/nbd%d", keeper.index)
         kernel.disconnect(keeper.index)
     keeper.keep()
     record.remove()
@@ -150,7 +151,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     begin.add_argument("--export", metavar="NAME")
     begin.add_argument("--resume", metavar="DEVICE", type=Path)
     parser.add_argument("--address", metavar="HOST:PORT", action="append", default=[])
-    parser.add_argument("--background", action="store_true", help="be nobody's child")
+    parser.add_argument("--background", action="store_true", help="fork and run in the background")
     parser.add_argument("--connections", type=int, default=CONNECTIONS)
     parser.add_argument("--request-timeout-s", type=int, default=REQUEST_TIMEOUT_S)
     parser.add_argument("--dead-conn-timeout-s", type=int, default=DEAD_CONN_TIMEOUT_S)
@@ -180,21 +181,21 @@ def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Keeper, R
         raise Refused(
             f"Cannot attach {plan.export}: no server offers it.",
             str(failure),
-            "replctl status shows which node is primary; attach from its address",
+            "replctl status shows which node is primary; attach to its address",
             code="ATTACH_FAILED",
         ) from failure
     except OSError as error:
         raise ReplError(
             f"The kernel refused a device for {plan.export}: {error.strerror}.",
-            "its log says why",
+            "the reason is in the kernel log",
             "dmesg | grep nbd",
             code="ATTACH_FAILED",
         ) from error
     record = Record(index)
     if not record.lock():
-        # An old keeper that has not yet seen its device go; the kernel gave us the number.
+        # The kernel reused the index before the old reconnector noticed that its device is gone.
         kernel.disconnect(index)
-        raise ReplError(f"Another keeper still holds {record.path}.", code="ATTACH_FAILED")
+        raise ReplError(f"Another reconnector still holds {record.path}.", code="ATTACH_FAILED")
     _write_through(keeper, record)
     return keeper, record
 
@@ -205,7 +206,7 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Keeper, Record]:
     if not kernel.is_connected(index):
         raise NoSuchThing(f"{device} is not attached.", code="NOT_ATTACHED")
     if not record.lock():
-        raise Refused(f"{device} has a keeper already.", code="ALREADY")
+        raise Refused(f"{device} already has a reconnector.", code="ALREADY")
     try:
         fields = record.read()
         plan = Plan(
@@ -218,7 +219,7 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Keeper, Record]:
         offer, address = Offer(**fields["offer"]), fields["address"]
     except (KeyError, TypeError, ValueError) as error:
         raise NoSuchThing(
-            f"Nothing is known of {device}.",
+            f"There is no usable record of {device}.",
             f"{record.path} cannot be read: {error}",
             code="NOT_ATTACHED",
         ) from error
@@ -229,7 +230,7 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Keeper, Record]:
 
 
 def _write_through(keeper: Keeper, record: Record) -> None:
-    """Keep the record true."""
+    """Write the record now, and again whenever the server address changes."""
 
     def write() -> None:
         plan = keeper.plan
@@ -248,14 +249,14 @@ def _write_through(keeper: Keeper, record: Record) -> None:
 
 
 def open_control() -> NbdControl:
-    """Open the driver, loading it if need be. Raises ReplError."""
+    """Open the kernel's nbd driver, loading the module if necessary. Raises ReplError."""
     try:
         load_module()
         return NbdControl()
     except FileNotFoundError as error:
         raise Refused(
             "This kernel has no nbd driver.",
-            "the module nbd is not loaded and could not be",
+            "the nbd module could not be loaded",
             "modprobe nbd, or attach through nbdfuse",
             code="ATTACH_IMPOSSIBLE",
         ) from error
@@ -266,7 +267,7 @@ def open_control() -> NbdControl:
 
 
 def _stay_clear_of_the_device() -> None:
-    """Make this process able to go on while everything that writes to its device waits."""
+    """Ensure that this process can run while all writers to its device are blocked."""
     os.chdir("/")
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) != 0:
@@ -274,12 +275,12 @@ def _stay_clear_of_the_device() -> None:
     if libc.mlockall(MCL_CURRENT | MCL_FUTURE | MCL_ONFAULT) != 0:
         log.warning("cannot keep this process in memory: errno %d", ctypes.get_errno())
     with contextlib.suppress(OSError):
-        # A container may forbid it; then the keeper is as mortal as others.
+        # A container may forbid this. The OOM killer then treats the process like any other.
         Path("/proc/self/oom_score_adj").write_text("-1000", encoding="ascii")
 
 
 def _report(fields: dict[str, Any]) -> None:
-    """Tell whoever started this process; one line is all that it says there."""
+    """Print the single result line for the caller."""
     print(json.dumps(fields), flush=True)
 
 

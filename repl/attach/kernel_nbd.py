@@ -1,10 +1,9 @@
-"""Attach through the kernel's nbd driver: a block device with nothing of ours between it and repld.
+"""Attach an export with the kernel's nbd driver, connected directly to repld.
 
-`attach` starts a keeper process (`keeper.py`), which negotiates, hands the connections to the
-kernel by generic netlink and replaces them when they die; `detach` ends both. `KERNEL_NBD.md` says
-what a restart and a failover look like from above the device. Needs root and the module `nbd`.
-
-The other ways to attach have the same three functions.
+`attach` starts a reconnector process (`repl.attach.keeper`). It negotiates the connections, hands
+them to the kernel by generic netlink, and replaces them when they die. `detach` stops it and
+removes the device. Requires root and the `nbd` module. The manual describes how a restart and a
+failover appear to the device's users.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from repl.attach.keeper import (
 from repl.errors import NoSuchThing, Refused, ReplError
 from repl.spawn import own_environment, own_program
 
-#: For a keeper to try every address once and make the device.
+#: How long a reconnector may take to try each address once and create the device.
 ATTACH_DEADLINE_S: Final = 60.0
 KEEPER_EXIT_S: Final = 10.0
 DETACH_DEADLINE_S: Final = 30.0
@@ -43,7 +42,7 @@ CAP_SYS_ADMIN: Final = 21
 
 
 def available() -> tuple[bool, str]:
-    """Return whether this way can be taken here, and if not, why."""
+    """Return whether this process can use the kernel's nbd driver, and if not, why."""
     if not _may_administrate():
         return False, "only root may make block devices"
     if not module_is_installed():
@@ -58,22 +57,20 @@ def attach(
     dead_conn_timeout_s: int = DEAD_CONN_TIMEOUT_S,
     request_timeout_s: int = REQUEST_TIMEOUT_S,
 ) -> Path:
-    """Make a block device of `export` and return its path.
+    """Create a block device for `export` and return its path. Raises ReplError.
 
-    address: `HOST:PORT`, `[IPV6]:PORT` or a Unix socket's path; of several, one for each node, the
-    one that serves the export is used, and another takes over when that one does not any more.
-    connections: KERNEL_NBD.md says why one is best; more need a server that allows them.
-    dead_conn_timeout_s: how long requests wait while no server is to be had, before they fail.
-    request_timeout_s: how long a request waits for its reply before its connection is given up.
-
-    Raises ReplError.
+    address: `HOST:PORT`, `[IPV6]:PORT` or a Unix socket path. Given one address per node, the
+        device uses the node that serves the export, and fails over when that changes.
+    connections: one is safest (see `CONNECTIONS`). More need a server that allows multi-conn.
+    dead_conn_timeout_s: how long requests wait for a server before they fail.
+    request_timeout_s: how long a request waits for its reply before its connection is dropped.
     """
     possible, why = available()
     if not possible:
         raise Refused(
             f"{export} cannot be attached through the kernel's nbd driver.",
             why,
-            "load the module as root (modprobe nbd), or take another way to attach",
+            "load the module as root (modprobe nbd), or use another driver",
             code="ATTACH_IMPOSSIBLE",
         )
     addresses = [address] if isinstance(address, str) else list(address)
@@ -86,30 +83,30 @@ def attach(
 
 
 def resume(device: Path) -> None:
-    """Give a device whose keeper is gone a new one. Raises ReplError."""
+    """Start a new reconnector for a device that has lost its own. Raises ReplError."""
     _start_keeper([*own_program("repl.attach.keeper"), "--resume", str(device)])
 
 
 def detach(device: Path, *, force: bool = False) -> None:
-    """Take the device down and end its keeper. Raises ReplError.
+    """Disconnect the device and stop its reconnector. Raises ReplError.
 
-    A device that is mounted or open is left alone, unless forced: then its requests fail, also
-    those that wait for a server.
+    A device that is mounted or open is refused. With `force`, all its requests fail instead,
+    including those that are waiting for a server.
     """
     index = device_index(device)
     with open_control() as kernel:
         if not kernel.is_connected(index):
             raise NoSuchThing(
-                f"{device} is not attached.", "it may have been taken down", code="NOT_ATTACHED"
+                f"{device} is not attached.", "it may have been disconnected", code="NOT_ATTACHED"
             )
         if not force:
             _refuse_if_used(device)
         record = Record(index)
-        # First the keeper: it would take the end of the connections for a failure.
+        # Stop the reconnector first, or it would treat the closed connections as a failure.
         _end_keeper(record)
         kernel.disconnect(index)
         if not force:
-            # By force it may stay until whoever holds it lets go; nothing works on it any more.
+            # After a forced detach the dead device may stay until its last user closes it.
             _await_gone(kernel, device, index)
         record.remove()
     partitions.remove_stale(str(device))
@@ -124,7 +121,7 @@ def _may_administrate() -> bool:
 
 
 def _start_keeper(command: Sequence[str]) -> Path:
-    """Start it and return the device that it reports; its log goes to a file of its own."""
+    """Start a reconnector and return the device that it reports. It logs to a file."""
     RUNTIME_DIR.mkdir(parents=True, exist_ok=True)
     log_path = RUNTIME_DIR / "keepers.log"
     with log_path.open("ab") as log:
@@ -138,12 +135,12 @@ def _start_keeper(command: Sequence[str]) -> Path:
     assert process.stdout is not None
     with process.stdout as report:
         ready, _, _ = select.select([report], [], [], ATTACH_DEADLINE_S)
-        # A keeper that finds nobody to report to takes its device down again.
+        # On a timeout the pipe is closed, and the reconnector then removes its device.
         line = report.readline() if ready else b""
     process.wait()
     if not line:
         raise ReplError(
-            "The process that attaches ended, or hangs, before it made a device.",
+            "The reconnector exited or hung before it created a device.",
             f"the last line in its log: {_last_line(log_path)}",
             f"less {log_path}",
             code="ATTACH_FAILED",

@@ -1,17 +1,20 @@
-"""What is attached on this node, as files beside the daemon's control socket.
+"""The records of this node's attachments, kept beside the daemon's control socket.
 
-    RUN/attached/VOL/record.json    what a later command must know (`Record`)
-    RUN/attached/VOL/guardian.pid   for a service manager
-    RUN/attached/VOL/umount.json    who unmounts it, and from where (`Unmount`)
-    RUN/attached/VOL/...            what the way to attach needs: sockets, mount points
-    RUN/attached/.locks/VOL         held by the command that changes something
+    RUN/attached/VOL/record.json    the attachment's state, for later commands (`Record`)
+    RUN/attached/VOL/guardian.pid   the monitor's pid, for a service manager
+    RUN/attached/VOL/umount.json    the unmount in progress (`Unmount`)
+    RUN/attached/VOL/...            the driver's sockets and mount points
+    RUN/attached/.locks/VOL         held by a command that changes the attachment
     RUN/attached/.locks/.directory-DEV-INODE
-                                    held by the command that mounts there
-    RUN/attached/.logs/VOL          what the guardian has said, kept after its end
-    RUN/attached/.lost/VOL          the record of the last device that was cut off, and why
+                                    held by a command that mounts on that directory
+    RUN/attached/.logs/VOL          the monitor's log, kept after it exits
+    RUN/attached/.lost/VOL          the record of the last force-detached device, with the reason
 
-A record is written before what it describes is made and removed after that is gone, so that a crash
-at any point leaves a record of at least what there is. A volume's name cannot begin with a dot.
+These files outlive an upgrade, so their names and keys are fixed. In them, "guardian" means the
+monitor and "way" the driver.
+
+A record is written before the things that it describes are created, and removed after they are
+gone. So after a crash it lists at least what exists. A volume name cannot begin with a dot.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ FORCE_SIGNAL = signal.SIGRTMIN
 
 
 class Phase(enum.Enum):
-    """Where an attachment is in its life."""
+    """The stage of an attachment's life cycle."""
 
     ATTACHING = "attaching"
     ATTACHED = "attached"
@@ -50,21 +53,21 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One attachment, from before anything of it exists until nothing of it does."""
+    """The stored state of one attachment."""
 
     volume: str
     way: str
     guardian: ProcessId
-    #: The command that attached it, "attach" or "mount": who made it undoes it.
+    #: The command that attached it, "attach" or "mount". `umount` detaches only the latter.
     made_by: str
     phase: Phase
     #: The block device; empty while attaching.
     device: str = ""
-    #: By which the way knows its device again.
+    #: The id by which the driver recognizes its device.
     mark: str = ""
-    #: The program that serves the device from user space, if the way has one.
+    #: The user-space program that serves the device, if the driver has one.
     program: ProcessId | None = None
-    #: Why requests wait; empty while they flow.
+    #: Why I/O is frozen; empty if it is not.
     frozen: str = ""
     #: The signal that makes this monitor force-detach. One of version 0.1.0 takes SIGUSR1.
     force_signal: signal.Signals = FORCE_SIGNAL
@@ -85,7 +88,7 @@ class Record:
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Record:
-        """Return what `to_json` described; raises KeyError, TypeError or ValueError."""
+        """Parse the output of `to_json`. Raises KeyError, TypeError or ValueError."""
         program = fields["program"]
         return cls(
             volume=str(fields["volume"]),
@@ -103,7 +106,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Unmount:
-    """An unmounting that is under way: it may wait for the volume, also after its command."""
+    """An unmount in progress. It may block on the volume and outlive its command."""
 
     directory: str
     process: ProcessId
@@ -121,10 +124,7 @@ class Folder:
         self.relay_socket = self.path / "relay.sock"
 
     def make(self) -> None:
-        """Make the folders. Raises ReplError.
-
-        It is Refused if a socket in them would have too long a path.
-        """
+        """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
         if len(os.fsencode(self.relay_socket)) > UNIX_PATH_BYTES_MAX:
             raise Refused(
                 f"{self.volume} cannot be attached: the path of its socket would be too long.",
@@ -148,21 +148,21 @@ class Folder:
             return still_unmounting(self.volume, unmount)
         return Refused(
             f"{self.volume} is being attached, detached, mounted or unmounted.",
-            "another command does that at this moment; two would be in each other's way",
+            "another command is working on it, and only one may at a time",
             "wait until it has ended, then run the command again   "
             f"(if it never ends:  replctl detach {self.volume} --force)",
             code="ATTACH_BUSY",
         )
 
     def note_unmount(self, directory: str, pid: int) -> None:
-        """Keep which process unmounts the volume from where, for as long as it lives."""
+        """Record which process is unmounting the volume, and from which directory."""
         fields = {"directory": directory, "process": ProcessId.of(pid).to_json()}
-        # The guardian may end at any moment, and take the folder with it.
+        # The monitor may exit at any moment and remove the directory.
         with contextlib.suppress(OSError):
             (self.path / UNMOUNT_NAME).write_text(json.dumps(fields))
 
     def unmount(self) -> Unmount | None:
-        """Return the unmounting that is under way."""
+        """Return the unmount in progress, if its process is still running."""
         try:
             fields = json.loads((self.path / UNMOUNT_NAME).read_bytes())
             found = Unmount(str(fields["directory"]), ProcessId.from_json(fields["process"]))
@@ -171,11 +171,11 @@ class Folder:
         return found if found.process.alive else None
 
     def load(self) -> Record | None:
-        """Return the record; None if there is none, or none that can be understood."""
+        """Return the record; None if it is missing or invalid."""
         return _record_in(self.path / "record.json")
 
     def save(self, record: Record) -> None:
-        """Replace the record in one step. Raises ReplError, and the one before stays."""
+        """Replace the record atomically. Raises ReplError, leaving the old record in place."""
         new = self.path / "record.new"
         try:
             new.write_text(json.dumps(record.to_json(), indent=1) + "\n")
@@ -186,8 +186,10 @@ class Folder:
             raise self._not_written(error) from error
 
     def name_guardian(self) -> None:
-        """Have `guardian.pid` name the guardian again: a service manager removes the file when its
-        service has failed to start. Raises ReplError."""
+        """Write `guardian.pid` again. Raises ReplError.
+
+        A service manager deletes the file when its service fails to start.
+        """
         record = self.load()
         try:
             if record is not None:
@@ -202,15 +204,15 @@ class Folder:
         return ReplError(
             f"The record of {self.volume}'s device cannot be written.",
             f"{error.filename or self.path}: {error.strerror}",
-            f"see how much room is left:  df -h {self._attached.parent}",
+            f"check the free space:  df -h {self._attached.parent}",
             code="ATTACH_FAILED",
         )
 
     def remove(self, *, lost: bool = False) -> None:
-        """Remove the volume's files, the record last. Nothing may be mounted in here.
+        """Remove the volume's files, the record last. Nothing may be mounted in the directory.
 
-        lost: the device was cut off. Its record is kept for `why_lost`; it is moved, for which
-        there is room on a full filesystem too.
+        lost: the device was force-detached, so keep its record for `why_lost`. The record is
+            renamed, which also works on a full filesystem.
         """
         assert not os.path.ismount(self.path / "fuse"), self.path
         record = self.path / "record.json"
@@ -228,15 +230,15 @@ class Folder:
             self.path.rmdir()
 
     def why_lost(self, guardian: ProcessId) -> str:
-        """Return why the device of a guardian that has ended was cut off; "" if it was not."""
+        """Return why the device of an exited monitor was force-detached; "" if it was not."""
         found = _record_in(self._lost_path)
         if found is None or found.guardian != guardian:
-            # That of an earlier guardian says nothing of this one.
+            # An earlier monitor's record does not apply to this one.
             return ""
-        return found.frozen or "its guardian could not note why"
+        return found.frozen or "its monitor could not record the reason"
 
     def last_words(self) -> str:
-        """Return the last line that the guardian logged."""
+        """Return the last line of the monitor's log."""
         try:
             lines = self.log_path.read_text(errors="replace").splitlines()
         except OSError:
@@ -252,16 +254,16 @@ def _record_in(path: Path) -> Record | None:
 
 
 def locked_directory(run: Path, directory: str) -> contextlib.AbstractContextManager[None]:
-    """Hold the lock of a directory on which something is to be mounted.
+    """Hold the lock of a mount point.
 
-    It goes by the directory itself, which may have several paths. Raises Refused (ATTACH_BUSY) if
-    another command has it, and OSError if there is no such directory.
+    The lock is keyed by device and inode, because a directory may have several paths. Raises
+    Refused (ATTACH_BUSY) if another command holds it, and OSError if the directory does not exist.
     """
     found = os.stat(directory)
     name = f".directory-{found.st_dev}-{found.st_ino}"
     busy = Refused(
         f"Another volume is being mounted on {directory}.",
-        "another command does that at this moment; one would hide the other",
+        "another command is mounting there, and one mount would hide the other",
         "choose another directory, or wait until it has ended and run the command again",
         code="ATTACH_BUSY",
     )
@@ -284,7 +286,7 @@ def _locked(attached: Path, name: str, what: str, busy: Callable[[], Refused]) -
 def _open_lock(attached: Path, name: str, what: str) -> int:
     path = attached / ".locks" / name
     try:
-        # The folder of the control socket is the daemon's to make.
+        # Only the daemon creates the directory of its control socket.
         for folder in (attached, path.parent):
             folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -298,25 +300,25 @@ def _open_lock(attached: Path, name: str, what: str) -> int:
         raise ReplError(
             f"{what} cannot be locked.",
             f"{path}: {error.strerror}",
-            f"see who may write there:  ls -ld {attached.parent}",
+            f"check the permissions:  ls -ld {attached.parent}",
             code="ATTACH_FAILED",
         ) from error
 
 
 def still_unmounting(volume: str, unmount: Unmount) -> Refused:
-    """Return the refusal of what cannot be done before an unmounting has ended."""
+    """Return the error for a command that must wait for an unmount in progress."""
     return Refused(
         f"{volume} is still being unmounted from {unmount.directory}.",
-        f"umount (pid {unmount.process.pid}) writes what is not written yet, and the volume may "
-        "not answer",
-        f"wait, or see why:  replctl status {volume}   (or give up what is not written yet:  "
+        f"umount (pid {unmount.process.pid}) is flushing the filesystem, and the volume may "
+        "be frozen",
+        f"wait, or see why:  replctl status {volume}   (or discard unflushed writes:  "
         f"replctl umount {shlex.quote(unmount.directory)} --force)",
         code="ATTACH_BUSY",
     )
 
 
 def folders(run: Path) -> list[Folder]:
-    """Return the folder of each volume of which something may be attached."""
+    """Return the directory of each volume that may have an attachment."""
     try:
         names = sorted(entry.name for entry in (run / FOLDER_NAME).iterdir())
     except OSError:

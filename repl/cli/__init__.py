@@ -1,5 +1,6 @@
-"""`replctl`, the operator's command: one file per noun, click and the standard library at start.
+"""`replctl`, the operator's command.
 
-It talks to the daemon over its control socket and never imports the daemon's own packages. Data
-goes to stdout, words and progress to stderr, and every failure has the form of `repl/errors.py`.
+It talks to the daemon over the control socket and never imports the daemon's packages. At startup
+it imports only click and the standard library. Data goes to stdout; messages and progress go to
+stderr. Every failure is a `ReplError`.
 """

@@ -1,6 +1,6 @@
-"""Asking before something that can lose data: the volume's name, typed or given as an option.
+"""Confirm an action that can lose data, by the volume's name: typed, or given as an option.
 
-A yes is never assumed: without a terminal to ask on, and without the name, the answer is no.
+Without a terminal and without the option, the action is refused.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from repl.errors import NotConfirmed
 def confirm_by_name(
     volume: str, given: str | None, command: str, describe_stake: Callable[[], str]
 ) -> None:
-    """Return if `given`, or what is typed, is exactly `volume`; else raise NotConfirmed.
+    """Raise NotConfirmed unless `given`, or the typed answer, is exactly `volume`.
 
-    `command` is the whole command with the name given; it is what scripts must run.
-    `describe_stake` is called only when a person is asked; it says what would be lost.
+    command: the complete command including the name, which scripts must use.
+    describe_stake: returns what would be lost. It is called only before a prompt.
     """
     if given == volume:
         return
@@ -30,12 +30,12 @@ def confirm_by_name(
         )
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise NotConfirmed(
-            "Not done: it can lose data and nobody confirmed it.",
+            "Not done: this can lose data and was not confirmed.",
             "there is no terminal to ask on",
             f"if you mean it, name the volume:  {command}",
         )
     write(sys.stderr, describe_stake())
-    sys.stderr.write(f"Type the volume's name to go on ({volume}): ")
+    sys.stderr.write(f"Type the volume's name to continue ({volume}): ")
     sys.stderr.flush()
     typed = sys.stdin.readline()
     if typed.rstrip("\n") != volume:

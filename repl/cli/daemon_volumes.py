@@ -1,4 +1,4 @@
-"""The daemon as `repl/attach` needs it, over the control socket: roles, histories, addresses."""
+"""The daemon interfaces of `repl.attach`, implemented over the control socket."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from repl.api.status import read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
 from repl.errors import Refused, ReplError, from_json
 
-#: For the daemon to notice that a device which was just given back is no client any more.
+#: How long the daemon may take to notice that a detached device has disconnected.
 CLIENT_LEAVES_S = 5.0
 POLL_PAUSE_S = 0.1
 DATA_LOST = "data-lost"
@@ -25,7 +25,7 @@ class DaemonVolumes:
         self._client = client
 
     def role(self, volume: str) -> str:
-        """Return the volume's role; raises what is wrong with one that cannot be opened."""
+        """Return the volume's role. Raises the volume's own error if it could not be opened."""
         fields = self._client.volume(volume)
         if isinstance(fields.get("problem"), dict):
             raise from_json(fields["problem"])
@@ -37,7 +37,7 @@ class DaemonVolumes:
         return [volume.name for volume in volumes if volume.role == "primary"]
 
     def other_clients(self, volume: str, own_pid: int, own_clients: int) -> list[str]:
-        """Return who holds the export besides that process, as `Volumes` says."""
+        """Return the export's clients other than `own_pid`; see `Volumes.other_clients`."""
         deadline_s = time.monotonic() + CLIENT_LEAVES_S
         while True:
             others = _without(own_pid, own_clients, self._client.volume(volume))
@@ -112,7 +112,7 @@ def _without(own_pid: int, own_clients: int, fields: dict[str, Any]) -> list[str
 
 
 def _local(listen: str) -> str:
-    """Return how this node itself reaches what listens there."""
+    """Return the address by which this node reaches its own listener."""
     host, _, port = listen.rpartition(":")
     try:
         number = ipaddress.ip_address(host.strip("[]"))
@@ -125,7 +125,7 @@ def _local(listen: str) -> str:
 
 def _not_understood(volume: str) -> ReplError:
     return ReplError(
-        f"What the daemon says of {volume} cannot be understood.",
-        "its metadata has another form than this version expects",
+        f"The daemon's reply about {volume} is not understood.",
+        "its metadata is not in the format that this version expects",
         "compare the versions of both sides:  replctl version",
     )

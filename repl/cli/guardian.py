@@ -1,8 +1,8 @@
-"""The program of a guardian: `python -m repl.cli.guardian`, started by `attach` and `mount`.
+"""The attachment monitor's program, `python -m repl.cli.guardian`, run by `attach` and `mount`.
 
-It is given its order as one JSON line on stdin and answers with one on stdout: the device, or the
-error. From then on it speaks only to its log, which is the journal where systemd has started it and
-a file beside the record otherwise.
+It reads its settings as one JSON line from stdin, and replies with one line on stdout: the device
+or an error. After that it writes only to its log. The log is the journal if systemd started it, and
+otherwise a file beside the record.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from repl.errors import ReplError
 
 
 def main() -> int:
-    """Guard one attachment; return the exit status."""
+    """Monitor one attachment and return the exit status."""
     ignore_habitual_signals()
     fields = json.loads(sys.stdin.readline())
-    # Neither this process nor the program that it starts may hold the filesystem that it was
-    # started on: that can be the very one that is to be unmounted one day.
+    # The monitor and its children must not keep the caller's working directory busy. That
+    # filesystem may have to be unmounted later.
     os.chdir("/")
     folder = Folder(Path(fields["run"]), fields["volume"])
     _log_to(folder)
@@ -64,7 +64,7 @@ def main() -> int:
 
 def _announce(device: str) -> None:
     _answer({"device": device})
-    # Whoever started us waits for no more; what holds its pipes open would hold it too.
+    # Release the caller's pipes. A caller that reads until EOF would otherwise block.
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for stream in (sys.stdin, sys.stdout):
         os.dup2(null, stream.fileno())

@@ -94,9 +94,9 @@ for _verb in (
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run one command and return its exit status. All failures are already shown."""
+    """Run one command, print any error, and return the exit status."""
     arguments = sys.argv[1:] if argv is None else argv
-    # Known before parsing, so that even an error of parsing is JSON; no name can look like this.
+    # Detected before parsing, so that parse errors are JSON too. No valid name equals "--json".
     as_json = "--json" in arguments
     try:
         result = cli.main(args=arguments, prog_name="replctl", standalone_mode=False)
@@ -118,7 +118,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _usage(failure: click.ClickException, arguments: list[str]) -> UsageError:
-    """Return click's complaint in our three lines."""
+    """Convert a click error to a UsageError with a reason and a next step."""
     context = getattr(failure, "ctx", None)
     path = context.command_path if context is not None else "replctl"
     why = "the command's form is:  replctl [--socket PATH] [--json] VERB ..."
@@ -127,7 +127,7 @@ def _usage(failure: click.ClickException, arguments: list[str]) -> UsageError:
         why = f"the command's form is:  {path} {usage}"
     next_step = f"{path} --help"
     if isinstance(failure, click.NoSuchOption) and failure.option_name in ("--json", "--socket"):
-        why = f"{failure.option_name} is a global option and stands before the verb"
+        why = f"{failure.option_name} is a global option and must come before the verb"
         next_step = _global_first(failure.option_name, arguments)
     elif isinstance(context, click.Context) and isinstance(context.command, click.Group):
         known = context.command.list_commands(context)
@@ -154,8 +154,8 @@ def entry() -> None:
         try:
             stream.flush()
         except OSError:
-            # Shown or passed over already; the interpreter's own flush at exit must not complain
-            # again.
+            # The error was already reported or ignored. Keep the interpreter's flush at exit from
+            # reporting it again.
             os.dup2(os.open(os.devnull, os.O_RDWR), stream.fileno())
             if stream is sys.stdout:
                 exit_status = exit_status or ReplError.exit_status

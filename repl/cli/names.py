@@ -1,4 +1,4 @@
-"""Names on the command line: a volume or a node, refused before any daemon is asked."""
+"""Volume and node names on the command line, validated before the daemon is contacted."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Where words and data go: data to stdout, words to stderr, and neither ever harms a terminal.
+"""The output of `replctl`: data to stdout, messages to stderr, and the global options.
 
-It owns the global options of one run. `write` escapes control characters in all text, and
-characters that the stream cannot write become "?".
+`write` escapes control characters, so that no text can harm a terminal. Characters that the stream
+cannot encode become "?".
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from repl.sanitize import one_line, printable
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The global options, as every verb gets them."""
+    """The global options, passed to every command."""
 
     client: Client
     as_json: bool
 
     def data(self, text: str, *, styled: bool = False) -> None:
-        """Print what was asked for; see write_data for what can fail."""
+        """Print data to stdout. Raises as `write_data` does."""
         write_data(text, styled=styled)
 
     def object(self, value: dict[str, Any]) -> None:
@@ -36,12 +36,12 @@ class Session:
         write_data(json.dumps(value, indent=2))
 
     def say(self, sentence: str) -> None:
-        """Tell a person something that is not data; silent under --json."""
+        """Print a message to stderr, unless --json is set."""
         if not self.as_json:
             write_words(sentence)
 
     def done(self, reply: dict[str, Any], sentence: str) -> None:
-        """End a verb: the reply as JSON, or its own reason, or else `sentence`."""
+        """Print a command's result: the reply as JSON, or the reply's reason, or `sentence`."""
         if self.as_json:
             self.object(reply)
             return
@@ -53,7 +53,7 @@ pass_session = click.make_pass_decorator(Session)
 
 
 class ReaderGone(Exception):
-    """Nobody reads stdout any more (`replctl status | head -1`): end, without a word."""
+    """The reader of stdout has gone (`replctl status | head -1`). The command exits silently."""
 
 
 def write_data(text: str, *, styled: bool = False) -> None:
@@ -67,32 +67,32 @@ def write_data(text: str, *, styled: bool = False) -> None:
         raise ReplError(
             "Cannot write the output.",
             failure.strerror or str(failure),
-            "look where stdout goes, and run the command again",
+            "check where stdout goes, and run the command again",
         ) from failure
 
 
 def check_reader() -> None:
-    """Raise ReaderGone if stdout is a pipe that nobody reads any more (`... | grep -m 1 CODE`).
+    """Raise ReaderGone if stdout is a pipe without a reader (`... | grep -m 1 CODE`).
 
-    For a command that may have nothing to write for long, and would notice only then.
+    A command that writes rarely would otherwise notice only at its next write.
     """
     poll = select.poll()
     try:
         poll.register(sys.stdout.fileno(), 0)
     except (OSError, ValueError):
-        return  # It is no file of the system's.
+        return  # stdout has no file descriptor.
     if any(happened & select.POLLERR for _, happened in poll.poll(0)):
         raise ReaderGone
 
 
 def write_words(text: str) -> None:
-    """Write `text` to stderr. That nobody reads it changes nothing of what a command has done."""
+    """Write `text` to stderr. Errors are ignored: they do not change the command's result."""
     with contextlib.suppress(OSError):
         write(sys.stderr, text)
 
 
 def write(stream: TextIO, text: str, *, styled: bool = False) -> None:
-    """Write `text` and a line end in what `stream` can encode, with control characters escaped.
+    """Write `text` and a newline, escaping control characters and replacing unencodable ones.
 
     styled: the caller has escaped the text and then added colours, which must stay.
     """

@@ -22,7 +22,7 @@ _log = logging.getLogger("repl.attach")
 
 
 async def negotiate(sock: socket.socket, steps: Steps) -> Offer:
-    """Carry out a negotiation on a non-blocking socket. Raises OSError and NotAgreed."""
+    """Run a handshake on a non-blocking socket. Raises OSError and HandshakeFailed."""
     loop = asyncio.get_running_loop()
     step = next(steps)
     while True:
@@ -43,13 +43,13 @@ async def _exactly(sock: socket.socket, need: Need) -> bytes:
     while len(received) < need.count:
         more = await loop.sock_recv(sock, need.count - len(received))
         if not more:
-            raise ConnectionResetError("the other side hung up while negotiating")
+            raise ConnectionResetError("the other side closed the connection during the handshake")
         received += more
     return bytes(received)
 
 
 class _Side(asyncio.Protocol):
-    """One socket. `paused` follows what this side can take; the carrier stops the other one."""
+    """One socket of the proxy. `paused` is true while its write buffer is full."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class _Side(asyncio.Protocol):
             self.transport.writelines(messages)
 
     def read(self, wanted: bool) -> None:
-        """Read from this side, or not; idempotent."""
+        """Resume or pause reading from this socket. Idempotent."""
         if self.transport is None or wanted == self.reading:
             return
         self.reading = wanted
@@ -106,19 +106,23 @@ class _Side(asyncio.Protocol):
 
 
 class Carrier:
-    """One client and whichever server connection there is at the moment."""
+    """Forwards between one client and the current server connection, if there is one.
+
+    When one side cannot take more data, the proxy stops reading from the other, which bounds its
+    memory. The caller decides when to reconnect and when to give up.
+    """
 
     def __init__(self) -> None:
         self.relay = Relay()
         self._client: _Side | None = None
         self._server: _Side | None = None
-        #: Done when the client has gone, and never before it came.
+        #: Set when the client has disconnected; never before it has connected.
         self.client_gone = asyncio.Event()
         self.server_gone = asyncio.Event()
         self.server_gone.set()
 
     async def take_client(self, listener: socket.socket, offer: Offer) -> None:
-        """Accept the one client, agree with it, and carry. Raises OSError and NotAgreed."""
+        """Accept the single client and start forwarding. Raises OSError and HandshakeFailed."""
         loop = asyncio.get_running_loop()
         sock, _ = await loop.sock_accept(listener)
         sock.setblocking(False)
@@ -131,7 +135,7 @@ class Carrier:
         await loop.connect_accepted_socket(lambda: side, sock)
 
     async def take_server(self, sock: socket.socket) -> None:
-        """Use a connection on which the export was agreed; what is unanswered is sent first."""
+        """Adopt a negotiated server connection. Outstanding requests are resent first."""
         assert self._server is None, "one connection to the server at a time"
         side = _Side(self._server_made, self._from_server, self._server_lost, self._balance)
         self.server_gone.clear()
@@ -142,8 +146,7 @@ class Carrier:
         self._balance()
 
     def _server_made(self, side: _Side) -> None:
-        # In the same step as the connection becomes the one that requests are sent over, so that
-        # none is sent twice or left out.
+        # Switch to the connection and replay in one step, so that no request is duplicated or lost.
         self._server = side
         side.send(self.relay.unanswered())
         self._balance()
@@ -153,7 +156,7 @@ class Carrier:
             self._server.drop()
 
     def drop_client(self) -> None:
-        """End the client's connection: whatever it still waits for fails."""
+        """Close the client's connection, which fails its outstanding requests."""
         if self._client is not None:
             self._client.drop()
 
@@ -169,11 +172,11 @@ class Carrier:
         self._balance()
 
     def _from_server(self, side: _Side, received: bytes) -> None:
-        assert side is self._server, "a connection that was lost is not heard again"
+        assert side is self._server, "a lost connection delivers no more data"
         try:
             replies = self.relay.replies_in(received)
         except ServerViolation as violation:
-            _log.warning("The daemon's connection is dropped: %s.", violation)
+            _log.warning("Dropping the connection to the daemon: %s.", violation)
             side.drop()
             return
         if self._client is not None:
@@ -192,7 +195,7 @@ class Carrier:
         self._balance()
 
     def _balance(self) -> None:
-        """Read from each side as long as the other one, and the relay, can take more."""
+        """Read from each side only while the other side and the replay buffer have space."""
         if self._client is not None:
             server_full = self._server is not None and self._server.paused
             self._client.read(not (self.relay.full or server_full))

@@ -1,11 +1,10 @@
-"""One NBD connection for the kernel: connected, negotiated, and read not a byte too far.
+"""Open a blocking NBD connection and negotiate an export, for the kernel to take over.
 
-The kernel takes over a socket in transmission, so this is the whole client side of the handshake
-and nothing of what follows. The negotiation is sans-IO (`negotiation.py`), `dial` puts a socket
-under it.
+The kernel needs a socket in the transmission phase, so nothing past the handshake is read. The
+handshake itself is sans-IO, in `handshake`.
 
-Everything has a deadline: a server that holds GO back, because its volume is about to be promoted,
-is asked again by whoever called.
+Every step has a deadline. A server may delay its reply to NBD_OPT_GO while its volume is being
+promoted; the caller then retries.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ Agreed = TypeVar("Agreed")
 
 
 class NoConnection(Exception):
-    """There is no connection to be had at this address now; the text says why in one sentence."""
+    """No connection can be made to this address now. The message says why."""
 
 
 def dial(address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
-    """Connect to `address` (`HOST:PORT`, `[IPV6]:PORT`, or a Unix socket's path) and negotiate.
+    """Connect to `address` (`HOST:PORT`, `[IPV6]:PORT`, or a Unix socket path) and negotiate.
 
-    Return a blocking socket at the first byte of the transmission, and what was offered. Raises
+    Returns a blocking socket at the start of the transmission phase, and the server's offer. Raises
     NoConnection, at the latest after `deadline_s`.
     """
     sock, offer = negotiated(address, ask_for(export), deadline_s)
@@ -44,7 +43,7 @@ def dial(address: str, export: str, deadline_s: float) -> tuple[socket.socket, O
 def negotiated(
     address: str, steps: Generator[Send | Need, bytes, Agreed], deadline_s: float
 ) -> tuple[socket.socket, Agreed]:
-    """Connect and take the steps of any client's negotiation; see `dial`."""
+    """Connect and run the given client handshake; see `dial`."""
     ends = time.monotonic() + deadline_s
     try:
         sock = _connected(address, deadline_s)
@@ -88,7 +87,7 @@ def host_and_port(address: str) -> tuple[str, int]:
         host, port = address, str(NBD_DEFAULT_PORT)
     host = host.removeprefix("[").removesuffix("]")
     if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        raise ValueError(f"{address!r} is no HOST:PORT and no path of a socket")
+        raise ValueError(f"{address!r} is neither HOST:PORT nor a socket path")
     return host, int(port)
 
 

@@ -1,8 +1,8 @@
-"""Which parts of an export may hold data, asked of its server on a connection of its own.
+"""Ask the NBD server, on a separate connection, which parts of an export may hold data.
 
-The block device does not tell: neither a loop device nor the kernel's nbd driver passes on where
-the holes are. The server knows (`base:allocation`), so that a new volume of a terabyte is known to
-be blank without a terabyte being read. What cannot be learnt counts as data, which is always safe.
+Neither a loop device nor the kernel's nbd driver reports holes. The server does, with
+`base:allocation`, so a new volume of a terabyte can be found blank without reading it. A range
+whose status is unknown counts as data, which is always safe.
 
 Spec: proto.md, "Metadata querying", "NBD_CMD_BLOCK_STATUS", "Structured reply message".
 """
@@ -33,9 +33,9 @@ from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.attach.client.connect import NoConnection, exactly, negotiated
 from repl.attach.client.handshake import ask_for_context
 
-#: A server that is silent for longer is not waited for: without a map all counts as data.
+#: If the server is silent for longer, the rest of the export counts as data.
 ANSWER_TIMEOUT_S: Final = 20.0
-#: What is asked about at once: a length has 32 bits, and this is a multiple of any block.
+#: The largest range of one query. It fits the 32-bit length and is a multiple of any block size.
 ASKED_BYTES_MAX: Final = 2 << 30
 CHUNK_BYTES_MAX: Final = 1 << 20
 _COOKIE: Final = bytes(8)
@@ -44,10 +44,10 @@ _COOKIE: Final = bytes(8)
 def data_extents(
     address: str, export: str, size_bytes: int
 ) -> Generator[tuple[int, int], None, None]:
-    """Yield (start, length) of each part that may hold something else than zeroes, in order.
+    """Yield (start, length) of each range that may hold non-zero data, in order.
 
-    It keeps a connection as long as it is not closed or used up. Never raises: what is not known,
-    because the server does not tell or ends while it does, is one last part.
+    The connection stays open until the generator is exhausted or closed. Never raises: if the
+    server does not report the status or disconnects, the rest is yielded as one range.
     """
     position = 0
     with contextlib.suppress(NoConnection, OSError):
@@ -81,13 +81,13 @@ def _ask(sock: socket.socket, context: int, offset: int, length: int) -> list[tu
         if kind == NBD_REPLY_TYPE_BLOCK_STATUS and payload[: U32.size] == U32.pack(context):
             descriptors += payload[U32.size :]
         elif kind != NBD_REPLY_TYPE_NONE:
-            raise NoConnection("the NBD server does not tell where data is")
+            raise NoConnection("the NBD server does not report block status")
         done = bool(flags & NBD_REPLY_FLAG_DONE)
     if not descriptors or len(descriptors) % STATUS_DESCRIPTOR.size:
-        raise NoConnection("the NBD server tells nothing about the range")
+        raise NoConnection("the NBD server reported no valid extent for the range")
     extents = list(STATUS_DESCRIPTOR.iter_unpack(descriptors))
     if not all(extent for extent, _ in extents):
-        raise NoConnection("the NBD server tells of an extent without a length")
+        raise NoConnection("the NBD server reported an extent of length zero")
     return extents
 
 

@@ -1,9 +1,11 @@
-"""The two NBD negotiations of an attachment, sans-IO: with a server, and with who uses the relay.
+"""An attachment's NBD handshakes, sans-IO: as the daemon's client, and as the proxy's server.
 
-Each is a generator of steps, `Send` bytes or `Need` exactly so many, which returns when
-transmission begins. So nothing beyond the handshake is ever read, and the socket can be handed on
-as it is. Only what both ends of an attachment need is negotiated: simple replies and one export. A
-server that says anything unexpected is a `NotAgreed`; it is never guessed at.
+Each handshake is a generator of steps: `Send` these bytes, or `Need` exactly this many. It returns
+when the transmission phase begins. Nothing past the handshake is read, so the socket can be handed
+on as it is.
+
+An attachment negotiates only simple replies and one export. Any unexpected reply raises
+`HandshakeFailed`.
 
 Spec: proto.md, "Fixed newstyle negotiation", "Option types", "Option reply types".
 """
@@ -42,7 +44,7 @@ from nbdserver.protocol import (
     Reply,
 )
 
-#: No reply to an option is longer in an honest negotiation: names and texts have 4096 bytes.
+#: No valid option reply is longer: names and messages have at most 4096 bytes.
 REPLY_BYTES_MAX: Final = 64 << 10
 REPLIES_MAX: Final = 100
 OPTION_BYTES_MAX: Final = 64 << 10
@@ -51,15 +53,15 @@ PREFERRED_BLOCK_BYTES: Final = 4096
 
 
 class Cause(enum.Enum):
-    """Why there is no agreement, as far as it decides what to do next."""
+    """Why a handshake failed, in the categories that decide what the caller does next."""
 
-    REFUSED = "refused"  # the server has the export and does not serve it now
+    REFUSED = "refused"  # the server has the export but does not serve it now
     UNKNOWN = "unknown"  # the server has no such export
     NOT_NBD = "not-nbd"  # the other side broke the protocol or speaks another one
 
 
 class NotAgreed(Exception):
-    """The negotiation ended without an export; the text says why in one sentence."""
+    """The handshake ended without an export. The message says why."""
 
     def __init__(self, cause: Cause, sentence: str) -> None:
         super().__init__(sentence)
@@ -87,7 +89,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """Exactly so many bytes are needed next; they are what `send()` gives back."""
+    """A request for exactly `count` bytes, which the caller passes to the generator's `send()`."""
 
     count: int
 
@@ -96,22 +98,24 @@ Steps = Generator[Send | Need, bytes, Offer]
 
 
 def ask_for(name: str) -> Steps:
-    """Be the client: ask a server for the export `name`. Raises NotAgreed."""
+    """Run the client handshake for the export `name`. Raises HandshakeFailed."""
     client_flags = yield from _greeted()
     yield Send(client_flags + _go(name))
     return (yield from _offered())
 
 
 def ask_for_context(name: str, context: str) -> Generator[Send | Need, bytes, tuple[Offer, int]]:
-    """Be a client that asks about the blocks of an export: with structured replies, and with one
-    metadata context, whose number is returned too. Raises NotAgreed."""
+    """Run the client handshake with structured replies and one metadata context.
+
+    Returns the offer and the context's id. Raises HandshakeFailed.
+    """
     client_flags = yield from _greeted()
     yield Send(client_flags + _option(Option.STRUCTURED_REPLY))
     yield from _acknowledged(Option.STRUCTURED_REPLY)
     yield Send(_option(Option.SET_META_CONTEXT, _text(name) + U32.pack(1) + _text(context)))
     selected = yield from _acknowledged(Option.SET_META_CONTEXT)
     if len(selected) != 1 or selected[0][U32.size :] != context.encode():
-        raise NotAgreed(Cause.REFUSED, f"the NBD server there has no {context}")
+        raise NotAgreed(Cause.REFUSED, f"the NBD server does not offer {context}")
     yield Send(_go(name))
     offer = yield from _offered()
     return offer, U32.unpack_from(selected[0])[0]
@@ -121,9 +125,9 @@ def _greeted() -> Generator[Send | Need, bytes, bytes]:
     """Read the greeting; return the client's flags, to be sent before the first option."""
     magic, option_magic, flags = GREETING.unpack((yield Need(GREETING.size)))
     if (magic, option_magic) != (NBD_MAGIC, NBD_OPTION_MAGIC):
-        raise NotAgreed(Cause.NOT_NBD, "what answers there is no NBD server")
+        raise NotAgreed(Cause.NOT_NBD, "the other side is not an NBD server")
     if not flags & NBD_FLAG_FIXED_NEWSTYLE:
-        raise NotAgreed(Cause.NOT_NBD, "the NBD server there knows no fixed newstyle")
+        raise NotAgreed(Cause.NOT_NBD, "the NBD server does not support fixed newstyle")
     client_flags = NBD_FLAG_C_FIXED_NEWSTYLE
     if flags & NBD_FLAG_NO_ZEROES:
         client_flags |= NBD_FLAG_C_NO_ZEROES
@@ -144,16 +148,16 @@ def _go(name: str) -> bytes:
 
 
 def _answer_to(option: Option) -> Generator[Send | Need, bytes, tuple[int, bytes]]:
-    """Return the type and the data of one reply. Raises NotAgreed for one to something else."""
+    """Return the type and data of one reply. Raises HandshakeFailed if it is for another option."""
     header = yield Need(OPTION_REPLY.size)
     magic, replied, kind, length = OPTION_REPLY.unpack(header)
     if magic != NBD_REP_MAGIC or replied != option or length > REPLY_BYTES_MAX:
-        raise NotAgreed(Cause.NOT_NBD, "the NBD server answers another question")
+        raise NotAgreed(Cause.NOT_NBD, "the NBD server sent an invalid option reply")
     return kind, (yield Need(length)) if length else b""
 
 
 def _acknowledged(option: Option) -> Generator[Send | Need, bytes, list[bytes]]:
-    """Return the contexts that were told before the acknowledgement. Raises NotAgreed."""
+    """Return the contexts that the server lists before its ACK. Raises HandshakeFailed."""
     contexts: list[bytes] = []
     for _ in range(REPLIES_MAX):
         kind, answer = yield from _answer_to(option)
@@ -162,7 +166,7 @@ def _acknowledged(option: Option) -> Generator[Send | Need, bytes, list[bytes]]:
         if kind != Reply.META_CONTEXT or len(answer) < U32.size:
             raise _refusal(kind, answer)
         contexts.append(answer)
-    raise NotAgreed(Cause.NOT_NBD, "the NBD server does not come to an end")
+    raise NotAgreed(Cause.NOT_NBD, "the NBD server sent too many option replies")
 
 
 def _offered() -> Steps:
@@ -182,7 +186,7 @@ def _offered() -> Steps:
             size = (size_bytes, transmission_flags)
         elif number == Info.BLOCK_SIZE and len(answer) == INFO_BLOCK_SIZE.size:
             _, minimum_block_bytes, _, _ = INFO_BLOCK_SIZE.unpack(answer)
-    raise NotAgreed(Cause.NOT_NBD, "the NBD server does not say how large the export is")
+    raise NotAgreed(Cause.NOT_NBD, "the NBD server did not report the export's size")
 
 
 def _refusal(kind: int, data: bytes) -> NotAgreed:
@@ -192,9 +196,10 @@ def _refusal(kind: int, data: bytes) -> NotAgreed:
 
 
 def serve(offer: Offer) -> Steps:
-    """Be the server for one trusted client: make this offer under any name. Raises NotAgreed.
+    """Run the server handshake for one trusted client, accepting any export name.
 
-    Structured replies and multiple connections are not offered, since the relay has neither.
+    Structured replies and multiple connections are not offered, because the replay proxy supports
+    neither. Raises HandshakeFailed.
     """
     lacking = NBD_FLAG_SEND_DF | NBD_FLAG_CAN_MULTI_CONN
     offered = Offer(offer.size_bytes, offer.flags & ~lacking)
@@ -205,7 +210,7 @@ def serve(offer: Offer) -> Steps:
     for _ in range(OPTIONS_MAX):
         magic, option, length = OPTION_HEADER.unpack((yield Need(OPTION_HEADER.size)))
         if magic != NBD_OPTION_MAGIC or length > OPTION_BYTES_MAX:
-            raise NotAgreed(Cause.NOT_NBD, "the relay's client sends no NBD options")
+            raise NotAgreed(Cause.NOT_NBD, "the proxy's client sent an invalid option")
         if length:
             yield Need(length)
         if option in (Option.GO, Option.INFO):
@@ -218,10 +223,10 @@ def serve(offer: Offer) -> Steps:
             return offered
         elif option == Option.ABORT:
             yield Send(_reply(option, Reply.ACK))
-            raise NotAgreed(Cause.REFUSED, "the relay's client gave up")
+            raise NotAgreed(Cause.REFUSED, "the proxy's client aborted the handshake")
         else:
             yield Send(_reply(option, Reply.ERR_UNSUP))
-    raise NotAgreed(Cause.NOT_NBD, f"the relay's client sent over {OPTIONS_MAX} options")
+    raise NotAgreed(Cause.NOT_NBD, f"the proxy's client sent over {OPTIONS_MAX} options")
 
 
 def _infos(offer: Offer, option: int) -> bytes:

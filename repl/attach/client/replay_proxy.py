@@ -1,17 +1,22 @@
-"""Requests of one NBD client that outlive the server's connections, sans-IO.
+"""A proxy that keeps one NBD client's requests alive across reconnections to the server.
 
-No filesystem may see that the daemon was restarted (design §7, "freeze, don't fail"), and neither
-nbdfuse nor nbd-client connects again. So a request is kept until its reply has come whole, and is
-sent again over the next connection. That is safe because requests are idempotent, in the same order
-as before, and because the server applies nothing of an abandoned connection after it has let the
-next one in (C.4 of the NBD notes; it is the server's promise, not ours).
+A restart of the daemon must block a filesystem's I/O, not fail it, and neither nbdfuse nor
+nbd-client reconnects. So the proxy keeps each request until its complete reply has arrived, and
+resends it on the next connection. That is safe for three reasons: requests are idempotent; they are
+resent in their original order; and the server guarantees that it applies nothing from an abandoned
+connection once it has admitted the next one.
 
-Invariants: a reply reaches the client whole or not at all; a request is answered exactly once; an
-error that the server gives for the medium is passed on, and nothing else is ever turned into one.
+Invariants:
 
-One request is changed: TRIM is sent on as WRITE_ZEROES. The loop driver zeroes a range by punching
-a hole in its file, and nbdfuse turns every punch into TRIM, which a server is free to ignore.
-WRITE_ZEROES without NO_HOLE frees the same space, and the range is certain to read as zeroes.
+- A reply reaches the client completely or not at all.
+- Each request gets exactly one reply.
+- The server's I/O errors are passed on. No other failure is turned into one.
+
+TRIM is forwarded as WRITE_ZEROES. The loop driver zeroes a range by punching a hole in its file,
+and nbdfuse turns every punch into TRIM, which a server may ignore. WRITE_ZEROES without NO_HOLE
+frees the same space and guarantees that the range reads as zeroes.
+
+`ReplayBuffer` is the sans-IO state. `ReplayProxy` connects it to the two sockets.
 
 Spec: proto.md, "Transmission phase", simple replies only.
 """
@@ -36,44 +41,44 @@ from nbdserver.protocol import (
     SIMPLE_REPLY_BYTES,
 )
 
-#: The client is not read any further while it has so much unanswered.
+#: The proxy stops reading from the client while this many bytes are outstanding.
 PENDING_BYTES_MAX: Final = 64 << 20
 
 
 class ClientViolation(Exception):
-    """The client sent what is no request; the text says what."""
+    """The client sent an invalid request."""
 
 
 class ServerViolation(Exception):
-    """The server's connection must be dropped, because of what it sent; the text says what."""
+    """The server sent something that requires dropping its connection."""
 
 
 class Relay:
-    """The unanswered requests of one client, and the half-read messages of both sides."""
+    """One client's outstanding requests, and the partly received messages of both sides."""
 
     def __init__(self) -> None:
-        #: Whole requests by cookie, in the order in which they came.
+        #: Complete requests by cookie, in order of arrival.
         self._pending: dict[bytes, bytes] = {}
         self._pending_bytes = 0
         self._from_client = bytearray()
         self._from_server = bytearray()
-        #: The client has said goodbye; nothing of it may follow.
+        #: The client has sent NBD_CMD_DISC. Anything after it is ignored.
         self.left = False
 
     @property
     def idle(self) -> bool:
-        """Whether every request has been answered."""
+        """Whether no request is outstanding."""
         return not self._pending
 
     @property
     def full(self) -> bool:
-        """Whether the client must not be read until some request has been answered."""
+        """Whether reading from the client must pause until a reply arrives."""
         return self._pending_bytes >= PENDING_BYTES_MAX
 
     def requests_in(self, received: bytes) -> list[bytes]:
-        """Take the client's bytes; return the requests that are now whole, to be sent on.
+        """Consume bytes from the client and return the completed requests, to be forwarded.
 
-        Raises ClientViolation. After NBD_CMD_DISC nothing is returned any more, and `left` is set.
+        Raises ClientViolation. NBD_CMD_DISC sets `left`, and no later request is returned.
         """
         buffer = self._from_client
         buffer += received
@@ -106,9 +111,9 @@ class Relay:
         return whole
 
     def replies_in(self, received: bytes) -> list[bytes]:
-        """Take the server's bytes; return the replies that are now whole, to be given on.
+        """Consume bytes from the server and return the completed replies, to be forwarded.
 
-        Raises ServerViolation, upon which the connection is dropped (`server_lost`).
+        Raises ServerViolation. The caller must then drop the connection and call `on_server_lost`.
         """
         buffer = self._from_server
         buffer += received
@@ -125,35 +130,35 @@ class Relay:
                 whole.append(bytes(view[position:end]))
             answered.add(cookie)
             position = end
-        # Only what is given on counts as answered: after a violation the others are asked again.
+        # Retire requests only now: after a violation no reply is forwarded, so all are resent.
         for cookie in answered:
             self._pending_bytes -= _weight_bytes(self._pending.pop(cookie))
         del buffer[:position]
         return whole
 
     def _payload_bytes(self, magic: int, error: int, cookie: bytes) -> int:
-        """Return what follows a reply's header. Raises ServerViolation."""
+        """Return the length of the payload after a reply header. Raises ServerViolation."""
         if magic != NBD_SIMPLE_REPLY_MAGIC:
             raise ServerViolation(f"reply magic 0x{magic:08x}")
         request = self._pending.get(cookie)
         if request is None:
-            raise ServerViolation(f"a reply to cookie {cookie.hex()}, which asked nothing")
+            raise ServerViolation(f"a reply to the unknown cookie {cookie.hex()}")
         if error == NBD_ESHUTDOWN:
-            # Not about the medium: the next connection will answer it.
+            # Not an I/O error: the request is resent on the next connection.
             raise ServerViolation("the server is shutting down")
         _, _, command, _, _, length = REQUEST.unpack_from(request)
         return int(length) if command == NBD_CMD_READ and not error else 0
 
     def server_lost(self) -> None:
-        """Forget the half-read reply of a connection that has ended."""
+        """Discard the partial reply of a closed connection."""
         self._from_server.clear()
 
     def unanswered(self) -> list[bytes]:
-        """Return what a new connection must be sent first, in the order of its coming."""
+        """Return the requests to resend first on a new connection, in their original order."""
         return list(self._pending.values())
 
 
 def _weight_bytes(request: bytes) -> int:
-    """Return what a request and its reply take in memory."""
+    """Return the memory that a request and its reply need."""
     _, _, command, _, _, length = REQUEST.unpack_from(request)
     return len(request) + (int(length) if command == NBD_CMD_READ else 0)

@@ -1,1 +1,1 @@
-"""The two ways to make a block device: the kernel's nbd driver, and nbdfuse with a loop device."""
+"""The drivers that create a block device: kernel nbd, and nbdfuse with a loop device."""

@@ -1,8 +1,8 @@
-"""The ways to make a block device of an NBD export, best first, behind one shape.
+"""The interface of the drivers that turn an NBD export into a block device.
 
-A way attaches, detaches, and cuts off. `attach` returns the device once it can be used; `detach`
-ends in order and is called only for a device that nothing uses; `cut_off` makes every pending and
-future request fail at once, whoever uses the device, and never waits for the daemon.
+`attach` returns the device once it is usable. `detach` flushes and removes it, and is called only
+for an unused device. `force_detach` fails every pending and future request at once, even if the
+device is in use, and never waits for the daemon.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import Protocol
 from repl.attach.host.processes import ProcessId
 from repl.errors import Refused
 
-#: The names of all ways, best first.
+#: The names of all drivers, best first.
 NAMES = ("kernel-nbd", "nbdfuse")
-#: How many clients of the daemon an attachment is: its guardian, and the kernel by itself.
+#: An attachment's connections to the daemon: the monitor's, and with kernel nbd the kernel's own.
 CLIENTS = {"kernel-nbd": 2, "nbdfuse": 1}
 
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """Whether this machine has what a way needs; if not, the clause that says what it lacks."""
+    """Whether this host can use a driver. If not, `why` says what is missing."""
 
     ok: bool
     why: str = ""
@@ -35,18 +35,18 @@ def permitted() -> str:
 
 
 class Way(Protocol):
-    """One way to attach one volume. `attach`, `detach` and `cut_off` may block."""
+    """A driver for one volume. `attach`, `detach` and `force_detach` may block."""
 
-    #: What it is called in the record and in messages.
+    #: The driver's name in the record and in messages.
     name: str
-    #: Whether it needs the relay, since it never connects again by itself.
+    #: Whether the driver needs the replay proxy, because it never reconnects by itself.
     relayed: bool
-    #: Asked by a way that connects by itself before a new connection carries anything: why it must
-    #: not, or "". It may block.
+    #: A driver that reconnects by itself calls this before it uses a new connection. Returns the
+    #: reason to reject the connection, or "". May block.
     permit: Callable[[], str]
-    #: By which `owns` knows the device again, also in a later process; "" before it is attached.
+    #: Lets `owns` recognize the device, also in a later process. Empty until it is attached.
     mark: str
-    #: Whether a device works on, for a while, when its guardian has been killed.
+    #: Whether the device keeps working for a while after its monitor is killed.
     outlives_guardian: bool
     #: The program that serves the device, once attached, if there is one.
     program: ProcessId | None
@@ -54,30 +54,30 @@ class Way(Protocol):
     def available(self) -> Availability: ...
 
     def attach(self, address: str, export: str) -> Path:
-        """Return the block device. Raises ReplError, with nothing left behind.
+        """Create the block device and return its path. Raises ReplError, leaving nothing behind.
 
-        address: the path of a Unix socket, or `HOST:PORT`.
+        address: a Unix socket path, or `HOST:PORT`.
         """
         ...
 
     def detach(self, device: Path) -> None:
-        """Write the device out and give it back.
+        """Flush the device and remove it.
 
-        Raises ReplError if that takes too long, and OSError if not all could be written.
+        Raises ReplError on a timeout, and OSError if the flush fails.
         """
         ...
 
     def cut_off(self, device: Path | None) -> None:
-        """Fail all requests and take down what can be; None: whatever an attach has left."""
+        """Fail all requests and remove what can be removed. None cleans up a partial attach."""
         ...
 
     def owns(self, device: Path) -> bool:
-        """Whether the device is (still) this attachment's, and not another one of that name."""
+        """Return whether the device still belongs to this attachment. Device names are reused."""
         ...
 
 
 def choose(ways: Sequence[Way], wanted: str = "") -> Way:
-    """Return the first way that this machine has, or the one that is wanted.
+    """Return the wanted driver, or else the first available one.
 
     Raises Refused (ATTACH_IMPOSSIBLE).
     """
@@ -89,9 +89,9 @@ def choose(ways: Sequence[Way], wanted: str = "") -> Way:
                 return way
             lacks.append(f"{way.name}: {found.why}")
     raise Refused(
-        "This machine has no way to make a block device of an NBD export.",
+        "This host has no usable driver to attach an NBD export as a block device.",
         "; ".join(lacks),
-        "leave out --way, and the best that there is is taken"
+        "leave out --way to use the best available driver"
         if wanted
         else "install one:  apt-get install libnbd-bin fuse3",
         code="ATTACH_IMPOSSIBLE",

@@ -44,7 +44,9 @@ def cut_off(way: Way, machine: Machine, device: Path) -> None:
     _remove(machine, raids)
     partitions.remove_stale(str(device))
     if holders:
-        _log.warning("The device goes when these let go of it: %s.", ", ".join(holders[:8]))
+        _log.warning(
+            "The device will disappear when these processes close it: %s.".join(holders[:8])
+        )
 
 
 def _unmount(machine: Machine, mount: Mount) -> None:
@@ -57,7 +59,7 @@ def _unmount(machine: Machine, mount: Mount) -> None:
         if ran.status:
             _log.error("%s could not be unmounted: %s.", point, ran.last_line)
             return
-    _log.warning("%s was unmounted; what was not yet written is lost.", point)
+    _log.warning("%s was unmounted; unflushed writes are lost.", point)
 
 
 def _remove(machine: Machine, layers: list[stack.Layer]) -> None:

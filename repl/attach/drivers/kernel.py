@@ -1,11 +1,11 @@
-"""The best way where the kernel has its nbd driver: nothing of ours between device and daemon.
+"""The preferred driver: the kernel's nbd driver, connected directly to the daemon.
 
-The keeper (`keeping.py`) runs as a thread of the guardian here and dials through it: a connection
-is agreed upon, then the volume's history is asked for (`permit`), and only then is it the kernel's.
-So the kernel never sends anything to a volume that another node has had meanwhile.
+The `Reconnector` runs as a thread of the monitor. It negotiates each new connection, has the
+monitor check the volume's lineage (`permit`), and only then hands the socket to the kernel. So the
+kernel never sends a request to a volume of which another node has been primary in the meantime.
 
-A device outlives the guardian, with the connection that it has; when that ends, nobody replaces it,
-and its requests wait. The next command finds it by its record and takes it down.
+The device outlives its monitor and keeps its current connection. When that connection ends, it is
+not replaced and requests block. The next command finds the device by its record and removes it.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from repl.attach.keeper import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S, device_in
 from repl.errors import ReplError
 
 DETACH_TIMEOUT_S: Final = 15.0
-#: For the driver to take a device down that was closed; milliseconds, as a rule.
+#: How long the kernel may take to remove a closed device. It usually takes milliseconds.
 GOING_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.02
 
 
 class KernelWay:
-    """`mark` names the device's owner; `control` and `sysfs` are the kernel's, except in tests."""
+    """The kernel's nbd driver. `mark` identifies a device; tests fake `control` and `sysfs`."""
 
     name = "kernel-nbd"
     relayed = False
@@ -56,7 +56,7 @@ class KernelWay:
         self._sysfs = sysfs
         self._ending = False
         self._backend = ""
-        #: The device, once it goes when it is closed.
+        #: The device, once it is set to disconnect on its last close.
         self._leaving: Path | None = None
 
     def available(self) -> Availability:
@@ -74,7 +74,7 @@ class KernelWay:
             raise ReplError(
                 f"{export} could not be attached by the kernel's nbd driver.",
                 str(error),
-                f"look at the volume:  replctl status {export}   (the kernel's words:  dmesg)",
+                f"check the volume:  replctl status {export}   (kernel log:  dmesg)",
                 code="ATTACH_FAILED",
             ) from error
         device = Path(f"/dev/nbd{index}")
@@ -85,17 +85,17 @@ class KernelWay:
     def detach(self, device: Path) -> None:
         if self.owns(device):
             self._leaving = device
-            # Whoever closes it last takes it down, after what is not written yet: this process, if
-            # no other has it open.
+            # The last close flushes and disconnects the device. That close is ours unless another
+            # process has the device open.
             with _written_out(device):
                 self._disconnect_on_close(device)
         deadline_s = time.monotonic() + DETACH_TIMEOUT_S
         while self.owns(device):
             if time.monotonic() > deadline_s:
                 raise ReplError(
-                    f"The device could not be given back within {DETACH_TIMEOUT_S:g} s.",
+                    f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
                     f"{device} is still open somewhere",
-                    "end what uses it; the device goes when it is closed",
+                    "stop its users; the device disappears when it is closed",
                     code="ATTACH_FAILED",
                 )
             time.sleep(POLL_PAUSE_S)
@@ -110,7 +110,7 @@ class KernelWay:
         return bool(self.mark) and self._owner(device) == self.mark
 
     def _owner(self, device: Path) -> str:
-        """Return what names this set-up of the device and no other; "" if it is not set up."""
+        """Return a unique id of the device's current configuration; "" if it has none."""
         try:
             return f"{boot_id()}:{(self._sysfs / device.name / 'pid').read_text().strip()}"
         except OSError:
@@ -132,20 +132,20 @@ class KernelWay:
             control.close()
 
     def _is_ending(self) -> bool:
-        """Whether a connection that has ended is not to be replaced, since its device ends too."""
+        """Return whether the device is going away, so that a dead connection must stay dead."""
         if self._leaving is None:
             return self._ending
-        # Either it was lost, or the device was closed and is about to go. That would stay if it was
-        # given a new connection now.
+        # Either the connection was lost, or the device was closed and is about to go. In the second
+        # case a new connection would keep the device alive.
         deadline_s = time.monotonic() + GOING_S
         while self.owns(self._leaving) and time.monotonic() < deadline_s:
             time.sleep(POLL_PAUSE_S)
         return self._ending or not self.owns(self._leaving)
 
     def _dial(self, address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
-        """Connect as `dialing.dial` does, and hand out nothing that is not permitted."""
+        """Connect like `dial`, but reject a connection that `permit` does not allow."""
         sock, offer = dial(address, export, deadline_s)
-        reason = "the device is being taken down" if self._is_ending() else self.permit()
+        reason = "the device is being detached" if self._is_ending() else self.permit()
         if reason:
             sock.close()
             raise NoConnection(reason)
@@ -154,7 +154,7 @@ class KernelWay:
 
 @contextlib.contextmanager
 def _written_out(device: Path) -> Iterator[None]:
-    """Write a device out, and have it open."""
+    """Flush a device and keep it open for the duration of the block."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

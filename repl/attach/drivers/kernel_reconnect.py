@@ -1,15 +1,14 @@
-"""Keeping one kernel block device supplied with connections: when to dial, whom, what to refuse.
+"""Replace the dead connections of one kernel nbd device.
 
-When a connection of the device dies, `Keeper` negotiates a new one with whichever of the addresses
-serves the volume and gives it to the kernel, which sends again what had no answer. Nobody above the
-device sees an error; they wait. The kernel and the dialling come from outside, so that a test can
-stand in for both.
+When a connection dies, `Reconnector` negotiates a new one with the address that serves the volume
+and hands it to the kernel, which resends the outstanding requests. Users of the device block and
+see no error. The kernel interface and the dial function are parameters, so tests can replace them.
 
 Invariants:
 
-- The kernel gets no connection before the ones that died are buried (`kernel_socket.py`).
-- All living connections of a device lead to one address: two servers are never asked in turn.
-- A device never shrinks, and never loses a promise that it was made with.
+- The kernel gets no new connection until the dead ones are drained (see `KernelSocket`).
+- All live connections of a device go to one address, so I/O never alternates between two servers.
+- A device never shrinks, and never loses a feature that it was created with.
 """
 
 from __future__ import annotations
@@ -36,21 +35,21 @@ from repl.attach.client.handshake import Offer
 from repl.attach.drivers.kernel_socket import KernelSocket
 from repl.attach.drivers.nbd_netlink import DeviceSettings
 
-#: For one address to answer and agree. A server may hold the answer back; then the next is asked.
+#: The time for one address to complete the handshake. If it delays its reply, the next is tried.
 DIAL_DEADLINE_S: Final = 5.0
-#: Between two rounds of dialling that found nobody.
+#: The pause after a round in which no address served the export.
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
-#: For the server's machine to acknowledge the end of a dead connection, before it is reset.
+#: How long the server's host may take to acknowledge a dead connection's FIN before we reset it.
 BURIAL_S: Final = 2.0
 POLL_S: Final = 0.05
-#: For the driver to see that a connection is dead which is so already.
+#: How long the kernel may take to notice that a connection is dead.
 ADOPTION_S: Final = 5.0
-#: The smallest block that the driver takes; what a client may assume of a server that says nothing.
+#: The kernel's smallest block size, and the default if the server states none.
 BLOCK_BYTES_MIN: Final = 512
 BLOCK_BYTES_MAX: Final = os.sysconf("SC_PAGESIZE")
 
-#: What the driver relies on, once it was promised.
+#: Features that the kernel relies on once a server has advertised them.
 _PROMISES: Final = {
     NBD_FLAG_SEND_FLUSH: "flushes",
     NBD_FLAG_SEND_FUA: "FUA",
@@ -64,7 +63,7 @@ Dial = Callable[[str, str, float], tuple[socket.socket, Offer]]
 
 
 class Kernel(Protocol):
-    """What `nbd_control.NbdControl` does for a keeper."""
+    """The part of `NbdControl` that a reconnector uses."""
 
     def connect(self, settings: DeviceSettings, descriptors: Sequence[int]) -> int: ...
 
@@ -83,7 +82,7 @@ class Kernel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is to be attached, and how. Of `addresses` one serves; timeouts are whole seconds."""
+    """What to attach, and how. One of `addresses` serves the export. Timeouts are in seconds."""
 
     addresses: tuple[str, ...]
     export: str
@@ -93,42 +92,42 @@ class Plan:
 
     @property
     def backend(self) -> str:
-        """The name under which the kernel knows the device's origin (/sys/block/nbdN/backend)."""
+        """The device's backend identifier, as shown in /sys/block/nbdN/backend."""
         return f"{self.export} at {', '.join(self.addresses)}"
 
 
 class DeviceGone(Exception):
-    """The device was taken down: there is nothing to keep any more."""
+    """The device was disconnected, so the reconnector has no more work."""
 
 
 class Keeper:
-    """One device and its connections. `attach` or `resume` first, then `keep`."""
+    """One device and its connections. Call `attach` or `resume`, then `keep`."""
 
     def __init__(self, plan: Plan, kernel: Kernel, dial: Dial) -> None:
         self.plan = plan
         self.index = -1
         self.offer = Offer(0, 0)
-        #: Where the connections lead, or led last; `on_move` is called when that changes.
+        #: The current or last server address. `on_move` is called when it changes.
         self.address = plan.addresses[0]
         self.on_move: Callable[[], None] = lambda: None
         self._kernel = kernel
         self._dial = dial
         self._events = kernel.listen()
-        #: None for a connection that an earlier keeper dialled.
+        #: None stands for a connection that an earlier reconnector opened.
         self._links: list[KernelSocket | None] = []
-        #: Those of them that may be dead.
+        #: The slots of those inherited connections that may be dead.
         self._suspects: set[int] = set()
         #: Whether this kernel shows which sockets it has adopted.
         self._adoption_shows = True
         self._backoff_s = BACKOFF_S_MIN
         self._said = ""
 
-    # Beginnings.
+    # Setup.
 
     def attach(self) -> int:
-        """Make the device; return its number.
+        """Create the device and return its index.
 
-        Raises NoConnection if no address serves the export, OSError for what the kernel refuses.
+        Raises NoConnection if no address serves the export, and OSError if the kernel refuses.
         """
         first = self._dial_first(self.plan.addresses)
         self._links = [first]
@@ -182,9 +181,9 @@ class Keeper:
         return max(BLOCK_BYTES_MIN, self.offer.minimum_block_bytes)
 
     def resume(self, index: int, connections: int, offer: Offer, address: str) -> None:
-        """Go on with a device that another keeper made and left.
+        """Take over a device that an earlier reconnector created.
 
-        `offer` is what the device was promised, `address` where its connections led.
+        `offer` is what the device was created with, and `address` is its last server.
         """
         self.index, self.offer, self.address = index, offer, address
         self._links = [None] * connections
@@ -192,23 +191,23 @@ class Keeper:
 
     @property
     def connections(self) -> int:
-        """How many connections the device has, living or dead."""
+        """The number of the device's connections, live or dead."""
         return len(self._links)
 
-    # Keeping.
+    # Reconnection.
 
     def keep(self) -> None:
-        """Replace what dies, until the device is gone."""
+        """Replace dead connections until the device is gone."""
         try:
             while True:
                 self.step()
         except DeviceGone:
-            log.info("/dev/nbd%d was taken down", self.index)
+            log.info("/dev/nbd%d was disconnected", self.index)
         finally:
             self.close()
 
     def step(self, pause_s: float | None = None) -> None:
-        """Replace a dead connection, or wait for a death, `pause_s` at most. Raises DeviceGone."""
+        """Replace one dead connection, or wait up to `pause_s` for one. Raises DeviceGone."""
         if not self._kernel.is_connected(self.index):
             raise DeviceGone
         slot = next((at for at in range(len(self._links)) if self._needs_replacement(at)), None)
@@ -226,7 +225,7 @@ class Keeper:
             self._backoff_s = min(self._backoff_s * 2, BACKOFF_S_MAX)
 
     def close(self) -> None:
-        """Let go of the connections; those that the kernel uses live on."""
+        """Close our descriptors. The connections that the kernel uses stay open."""
         for link in self._links:
             if link is not None:
                 link.close()
@@ -236,7 +235,7 @@ class Keeper:
         return slot in self._suspects if link is None else link.dead
 
     def _pause(self, longest_s: float | None) -> None:
-        """Wait for news of a connection that is not known to be dead."""
+        """Wait for a connection to die, at most `longest_s`."""
         poll = select.poll()
         poll.register(self._events, select.POLLIN)
         for link in self._links:
@@ -245,7 +244,7 @@ class Keeper:
             if not link.dead:
                 poll.register(link.fileno(), 0)
             elif longest_s is None:
-                # It died since it was looked at, and its death may be announced to nobody.
+                # It died after the last check, and the kernel may send no event for it.
                 return
         poll.poll(None if longest_s is None else longest_s * 1000)
         if self.index in self._kernel.dead_links():
@@ -255,15 +254,15 @@ class Keeper:
         ends = time.monotonic() + BURIAL_S
         while not link.buried:
             if time.monotonic() >= ends:
-                # The machine does not answer, or its server does not read: in either case the
-                # reset is the last that it hears of the connection.
+                # The host is unreachable, or the server is not reading. In both cases the reset is
+                # the last thing that it receives on this connection.
                 link.reset()
                 return
             time.sleep(POLL_S)
 
     def _replace(self, slot: int) -> bool:
-        """Give the kernel a new connection for this one; return whether that is dealt with."""
-        # Asked at every attempt, because what lived at the last one may be dead now.
+        """Try to replace the connection in `slot`. Return False if it must be tried again."""
+        # Recomputed for each attempt, because more connections may have died since the last one.
         living = [link.address for link in self._links if link is not None and not link.dead]
         for address in living[:1] or self._in_turn():
             try:
@@ -280,7 +279,7 @@ class Keeper:
         return [self.address, *others]
 
     def _replace_from(self, slot: int, address: str) -> None:
-        """Raises NoConnection, DeviceGone."""
+        """Replace the connection in `slot` from one address. Raises NoConnection, DeviceGone."""
         sock, offer = self._dial(address, self.plan.export, DIAL_DEADLINE_S)
         fresh, old = KernelSocket(sock, address), self._links[slot]
         taken = False
@@ -291,7 +290,7 @@ class Keeper:
             if not taken:
                 fresh.close()
         if not taken:
-            # The kernel had no dead connection to replace, so none of those unknown is dead.
+            # The kernel had no dead connection to replace, so all inherited ones are alive.
             self._suspects.clear()
             return
         self._links[slot] = fresh
@@ -307,7 +306,7 @@ class Keeper:
             self.on_move()
 
     def _check(self, offer: Offer) -> None:
-        """Raise NoConnection if the device could not keep its word with this server."""
+        """Raise NoConnection if the server offers less than the device was created with."""
         if offer.size_bytes < self.offer.size_bytes:
             raise NoConnection(
                 f"it offers {offer.size_bytes} bytes, the device has {self.offer.size_bytes}"
@@ -316,12 +315,13 @@ class Keeper:
             raise NoConnection("it offers the export read-only, the device is writable")
         for flag, words in _PROMISES.items():
             if self.offer.flags & ~offer.flags & flag:
-                raise NoConnection(f"it does not offer {words}, which the device was promised")
+                raise NoConnection(f"it does not offer {words}, which the device relies on")
 
     def _give(self, fresh: KernelSocket, offer: Offer, *, patiently: bool) -> bool:
-        """Offer a connection to the kernel; return whether it took it. Raises DeviceGone.
+        """Offer a connection to the kernel and return whether it was adopted. Raises DeviceGone.
 
-        patiently: one is known to be dead, the driver may only not have noticed yet.
+        patiently: retry, because a connection is known to be dead and the kernel may not have
+            noticed yet.
         """
         size_bytes = offer.size_bytes if offer.size_bytes > self.offer.size_bytes else None
         ends = time.monotonic() + ADOPTION_S
@@ -347,7 +347,7 @@ class Keeper:
             time.sleep(POLL_S)
 
     def _say(self, sentence: str) -> None:
-        """Log a reason for waiting once, not at every attempt of an endless series."""
+        """Log why the device is blocked, once per reason instead of once per attempt."""
         if sentence != self._said:
             self._said = sentence
-            log.warning("/dev/nbd%d waits: %s", self.index, sentence)
+            log.warning("/dev/nbd%d is blocked: %s", self.index, sentence)

@@ -23,8 +23,8 @@ import socket
 from struct import Struct
 from typing import Final
 
-#: States of Linux's tcp_states.h in which the other machine has our end of stream, or nothing of
-#: the connection exists any more.
+#: TCP states (Linux's tcp_states.h) in which the server's host has received our FIN, or the
+#: connection no longer exists.
 _TCP_ENDED: Final = frozenset((5, 6, 7))  # FIN_WAIT2, TIME_WAIT, CLOSE
 _TIMEVAL: Final = Struct("@ll")
 _UNSPECIFIED: Final = bytes(16)  # a sockaddr of family AF_UNSPEC
@@ -32,47 +32,60 @@ _GIVEN_UP: Final = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 class KernelSocket:
-    """One such connection: `sock` is in transmission, `address` is where it leads."""
+    """Our descriptor of a connection that the kernel's nbd driver uses.
+
+    The kernel does not report the state of individual connections, but the shared socket shows it:
+
+    - adopted: the kernel sets its request timeout as the socket's send timeout when it starts to
+      use the socket. It does not touch an offered socket that replaced no dead one.
+    - dead: the kernel shuts a socket down in both directions when it gives up on it.
+    - drained: the server's host has acknowledged our FIN, or the connection was reset. The server
+      can then tell that any request still to be read was abandoned. No replacement is offered
+      before that: if the original of a resent write arrived late, it could undo a newer write to
+      the block.
+
+    This class never reads or writes the stream. `sock` must be in the transmission phase.
+    """
 
     def __init__(self, sock: socket.socket, address: str) -> None:
         self.sock = sock
         self.address = address
-        # A send timeout of its own would look like the driver's.
+        # Clear the send timeout, which would otherwise look like the kernel's.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(0, 0))
 
     def fileno(self) -> int:
-        """Return the descriptor, to be given to the kernel or waited for."""
+        """Return the descriptor, to hand to the kernel or to poll."""
         return self.sock.fileno()
 
     @property
     def adopted(self) -> bool:
-        """Whether the driver has taken it into use; it must have a request timeout to show it."""
+        """Whether the kernel uses the socket. Visible only if the device has a request timeout."""
         value = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.size)
         return any(_TIMEVAL.unpack(value))
 
     @property
     def dead(self) -> bool:
-        """Whether the driver, or the network, has given it up."""
+        """Whether the kernel or the network has ended the connection."""
         poll = select.poll()
         poll.register(self.sock, 0)
         return any(event & _GIVEN_UP for _, event in poll.poll(0))
 
     @property
     def buried(self) -> bool:
-        """Whether nothing of a dead connection can take the server by surprise any more."""
+        """Whether no request of this dead connection can still reach the server unnoticed."""
         if self.sock.family == socket.AF_UNIX:
-            # What was sent and the end of it are with the server at once.
+            # On a Unix socket the data and the end of the stream reach the server at once.
             return True
         return self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] in _TCP_ENDED
 
     def reset(self) -> None:
-        """Throw away what was not sent and tell the server so; the connection is buried then."""
-        # Closing would not do it: the driver holds the socket too.
+        """Discard unsent data and send a TCP reset. The connection is then drained."""
+        # close() would not be enough, because the kernel holds the socket too.
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.connect(self.fileno(), _UNSPECIFIED, len(_UNSPECIFIED)) != 0:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number))
 
     def close(self) -> None:
-        """Let go of it; the driver's hold on it is another."""
+        """Close our descriptor. The kernel keeps its own reference."""
         self.sock.close()

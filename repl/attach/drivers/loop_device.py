@@ -1,11 +1,11 @@
-"""Loop devices that go away by themselves: made and bound in one step, with `autoclear` set.
+"""Loop devices that clean up after themselves: created and bound in one step, with `autoclear`.
 
-losetup cannot do that: a device of its making stays behind when its maker is killed. One made here
-exists exactly as long as somebody has it open, and its maker holds it open; so whatever kills the
-maker, the kernel clears the device as soon as it is not mounted any more.
+A device made by losetup stays behind when its creator is killed. A device made here exists only
+while it is open, and its creator holds it open. If the creator dies, the kernel clears the device
+as soon as it is unmounted.
 
-See loop(4) and linux/loop.h: LOOP_CTL_GET_FREE, LOOP_CONFIGURE (since Linux 5.8); and diskseq in
-/sys/block, a number that no two media of one boot have (since Linux 5.15).
+See loop(4) and linux/loop.h for LOOP_CTL_GET_FREE and LOOP_CONFIGURE (Linux 5.8). diskseq in
+/sys/block (Linux 5.15) is unique for each medium within one boot.
 """
 
 from __future__ import annotations
@@ -26,15 +26,14 @@ _GET_STATUS64: Final = 0x4C05
 _FLAG_AUTOCLEAR: Final = 4
 #: The kernel makes a device of each partition, and removes them when the loop device is cleared.
 _FLAG_PARTSCAN: Final = 8
-#: The file is read and written past the page cache, which the filesystem on the device has already.
+#: Bypass the page cache for the backing file. The filesystem on the device already caches the data.
 _FLAG_DIRECT_IO: Final = 16
 #: struct loop_info64: device, inode, rdevice, offset, size limit, number, cipher type, length of
 #: the key, flags, file name, cipher name, key, init[2].
 _INFO = struct.Struct("=5Q4I64s64s32s2Q")
 #: struct loop_config: fd, block_size, info, reserved[8].
 _CONFIG = struct.Struct(f"=2I{_INFO.size}s64s")
-#: Every way to attach shows the same sector size, so that a filesystem made on one node can be
-#: mounted on the other.
+#: All drivers use the same sector size, so that a filesystem made on one node mounts on the other.
 SECTOR_BYTES: Final = 512
 #: Another process may bind a free device first.
 ATTEMPTS: Final = 64
@@ -43,7 +42,7 @@ ATTEMPTS: Final = 64
 def open_loop(file: Path) -> tuple[int, str]:
     """Bind a free loop device to `file`; return its open descriptor and its path. Raises OSError.
 
-    Closing the descriptor gives the device back, at once or when its last other user is gone.
+    Closing the descriptor frees the device, as soon as it has no other user.
     """
     backing = os.open(file, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -58,7 +57,7 @@ def open_loop(file: Path) -> tuple[int, str]:
             os.close(control)
     finally:
         os.close(backing)
-    raise OSError(errno.EBUSY, "every free loop device is taken by others at once")
+    raise OSError(errno.EBUSY, "other processes took every free loop device first")
 
 
 def _bind(path: str, backing: int) -> int | None:
@@ -86,10 +85,10 @@ def filesystem_of_file(device: str) -> int:
 
 
 def binding_of(device: str) -> str:
-    """Return what names this binding of a loop device and no other; "" for one that is not bound.
+    """Return a unique id of the loop device's current binding; "" if it is not bound.
 
-    The path of its file would not do: it changes when the file's mount goes, and asking the device
-    itself fails once nobody serves the file.
+    The backing file's path cannot serve as the id: it changes when the file's filesystem is
+    unmounted. Querying the device fails once the file's FUSE server is gone.
     """
     block = Path("/sys/block") / Path(device).name
     try:

@@ -1,7 +1,7 @@
-"""The kernel's nbd driver as an object: make a device, give it new sockets, take it down, listen.
+"""Control the kernel's nbd driver: load it, create, reconfigure and disconnect devices.
 
-The thin edge between `nbd_netlink.py` and the kernel: two netlink sockets (answers and events never
-mix) and sysfs. It decides nothing. Every command is carried out by the kernel before it returns.
+This is the I/O for the messages of `nbd_netlink`. It uses sysfs and two netlink sockets, so that
+replies and events never mix. The kernel completes each command before the call returns.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ NETLINK_GENERIC: Final = 16
 SOL_NETLINK: Final = 270
 NETLINK_ADD_MEMBERSHIP: Final = 1
 RECEIVE_BYTES: Final = 64 << 10
-#: The kernel answers within the call; this only keeps a broken one from hanging its caller.
+#: The kernel replies within the call. The deadline only protects against a broken kernel.
 ANSWER_DEADLINE_S: Final = 30.0
 MODULE: Final = "nbd"
 SYSFS: Final = Path("/sys/block")
@@ -35,8 +35,11 @@ def netlink_socket() -> socket.socket:
 
 
 class NbdControl:
-    """Commands to the driver. Raises FileNotFoundError where the driver is not loaded, and OSError
-    with the kernel's errno for what it refuses; its log (dmesg) has the words."""
+    """A netlink connection to the kernel's nbd driver.
+
+    Raises FileNotFoundError if the driver is not loaded. A refused command raises OSError with the
+    kernel's errno; the reason is in dmesg.
+    """
 
     def __init__(self, open_socket: Callable[[], socket.socket] = netlink_socket) -> None:
         self._sequence = 0
@@ -52,7 +55,7 @@ class NbdControl:
             raise
 
     def close(self) -> None:
-        """Close the netlink sockets; devices live on."""
+        """Close the netlink sockets. Devices are not affected."""
         self._commands.close()
         if self._events is not None:
             self._events.close()
@@ -64,7 +67,7 @@ class NbdControl:
         self.close()
 
     def connect(self, settings: DeviceSettings, descriptors: Sequence[int]) -> int:
-        """Make a device and return its number."""
+        """Create a device and return its index."""
         number = self._family.number
         request = nbd_netlink.connect(number, settings, descriptors, self._next_sequence())
         return nbd_netlink.device_in(self._ask(request))
@@ -72,7 +75,7 @@ class NbdControl:
     def reconfigure(
         self, index: int, backend: str, descriptors: Sequence[int], size_bytes: int | None = None
     ) -> None:
-        """Offer sockets in the place of dead ones."""
+        """Offer sockets to replace dead ones."""
         self._ask(
             nbd_netlink.reconfigure(
                 self._family.number,
@@ -85,16 +88,16 @@ class NbdControl:
         )
 
     def disconnect(self, index: int) -> None:
-        """Take the device down."""
+        """Disconnect the device."""
         self._ask(nbd_netlink.disconnect(self._family.number, index, self._next_sequence()))
 
     def disconnect_on_close(self, index: int, backend: str) -> None:
-        """Have the device taken down by whoever closes it last."""
+        """Make the kernel disconnect the device on its last close."""
         number = self._family.number
         self._ask(nbd_netlink.disconnect_on_close(number, index, backend, self._next_sequence()))
 
     def listen(self) -> int:
-        """Begin to listen for dead links; return the descriptor to wait for."""
+        """Subscribe to dead-link events and return the descriptor to poll."""
         events = self._events = self._open_socket()
         group = self._family.groups[nbd_netlink.EVENT_GROUP]
         events.setsockopt(SOL_NETLINK, NETLINK_ADD_MEMBERSHIP, group)
@@ -102,8 +105,10 @@ class NbdControl:
         return events.fileno()
 
     def dead_links(self) -> list[int]:
-        """Return the device of each link that died since the last call, as far as the kernel told:
-        it drops such messages where they come faster than they are read."""
+        """Return the device index of each dead-link event since the last call.
+
+        The list may be incomplete: the kernel drops events that are not read fast enough.
+        """
         assert self._events is not None, "listen() first"
         devices: list[int] = []
         while True:
@@ -123,7 +128,7 @@ class NbdControl:
 
     @staticmethod
     def is_connected(index: int) -> bool:
-        """Whether the device is set up. It stays so while its links are dead."""
+        """Return whether the device is configured. It stays so while its links are dead."""
         return (SYSFS / f"nbd{index}" / "pid").exists()
 
     def _next_sequence(self) -> int:
@@ -131,7 +136,7 @@ class NbdControl:
         return self._sequence
 
     def _ask(self, request: bytes) -> netlink.Command:
-        """Send a command; return its answer, empty if it has none, once it is acknowledged."""
+        """Send a command, wait for its acknowledgement, and return its reply (empty if none)."""
         self._commands.send(request)
         answer = netlink.Command(0, ())
         while True:
@@ -148,14 +153,14 @@ class NbdControl:
 
 
 def load_module() -> bool:
-    """Have the driver loaded; return whether it is there."""
+    """Load the nbd module if necessary, and return whether it is loaded."""
     if not (Path("/sys/module") / MODULE).exists():
         _modprobe()
     return (Path("/sys/module") / MODULE).exists()
 
 
 def module_is_installed() -> bool:
-    """Whether the driver is loaded, or a module of this kernel that could be."""
+    """Return whether the nbd module is loaded or can be loaded."""
     return (Path("/sys/module") / MODULE).exists() or _modprobe("--dry-run")
 
 

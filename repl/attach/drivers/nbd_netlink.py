@@ -1,21 +1,16 @@
-"""The messages of the kernel's family `nbd`, sans-IO: what to ask of it, what it says.
+"""Encode and decode the messages of the generic netlink family `nbd`, sans-IO.
 
-Owns the numbers of that interface and which attributes go with which command. It opens no socket
-and decides nothing.
+The kernel behaves as follows (Linux 5.19 and newer, drivers/block/nbd.c):
 
-What the kernel does with them, as far as it matters to who calls (Linux 5.19 and newer,
-drivers/block/nbd.c):
-
-- CONNECT gives a free device the sockets, which must already be in transmission, and starts it.
-- RECONFIGURE puts each socket in the place of a dead one; one that finds no dead one is dropped
-  without a word. It is refused unless it names the backend that CONNECT named.
-- RECONFIGURE with the flag DISCONNECT_ON_CLOSE disconnects the device when its last user has closed
-  it, after what that one wrote was written out. Later ones without client flags leave it as it is.
-- A socket is dead when a receive or a send fails on it or a request on it times out. New requests
-  then wait up to the dead-connection timeout for RECONFIGURE. Requests that were sent over it wait
-  for their own timer, the request timeout, before they are sent again. A device none of whose
-  sockets was replaced in time fails every request.
-- LINK_DEAD is sent to a multicast group for each socket that dies, not for a wanted disconnection.
+- CONNECT starts a free device with the given sockets, which must be in the transmission phase.
+- RECONFIGURE replaces a dead socket with each given one, and silently drops a socket if none is
+  dead. It is refused unless it names the same backend as CONNECT did.
+- RECONFIGURE with DISCONNECT_ON_CLOSE disconnects the device after its last user has closed it and
+  that user's writes are flushed. A later RECONFIGURE without client flags keeps the flag.
+- A socket is dead when a send or receive fails, or a request on it times out. New requests then
+  wait up to the dead-connection timeout for RECONFIGURE. Requests already sent are resent only when
+  their own request timeout expires. If no socket is replaced in time, every request fails.
+- LINK_DEAD is multicast for each socket that dies, but not for a requested disconnect.
 
 Source: Linux include/uapi/linux/nbd-netlink.h and nbd.h.
 """
@@ -53,10 +48,10 @@ CFLAG_DISCONNECT_ON_CLOSE: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class DeviceSettings:
-    """What a device is made of, beside its sockets.
+    """The parameters of a device, other than its sockets.
 
-    `server_flags` are the transmission flags that the server gave, `backend` a name that later
-    commands must repeat. The timeouts are whole seconds, the kernel's unit.
+    `server_flags` are the server's transmission flags. `backend` is a name that later commands must
+    repeat. The timeouts are whole seconds, the kernel's unit.
     """
 
     size_bytes: int
@@ -70,7 +65,7 @@ class DeviceSettings:
 def connect(
     family: int, settings: DeviceSettings, descriptors: Sequence[int], sequence: int
 ) -> bytes:
-    """Make the next free device out of connected sockets; `device_in` reads the answer."""
+    """Encode CONNECT for the next free device. `device_in` decodes the reply."""
     attributes = [
         netlink.u64(ATTR_SIZE_BYTES, settings.size_bytes),
         netlink.u64(ATTR_BLOCK_SIZE_BYTES, settings.block_bytes),
@@ -91,7 +86,7 @@ def reconfigure(
     sequence: int,
     size_bytes: int | None = None,
 ) -> bytes:
-    """Put sockets in the place of dead ones; change the device's size if one is given."""
+    """Encode RECONFIGURE, which replaces dead sockets and optionally resizes the device."""
     attributes = [
         netlink.u32(ATTR_INDEX, index),
         netlink.string(ATTR_BACKEND_IDENTIFIER, backend),
@@ -104,13 +99,13 @@ def reconfigure(
 
 
 def disconnect(family: int, index: int, sequence: int) -> bytes:
-    """Take the device down: its requests fail, its sockets say goodbye and are shut down."""
+    """Encode DISCONNECT, which fails requests, sends NBD_CMD_DISC and shuts the sockets down."""
     attributes = [netlink.u32(ATTR_INDEX, index)]
     return netlink.request(family, VERSION, CMD_DISCONNECT, attributes, sequence)
 
 
 def disconnect_on_close(family: int, index: int, backend: str, sequence: int) -> bytes:
-    """Have the device taken down as soon as nobody has it open any more."""
+    """Encode a RECONFIGURE that disconnects the device on its last close."""
     attributes = [
         netlink.u32(ATTR_INDEX, index),
         netlink.u64(ATTR_CLIENT_FLAGS, CFLAG_DISCONNECT_ON_CLOSE),
@@ -120,7 +115,7 @@ def disconnect_on_close(family: int, index: int, backend: str, sequence: int) ->
 
 
 def device_in(command: netlink.Command) -> int:
-    """Return the device's number out of an answer to CONNECT, or out of LINK_DEAD.
+    """Return the device index in a reply to CONNECT, or in LINK_DEAD.
 
     Raises netlink.MalformedMessage.
     """

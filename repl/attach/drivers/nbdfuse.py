@@ -1,12 +1,13 @@
-"""The way that needs no kernel module for NBD: nbdfuse shows the export as a file, and a loop
-device makes a disk of the file.
+"""The fallback driver, which needs no nbd module: nbdfuse plus a loop device.
 
-What takes what down, so that no kill leaves a thing behind: nbdfuse is killed by the kernel when
-its guardian ends; FUSE's own `auto_unmount` removes the mount point when nbdfuse ends, however it
-does; the loop device is cleared when the guardian's descriptor and the last mount are gone.
+nbdfuse exposes the export as a file, and the loop device turns that file into a disk.
 
-nbdfuse never connects again: once its connection is lost every request fails. It is used through
-the relay, whose connection is lost only when the guardian wants it so.
+Each part cleans up after a kill. The kernel kills nbdfuse when its monitor exits. FUSE's
+`auto_unmount` removes the mount when nbdfuse exits for any reason. The loop device is cleared when
+the monitor's descriptor and the last mount are gone.
+
+nbdfuse never reconnects: once its connection is lost, every request fails. It therefore connects to
+the replay proxy, which closes that connection only when the monitor decides to.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from repl.errors import ReplError
 START_TIMEOUT_S = 20.0
 DETACH_TIMEOUT_S = 15.0
 TOOL_TIMEOUT_S = 5.0
-#: For nbdfuse to say goodbye once nothing needs it.
+#: How long nbdfuse may take to exit once it is no longer needed.
 LEAVE_S = 2.0
 POLL_PAUSE_S = 0.02
 FUSE_DEVICE = "/dev/fuse"
@@ -40,7 +41,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 class NbdfuseWay:
-    """`folder` is the attachment's own; `mark` names its loop device's binding."""
+    """The nbdfuse driver. `folder` is the attachment's; `mark` identifies the loop binding."""
 
     name = "nbdfuse"
     relayed = True
@@ -84,7 +85,7 @@ class NbdfuseWay:
         return Path(device)
 
     def detach(self, device: Path) -> None:
-        # Taken first: the device may be cut off while it is written out.
+        # Take the descriptor first: the device may be force-detached during the flush.
         loop, self._loop = self._loop, None
         if loop is not None:
             try:
@@ -96,12 +97,12 @@ class NbdfuseWay:
                 lambda: self._has_ended() or not self.owns(device),
                 f"{device} is still open somewhere",
             )
-            # What its users write is written out when they close it, and nobody hears of errors.
+            # Other users' writes are flushed on close, where errors are not reported.
             if self._has_ended():
                 raise OSError(errno.EIO, "nbdfuse ended before the device was closed")
         _wait(self._unmounted, f"{self._mount_point} is still in use")
-        # It ends by itself, unless a container has a copy of its mount. Nothing is lost with it:
-        # the device was synced, and is gone.
+        # nbdfuse exits by itself, unless a container has a copy of its mount. Killing it loses
+        # nothing, because the device is flushed and gone.
         if self._process is not None:
             try:
                 self._process.wait(LEAVE_S)
@@ -111,7 +112,7 @@ class NbdfuseWay:
         self._mount_point.rmdir()
 
     def cut_off(self, device: Path | None) -> None:
-        # With nbdfuse dead the kernel fails every request to its file, those under way included.
+        # Once nbdfuse is dead, the kernel fails all requests to its file, even those in flight.
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -163,7 +164,7 @@ class NbdfuseWay:
     def _unmounted(self) -> bool:
         if mounts.at(self._machine.mounts(), str(self._mount_point)) is None:
             return True
-        # The loop device lets go of the file a moment after it was cleared; until then it is busy.
+        # The loop device releases the file shortly after it is cleared. Until then this fails.
         self._machine.run("fusermount3", "-u", str(self._mount_point), timeout_s=TOOL_TIMEOUT_S)
         return False
 
@@ -179,9 +180,9 @@ def _wait(seen: Callable[[], bool], otherwise: str) -> None:
     while not seen():
         if time.monotonic() > deadline_s:
             raise ReplError(
-                f"The device could not be given back within {DETACH_TIMEOUT_S:g} s.",
+                f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
                 otherwise,
-                "end what uses it; the device goes when it is closed",
+                "stop its users; the device disappears when it is closed",
                 code="ATTACH_FAILED",
             )
         time.sleep(POLL_PAUSE_S)
@@ -191,6 +192,6 @@ def _failed(volume: str, why: str) -> ReplError:
     return ReplError(
         f"{volume} could not be attached by nbdfuse.",
         why,
-        f"look at the volume:  replctl status {volume}",
+        f"check the volume:  replctl status {volume}",
         code="ATTACH_FAILED",
     )

@@ -1,10 +1,10 @@
-"""Generic netlink messages, sans-IO: bytes out of requests, fields out of answers.
+"""Encode and decode generic netlink messages, sans-IO.
 
-Owns the framing that every generic netlink family shares: the message header, the family's header,
-attributes, acknowledgements, and the question for a family's number. It knows nothing of nbd, opens
-no socket, and trusts no length: what does not add up is a `MalformedMessage`.
+This covers the framing that all families share: the message header, the family header, attributes,
+acknowledgements, and the lookup of a family's number. Every length is checked, and an inconsistent
+one raises `MalformedMessage`.
 
-Everything is in the machine's own byte order and padded to four bytes.
+All fields are in native byte order and padded to four bytes.
 
 Source: Linux include/uapi/linux/netlink.h and genetlink.h; Documentation/userspace-api/netlink.
 """
@@ -26,7 +26,7 @@ NLM_F_ACK: Final = 4
 NLA_F_NESTED: Final = 1 << 15
 NLA_TYPE_MASK: Final = 0x3FFF
 
-#: The family that tells the numbers of the others, and what it is asked here.
+#: The controller family, which resolves the names of other families to numbers.
 CTRL_FAMILY: Final = 0x10
 CTRL_VERSION: Final = 1
 CTRL_CMD_GETFAMILY: Final = 3
@@ -46,12 +46,12 @@ _U64: Final = Struct("=Q")
 
 
 class MalformedMessage(ValueError):
-    """What came is no netlink message of the kind that was due; the text says what is wrong."""
+    """The data is not a valid netlink message of the expected kind."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One netlink message: `kind` is a family's number or NLMSG_*, `payload` what follows."""
+    """One netlink message. `kind` is a family number or an NLMSG_* constant."""
 
     kind: int
     flags: int
@@ -79,7 +79,7 @@ class Family:
     groups: dict[str, int]
 
 
-# Out.
+# Encoding.
 
 
 def attribute(kind: int, value: bytes) -> bytes:
@@ -99,7 +99,7 @@ def u64(kind: int, value: int) -> bytes:
 
 
 def string(kind: int, text: str) -> bytes:
-    """Return an attribute that holds a text and the NUL that ends it."""
+    """Return an attribute that holds a NUL-terminated string."""
     return attribute(kind, text.encode() + b"\0")
 
 
@@ -120,7 +120,7 @@ def request(
 
 
 def family_request(name: str, sequence: int) -> bytes:
-    """Return the question for a family's number; `family_in` reads the answer."""
+    """Return the request for a family's number. `family_in` decodes the reply."""
     return request(
         CTRL_FAMILY,
         CTRL_VERSION,
@@ -130,11 +130,11 @@ def family_request(name: str, sequence: int) -> bytes:
     )
 
 
-# In.
+# Decoding.
 
 
 def messages_in(datagram: bytes) -> list[Message]:
-    """Return the messages of what one receive gave. Raises MalformedMessage."""
+    """Return the messages in one datagram. Raises MalformedMessage."""
     messages = []
     position = 0
     while position < len(datagram):
@@ -173,7 +173,9 @@ def command_in(message: Message) -> Command:
 def error_in(message: Message) -> int:
     """Return the errno of an NLMSG_ERROR, 0 for an acknowledgement. Raises MalformedMessage."""
     if message.kind != NLMSG_ERROR or len(message.payload) < _ERROR.size:
-        raise MalformedMessage(f"message of kind {message.kind} where an answer was due")
+        raise MalformedMessage(
+            f"message of kind {message.kind} where an acknowledgement was expected"
+        )
     (error,) = _ERROR.unpack_from(message.payload)
     return -int(error)
 

@@ -1,1 +1,1 @@
-"""This machine's programs, mounts, processes and block devices."""
+"""This host's programs, mounts, processes and block devices."""

@@ -1,7 +1,7 @@
-"""This node's tools and tables, at one thin edge: programs, mounts, processes, a device's content.
+"""Access to the host: external programs, the mount table, processes and device contents.
 
-Everything else in the package goes through a `Machine`, so that tests can stand in for it. It
-decides nothing; a tool that is missing or fails is a `ReplError` with the tool's own words.
+The rest of the package goes through a `Host`, so that tests can replace it. It makes no decisions.
+A tool that is missing or fails becomes a `ReplError` that quotes the tool's output.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from repl.errors import Refused, ReplError
 from repl.sanitize import one_line
 
 SEARCH_PATH = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/sbin:/usr/sbin:/sbin"
-#: What a program may say before the rest is cut off.
+#: How much of a program's output is kept, counted from the end.
 SAID_CHARACTERS_MAX = 2000
-#: What ends a command, and what it was doing with it.
+#: The signals that abort a command.
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-#: For a killed program to be gone: it cannot while a request of its own is under way.
+#: How long a killed program may take to exit. It cannot exit while it has I/O in flight.
 KILLED_TIMEOUT_S = 30.0
-#: The same where nothing depends on it.
+#: The same where nothing depends on its exit.
 KILL_WAIT_S = 1.0
 MOUNT_TABLE = "/proc/self/mountinfo"
 #: Filesystems that take the ioctl XFS_IOC_GOINGDOWN, each under a name of its own.
@@ -39,7 +39,7 @@ _CAN_SHUT_DOWN = ("ext2", "ext3", "ext4", "xfs", "f2fs")
 _SHUT_DOWN = 0x8004587D
 _WITHOUT_FLUSH = struct.pack("=I", 2)
 
-#: Which Debian package brings a program.
+#: The Debian package of each program.
 PACKAGES = {
     "nbdfuse": "libnbd-bin",
     "nbd-client": "nbd-client",
@@ -55,7 +55,7 @@ PACKAGES = {
 
 @dataclass(frozen=True, slots=True)
 class Ran:
-    """How a program ended, and what it said on both streams. A status below 0 is a signal."""
+    """A program's exit status and its combined stdout and stderr. A negative status is a signal."""
 
     status: int
     said: str
@@ -67,27 +67,27 @@ class Ran:
 
     @property
     def last_line(self) -> str:
-        """What a failed program said last, on one line."""
+        """The last line of a failed program's output."""
         lines = self.lines
         return lines[-1] if lines else f"it ended with status {self.status}"
 
     @property
     def refusal(self) -> str:
-        """What a failed program said, without the usage that it explained below that."""
+        """A failed program's error message, without the usage text that follows it."""
         lines = self.lines
         usage = next((at for at, line in enumerate(lines) if line.startswith("Usage:")), 0)
         return lines[0] if usage else self.last_line
 
     @property
     def complaint(self) -> str:
-        """All that a failed mount(8) said, on one line, without its pointer to the kernel's log."""
+        """The output of a failed mount(8) on one line, without its hint to run dmesg."""
         lines = self.lines
         told = [line for line in lines if not line.startswith("dmesg(1)")]
         return " ".join(told) or self.last_line
 
 
 class Machine:
-    """The node that this process runs on."""
+    """The host that this process runs on."""
 
     _writer: subprocess.Popen[str] | None = None
 
@@ -103,10 +103,11 @@ class Machine:
         timeout_s: float | None = None,
         started: Callable[[int], None] | None = None,
     ) -> Ran:
-        """Run a program without a terminal; return how it ended. Raises Refused (TOOL_MISSING).
+        """Run a program without a terminal and return its result. Raises Refused (TOOL_MISSING).
 
-        One that takes longer than `timeout_s` is killed, and its status is that of SIGKILL.
-        started: called with the program's pid as soon as there is one.
+        After `timeout_s` the program is killed, and its status is -SIGKILL.
+
+        started: called with the program's pid right after it has started.
         """
         if started is None:
             process = _start(command)
@@ -124,7 +125,7 @@ class Machine:
         return Ran(process.returncode, said[-SAID_CHARACTERS_MAX:])
 
     def run_writing(self, *command: str) -> Ran:
-        """Run a program that writes to a device, so that `end_writing` can end it."""
+        """Run a program that writes to a device. `end_writing` can kill it."""
 
         def keep(process: subprocess.Popen[str]) -> None:
             self._writer = process
@@ -134,7 +135,7 @@ class Machine:
         return Ran(process.returncode, said[-SAID_CHARACTERS_MAX:])
 
     def end_writing(self) -> None:
-        """End what `run_writing` has begun and wait for it. Raises ReplError if it does not end."""
+        """Kill the program of `run_writing` and wait for it. Raises ReplError on a timeout."""
         if self._writer is None:
             return
         self._writer.kill()
@@ -142,9 +143,9 @@ class Machine:
             self._writer.wait(KILLED_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise ReplError(
-                "The program that makes the filesystem still writes to the device.",
-                "its requests are not answered, so that it cannot even be killed",
-                f"it ends when they are:  ps {self._writer.pid}",
+                "mkfs is still writing to the device.",
+                "it is blocked in I/O and cannot be killed",
+                f"it exits when the I/O completes:  ps {self._writer.pid}",
                 code="MKFS_FAILED",
             ) from None
         if self._writer.stdout is not None:
@@ -180,10 +181,10 @@ class Machine:
         return held
 
     def holders_elsewhere(self, device: str) -> list[str]:
-        """Return "pid (name)" of one process of each other mount namespace that has the device.
+        """Return "pid (name)" of one process in each other namespace that mounts the device.
 
-        A container, or a service with a file tree of its own, has copies of the mounts that were
-        there when it began. What is unmounted here stays in use until it ends.
+        A container, or a service with its own mount namespace, has copies of the mounts that
+        existed when it started. They keep the device in use after it is unmounted here.
         """
         found = dict.fromkeys(process for process, _ in _mounts_elsewhere(stack.layers(device)))
         return [f"{process.name} ({_name_of(process)})" for process in found]
@@ -218,11 +219,11 @@ class Machine:
             return opened.read(count), opened.seek(0, os.SEEK_END)
 
     def forget_cached(self, device: str) -> None:
-        """Let the next reader of a device see what it holds now. Raises OSError."""
+        """Flush and drop the device's page cache. Raises OSError."""
         zeroes.forget_cached(device)
 
     def first_data(self, device: str, extents: Extents, progress: Progress) -> int | None:
-        """Return where a device's first byte is that is not zero, or None. Raises OSError."""
+        """Return the offset of the first non-zero byte of a device, or None. Raises OSError."""
         return zeroes.first_data(device, extents, progress)
 
 
@@ -283,7 +284,7 @@ def _start(
 def _start_undisturbed(
     command: Sequence[str], started: Callable[[subprocess.Popen[str]], None]
 ) -> subprocess.Popen[str]:
-    """Start a program; no signal falls between its start and `started`. For one thread only."""
+    """Start a program, blocking `ENDING_SIGNALS` until `started` has run. Single-threaded only."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
     try:
         process = _start(command, lambda: signal.pthread_sigmask(signal.SIG_SETMASK, before))
@@ -294,7 +295,7 @@ def _start_undisturbed(
 
 
 def _kill(process: subprocess.Popen[str]) -> None:
-    """Kill a program; it may live on, since one that waits for a device cannot be killed."""
+    """Kill a program and wait briefly. A program that is blocked in I/O may survive."""
     process.kill()
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(KILL_WAIT_S)
@@ -303,10 +304,11 @@ def _kill(process: subprocess.Popen[str]) -> None:
 
 
 def logs_to_journal() -> bool:
-    """Whether this process's stderr is the journal, of which systemd tells the device and inode.
+    """Return whether this process's stderr is the systemd journal.
 
-    That it tells them is not enough: whatever a service starts inherits the variable, also where
-    stderr is a pipe whose end somebody waits for. See systemd.exec(5), $JOURNAL_STREAM.
+    $JOURNAL_STREAM gives the journal's device and inode (see systemd.exec(5)). Its presence is not
+    enough: every child of a service inherits it, even if its stderr is a pipe that the parent reads
+    until EOF.
     """
     try:
         found = os.fstat(2)

@@ -14,7 +14,7 @@ _OCTAL = re.compile(rb"\\([0-7]{3})")
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """One line: `device` is "major:minor" of the filesystem, `source` what it was mounted from."""
+    """One mount. `device` is the filesystem's "major:minor", and `source` is the mounted path."""
 
     point: str
     kind: str
@@ -23,7 +23,7 @@ class Mount:
 
 
 def parse_mounts(table: bytes) -> list[Mount]:
-    """Return the mounts of a mountinfo table; a line that is none is passed over."""
+    """Return the mounts in a mountinfo table, skipping malformed lines."""
     mounts = []
     for line in table.splitlines():
         left, separator, right = line.partition(b" - ")
@@ -36,7 +36,7 @@ def parse_mounts(table: bytes) -> list[Mount]:
 
 
 def at(mounts: Iterable[Mount], point: str) -> Mount | None:
-    """Return what is mounted on exactly this directory: the last one, which covers the others."""
+    """Return the topmost mount on exactly this directory, if there is one."""
     found = [mount for mount in mounts if mount.point == point]
     return found[-1] if found else None
 
@@ -63,5 +63,5 @@ def parse_swaps(table: bytes) -> list[str]:
 
 
 def _text(field: bytes) -> str:
-    """Undo the table's escapes: a space, tab, newline or backslash is a backslash and its octal."""
+    """Decode the octal escapes that the kernel uses for space, tab, newline and backslash."""
     return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))

@@ -1,4 +1,4 @@
-"""Processes that outlive a command, named so that a later command cannot mistake them."""
+"""Identify a process across commands, safely against the reuse of pids."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 @dataclass(frozen=True, slots=True)
 class ProcessId:
-    """A process: its number, the tick of its start, and the boot in which that was counted."""
+    """A process, identified by its pid, its start time in clock ticks, and the boot id."""
 
     pid: int
     started_ticks: int
@@ -25,12 +25,12 @@ class ProcessId:
 
     @classmethod
     def of(cls, pid: int) -> ProcessId:
-        """Name a process that lives; for one that does not, a name that nobody has."""
+        """Identify a running process. For a dead pid, return an id that matches no process."""
         return cls(pid, _start_of(pid) or -1, boot_id())
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> ProcessId:
-        """Return what `to_json` described; raises KeyError, TypeError or ValueError."""
+        """Parse the output of `to_json`. Raises KeyError, TypeError or ValueError."""
         return cls(int(fields["pid"]), int(fields["started_ticks"]), str(fields["boot_id"]))
 
     def to_json(self) -> dict[str, Any]:
@@ -42,11 +42,11 @@ class ProcessId:
 
     @property
     def alive(self) -> bool:
-        """Whether it lives; a zombie does not."""
+        """Whether the process is running. A zombie is not."""
         return self.boot_id == boot_id() and _start_of(self.pid) == self.started_ticks
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal if it lives."""
+        """Send a signal if the process is still running."""
         if self.alive:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
@@ -59,9 +59,9 @@ def ignore_habitual_signals() -> None:
 
 
 def _start_of(pid: int) -> int | None:
-    """Return the tick in which a living process was started."""
+    """Return the start time of a running process in clock ticks, or None."""
     try:
-        # The name in brackets may hold anything; what follows the last bracket is regular.
+        # The command name in parentheses may contain anything, so parse from the last ")".
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return None
@@ -70,7 +70,7 @@ def _start_of(pid: int) -> int | None:
 
 @cache
 def boot_id() -> str:
-    """Return the kernel's id of this boot; "" when it cannot be told."""
+    """Return the kernel's boot id; "" if it cannot be read."""
     try:
         return Path(BOOT_ID).read_text(encoding="ascii").strip()
     except OSError:

@@ -1,6 +1,6 @@
 """What attachments need from systemd: a scope unit for each monitor, and the state of other units.
 
-A monitor (`guardian.py`) runs in a scope of its own, so it outlives the login that started it. The
+A monitor runs in a scope of its own, so it outlives the login that started it. The
 scope is ordered after the daemon's unit. At shutdown systemd therefore stops the scope first, and
 the monitor unmounts its filesystems while the daemon still serves them.
 
@@ -22,8 +22,8 @@ from typing import Final
 RELEASE_SIGNAL: Final = signal.SIGWINCH
 SCOPE_PREFIX: Final = "repl-attachment-"
 MOUNT_PREFIX: Final = "repl-mount@"
-#: systemd kills a monitor that is still there after this time. `releasing.py` gives up earlier,
-#: unless data is still being written.
+#: systemd kills a monitor that is still running after this time. `Release` gives up earlier, unless
+#: data is still being written.
 SCOPE_STOP_TIMEOUT: Final = "10min"
 ANSWER_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.01
@@ -104,7 +104,7 @@ def start_in_scope(
 
 
 def in_scope() -> list[str]:
-    """Return the words that run a command outside the caller's unit; none without systemd."""
+    """Return the prefix that runs a command outside the caller's unit; empty without systemd."""
     return ["systemd-run", "--scope", "--quiet", "--collect"] if is_running() else []
 
 

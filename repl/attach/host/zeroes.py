@@ -1,8 +1,8 @@
-"""Whether a device reads as zeroes everywhere, and making it so again.
+"""Check whether a device reads as all zeroes, and zero it again.
 
-Only the parts that may hold data are touched (`hole_map.py`), since a volume may be of terabytes of
-which nothing was ever written. What the device itself has not passed on yet is written out first,
-so that the server knows of it when it is asked.
+Only the ranges that may hold data are touched (see `data_extents`), because a volume may have
+terabytes that were never written. The device is flushed first, so that the server's block status
+includes all writes.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import Final
 
 #: (start, length) of parts of a device, in order.
 Pieces = Iterator[tuple[int, int]]
-#: Given a device's size: each part of it that may hold data.
+#: Given a device's size, yields each range that may hold data.
 Extents = Callable[[int], Generator[tuple[int, int], None, None]]
-#: Told now and then how far the looking has come: bytes of the device.
+#: Called periodically with the offset reached and the device's size, in bytes.
 Progress = Callable[[int, int], None]
 
 PIECE_BYTES: Final = 4 << 20
@@ -34,10 +34,10 @@ _ZEROES: Final = bytes(PIECE_BYTES)
 
 
 def forget_cached(device: str) -> None:
-    """Let the next reader see what the volume holds. Raises OSError.
+    """Flush and drop the device's page cache. Raises OSError.
 
-    As long as somebody has a device open, what was read of it stays cached, and other clients of
-    the volume may have written since.
+    The cache stays as long as any process has the device open, and other clients of the volume may
+    have written since it was filled.
     """
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -48,7 +48,7 @@ def forget_cached(device: str) -> None:
 
 
 def first_data(device: str, extents: Extents, progress: Progress) -> int | None:
-    """Return where the first byte is that is not zero; None if there is none. Raises OSError."""
+    """Return the offset of the first non-zero byte, or None. Raises OSError."""
     word_due_s = time.monotonic() + FIRST_WORD_S
     with _pieces_of(device, os.O_RDONLY, extents) as (descriptor, size_bytes, pieces):
         for offset, length in pieces:
@@ -56,7 +56,7 @@ def first_data(device: str, extents: Extents, progress: Progress) -> int | None:
                 word_due_s = time.monotonic() + WORD_EVERY_S
                 progress(offset, size_bytes)
             read = os.pread(descriptor, length, offset)
-            # None of it is needed again, and it must not push out what others need.
+            # The data is not needed again and must not evict other pages from the cache.
             os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
             if len(read) < length:
                 raise OSError(f"it ends at byte {offset + len(read)}")
@@ -77,13 +77,13 @@ def zero_out(device: str, extents: Extents) -> None:
 
 @contextlib.contextmanager
 def _pieces_of(device: str, flags: int, extents: Extents) -> Iterator[tuple[int, int, Pieces]]:
-    """Open a device; give its descriptor, its size, and the pieces of it that may hold data."""
+    """Open a device and yield its descriptor, its size, and the pieces that may hold data."""
     descriptor = os.open(device, flags | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
         size_bytes = os.lseek(descriptor, 0, os.SEEK_END)
-        # Closed at once, also by an error: what tells the extents may hold a connection, and a
-        # client that holds the volume keeps it from being demoted.
+        # Close the generator promptly, also on an error. It may hold an NBD connection, and a
+        # connected client prevents a demotion.
         with contextlib.closing(extents(size_bytes)) as found:
             yield descriptor, size_bytes, _pieces(found)
     finally:

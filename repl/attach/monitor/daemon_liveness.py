@@ -1,16 +1,16 @@
-"""When an attachment whose daemon does not answer is frozen, and when it is dead. Pure.
+"""Decide whether an attachment that has lost its daemon is frozen or dead.
 
-Frozen means: requests wait, nothing fails (design §7). That is right as long as the volume may come
-back to this device: while the daemon is restarted, while it decides whether it resumes its role,
-while the volume is secondary here and nobody else has it. Dead means that waiting is over:
+A frozen attachment blocks requests and fails none. It stays frozen while the volume may return to
+this device: while the daemon restarts, while the daemon decides whether to resume its role, and
+while the volume is secondary here with no other primary. The attachment is dead in two cases:
 
-- the daemon is gone (nothing listens on its NBD address, or it has no such volume any more) for
-  `dead_after_s` without a break. The time does not count while the daemon is stopping, or while
-  systemd is starting it (`daemon_process.py`); or
-- the volume has been another node's meanwhile. A filesystem's cache is then older than the volume,
-  and a write of it would spoil what the other node wrote. That is final, however short it was.
+- The daemon has been gone for `dead_after_s` without a break: nothing listens on its NBD address,
+  or it no longer has the volume. The time does not count while the daemon is stopping or systemd is
+  starting it (see `DaemonProcess`).
+- Another node has been primary, however briefly. The filesystem's cache is then stale, and writing
+  it back would corrupt the other node's writes. This is final.
 
-The device is then taken away, since a device that hangs for ever would hold processes and mounts.
+A dead attachment is force-detached, because a device that hangs forever pins processes and mounts.
 """
 
 from __future__ import annotations
@@ -23,35 +23,35 @@ DEAD_AFTER_S = 5.0
 
 @dataclass(slots=True)
 class Lifeline:
-    """What is known of the way to the daemon. Times are those of one monotonic clock."""
+    """The state of the connection to the daemon. Does no I/O; all times are monotonic."""
 
     dead_after_s: float
     connected: bool = False
-    #: Why it is not connected, in words; empty while it is.
+    #: Why there is no connection; empty while connected.
     reason: str = ""
     _gone_since_s: float | None = None
     _final: bool = False
 
     def up(self) -> None:
-        """Requests flow."""
+        """Record that the daemon serves requests."""
         self.connected, self.reason, self._gone_since_s = True, "", None
 
     def waits(self, reason: str) -> None:
-        """The daemon is there and does not serve the volume to this node now."""
+        """Record that the daemon is present but does not serve the volume now."""
         self.connected, self.reason, self._gone_since_s = False, reason, None
 
     def gone(self, now_s: float, reason: str) -> None:
-        """Nothing of the daemon, or of the volume in it, is there."""
+        """Record that the daemon is gone, or no longer has the volume."""
         self.connected, self.reason = False, reason
         if self._gone_since_s is None:
             self._gone_since_s = now_s
 
     def served_elsewhere(self, reason: str) -> None:
-        """Another node had the volume since this device last wrote to it."""
+        """Record that another node has been primary since this device's last write."""
         self.connected, self.reason, self._final = False, reason, True
 
     def is_dead(self, now_s: float) -> bool:
-        """Whether the device must be taken away; `reason` says why."""
+        """Return whether the device must be force-detached. `reason` says why."""
         if self._final:
             return True
         return self._gone_since_s is not None and now_s - self._gone_since_s >= self.dead_after_s

@@ -26,7 +26,10 @@ def listener_pid(path: str) -> int:
 
 
 class DaemonProcess:
-    """The process behind a control socket, and its systemd unit. Every method may block."""
+    """The process behind a control socket, and its systemd unit. Every method may block.
+
+    It tells a daemon that is being restarted from one that is gone.
+    """
 
     def __init__(self, control_path: str) -> None:
         self._control_path = control_path

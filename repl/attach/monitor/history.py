@@ -1,8 +1,8 @@
-"""Is the volume still the one that this device last had, or may its content be another? Pure.
+"""Decide from the lineage whether the volume's data changed behind a device's back.
 
-The lineage answers that (design §5): every change of primary makes a generation that names it, and
-so does a promotion by which data was given up. What else happened on this node alone, also under
-several generations, leaves a client's view intact.
+Each change of primary starts a generation that names the new primary. A promotion with
+`--lose-data` starts one too. Generations that this node started for any other reason leave a
+client's cached view valid.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """What matters here of one entry: its id, its primary's node id, and whether data was lost."""
+    """One lineage entry: its id, its primary's node id, and whether it was made with data loss."""
 
     id: int
     primary: int
@@ -34,13 +34,12 @@ class Lineage:
 
 
 def taken_over(lineage: Lineage, since: int) -> str:
-    """Return the sentence that says why a device that last wrote under the generation `since` must
-    not go on, or "" if it may."""
+    """Return why a device that last wrote in generation `since` must not resume; "" if it may."""
     for generation in lineage.entries:
         if generation.id == since:
             return ""
         if generation.primary != lineage.node_id:
             return "another node has been primary of the volume meanwhile"
         if generation.data_lost:
-            return "data of the volume was given up meanwhile (--lose-data)"
-    return "the volume's data is no longer the one that the device was attached to"
+            return "the volume was promoted with data loss meanwhile (--lose-data)"
+    return "the volume's lineage no longer contains the generation that the device last used"

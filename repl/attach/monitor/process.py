@@ -1,13 +1,13 @@
-"""One process for each attachment: it holds the device, carries its requests, and takes it away.
+"""The attachment monitor: one process that holds a device, serves it, and removes it.
 
-This is the attachment monitor. It lives from `attach` until the device is detached:
+The monitor runs from `attach` until the device is detached, which happens in one of three ways:
 
-- SIGTERM or SIGINT: as soon as nothing uses the device.
-- SIGWINCH, from systemd: after the monitor has unmounted it (`releasing.py`).
-- By force (`cutting.py`): the attachment is dead (`lifeline.py`), the program that serves the
-  device has ended, or an operator asks for it (`FORCE_SIGNAL`).
+- On SIGTERM or SIGINT, as soon as the device is unused.
+- On SIGWINCH from systemd, after the monitor has unmounted it (see `Release`).
+- By force, when the attachment is dead (see `DaemonLiveness`), the program that serves the device
+  has exited, or an operator sends `FORCE_SIGNAL`.
 
-Invariant: whatever it makes is either in its record or goes away by itself when it dies.
+Invariant: everything that the monitor creates is either in its record or disappears when it dies.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from repl.attach.mount.releasing import Release
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
 from repl.errors import Refused, ReplError
 
-#: How often a guardian that was asked to end looks whether the device is still used.
+#: How often a monitor that was asked to detach checks whether the device is still in use.
 IN_USE_LOOK_S: Final = 0.1
-#: How a guardian ends that took its device away from whoever used it.
+#: The exit status after a force-detach.
 CUT_OFF_EXIT_STATUS: Final = 1
 OOM_SCORE_ADJUST: Final = "-900"
 _PR_SET_IO_FLUSHER: Final = 57
@@ -52,7 +52,7 @@ _log = logging.getLogger("repl.attach")
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """What a guardian is started with."""
+    """The settings that a monitor is started with."""
 
     volume: str
     address: str
@@ -61,7 +61,7 @@ class Order:
 
 
 class Guardian:
-    """One attachment, from `run` to its end."""
+    """The monitor of one attachment."""
 
     def __init__(
         self,
@@ -93,15 +93,15 @@ class Guardian:
         self._record = Record(order.volume, way.name, me, order.made_by, Phase.ATTACHING)
         self._asked_to_end = asyncio.Event()
         self._asked_to_cut = asyncio.Event()
-        self._why_cut = "an operator cut it off"
+        self._why_cut = "an operator requested it"
         self._asked_to_release = asyncio.Event()
         self._has_lost_a_thread = False
         self._is_cut_off = False
 
     async def run(self) -> int:
-        """Attach, announce the device, and guard it; return the exit status.
+        """Attach, report the device, and monitor it until it is detached. Return the exit status.
 
-        Raises ReplError when the volume could not be attached, with nothing left behind.
+        Raises ReplError if the volume could not be attached, leaving nothing behind.
         """
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._asked_to_end.set)
@@ -123,8 +123,8 @@ class Guardian:
                 tasks.append(asyncio.create_task(self._release_on_request(device)))
                 return await self._guard(device, keeping)
             except BaseException:
-                # A bug, or the end of the process: nothing may stay behind that nobody guards.
-                await self._cut_off(device, "its guardian failed")
+                # A bug, or the process is exiting. Do not leave a device without a monitor.
+                await self._cut_off(device, "its monitor failed")
                 raise
         finally:
             for task in tasks:
@@ -174,11 +174,11 @@ class Guardian:
         try:
             self._announce(str(device))
         except OSError:
-            # The command that wanted it has been killed; nobody will ever detach it.
+            # The calling command was killed, so it will never detach the device.
             self._asked_to_end.set()
 
     async def _unless_asked_to_end(self, opening: Coroutine[None, None, Offer]) -> Offer:
-        """Wait for the first connection, which may be held for ever, or for the order to end."""
+        """Wait for the first connection, which the daemon may hold forever, or for a signal."""
         task = asyncio.create_task(opening)
         events = (self._asked_to_end, self._asked_to_cut, self._asked_to_release)
         asked = [asyncio.create_task(event.wait()) for event in events]
@@ -195,7 +195,7 @@ class Guardian:
     def _interrupted(self) -> ReplError:
         return ReplError(
             f"{self._order.volume} was not attached.",
-            "the attaching was interrupted",
+            "the attach was interrupted",
             f"replctl attach {self._order.volume}",
             code="ATTACH_FAILED",
         )
@@ -204,7 +204,7 @@ class Guardian:
         return ReplError(
             f"{self._order.volume} could not be attached.",
             why,
-            "see what the daemon does:  systemctl status repld",
+            "check the daemon:  systemctl status repld",
             code="ATTACH_FAILED",
         )
 
@@ -232,7 +232,7 @@ class Guardian:
         return offer
 
     async def _attach(self, offer: Offer, keeping: asyncio.Task[None]) -> Path:
-        """Have the way make the device, through the relay where it needs one."""
+        """Create the device, through the replay proxy if the driver needs it."""
         if not self._way.relayed:
             return await self._make_device(self._order.address, keeping)
         relay_socket = self._folder.relay_socket
@@ -252,7 +252,7 @@ class Guardian:
                 relay_socket.unlink(missing_ok=True)
 
     async def _make_device(self, address: str, keeping: asyncio.Task[None]) -> Path:
-        """Have the way make the device, which reads from it, for as long as it is not dead."""
+        """Create the device. That reads from it, so give up if the attachment dies meanwhile."""
         making = asyncio.create_task(
             asyncio.to_thread(self._way.attach, address, self._order.volume)
         )
@@ -260,7 +260,7 @@ class Guardian:
         try:
             await asyncio.wait([making, cut, keeping], return_when=asyncio.FIRST_COMPLETED)
             if not making.done():
-                # A thread cannot be stopped, but what it waits for can.
+                # A thread cannot be cancelled, so fail the I/O that it is blocked on.
                 await asyncio.to_thread(self._way.cut_off, None)
             return await making
         except ReplError as error:
@@ -290,7 +290,7 @@ class Guardian:
                     return await self._cut_off(device, f"{self._way.name} ended")
                 if not self._in_use(device):
                     return await self._give_back(device, keeping)
-                # Asked to end while somebody uses it: that one is waited for.
+                # A detach was requested, but the device is in use. Check again shortly.
                 del waits["end"]
                 waits["end"] = asyncio.create_task(asyncio.sleep(IN_USE_LOOK_S, True))
         finally:
@@ -304,9 +304,10 @@ class Guardian:
         return self._machine.is_claimed(str(device))
 
     async def _give_back(self, device: Path, keeping: asyncio.Task[None]) -> int:
-        """Give the device back, however often that takes; it is still guarded meanwhile.
+        """Detach the device cleanly, retrying as often as necessary.
 
-        A process that has it open may wait for an answer, and would for ever if the daemon is gone.
+        Monitoring continues meanwhile. If the daemon is gone, a process that has the device open
+        would otherwise block forever.
         """
         self._note(replace(self._record, phase=Phase.ENDING))
         cut = asyncio.create_task(self._asked_to_cut.wait())
@@ -320,11 +321,11 @@ class Guardian:
                     giving.result()
                     break
                 except OSError as error:
-                    # What failed to be written is gone from the cache: trying again is no help.
-                    reason = f"it could not be written out ({error.strerror or error})"
+                    # The failed pages are no longer dirty, so a retry would not write them.
+                    reason = f"it could not be flushed ({error.strerror or error})"
                     return await self._cut_off(device, reason)
                 except ReplError as error:
-                    # Somebody has opened it in the meantime, and is not cut off: it is tried again.
+                    # A process has opened the device in the meantime. Wait for it and retry.
                     _log.warning("%s %s.", error.what, error.why)
         finally:
             cut.cancel()
@@ -334,8 +335,10 @@ class Guardian:
     async def _cut_off_giving(
         self, device: Path, giving: asyncio.Task[None], keeping: asyncio.Task[None]
     ) -> int:
-        """Cut off a device that waits to be written out: a thread cannot be stopped, but what it
-        waits for can."""
+        """Force-detach a device whose clean detach is blocked in a flush.
+
+        The flushing thread cannot be cancelled, but its I/O can be failed.
+        """
         reason = self._why_cut
         if keeping.done():
             keeping.result()
@@ -344,33 +347,33 @@ class Guardian:
         try:
             await giving
         except (OSError, ReplError) as error:
-            _log.warning("%s was not written out: %s.", device, error)
+            _log.warning("%s was not flushed: %s.", device, error)
         return status
 
     async def _cut_off(self, device: Path, reason: str) -> int:
         volume = self._order.volume
         self._is_cut_off = True
         self._note(replace(self._record, phase=Phase.ENDING, frozen=reason))
-        _log.error("%s is cut off from %s: %s.", volume, device, reason)
+        _log.error("%s is force-detached from %s: %s.", volume, device, reason)
         self._carrier.drop_client()
         await asyncio.to_thread(cut_off, self._way, self._machine, device)
         return CUT_OFF_EXIT_STATUS
 
     def _changed(self) -> None:
-        """Keep in the record whether requests flow; log each change once."""
+        """Save in the record whether I/O is frozen, and log each change once."""
         if self._is_cut_off or self._lifeline.reason == self._record.frozen:
             return
         if self._lifeline.connected:
-            _log.info("%s goes on: the daemon serves it again.", self._order.volume)
+            _log.info("%s has resumed: the daemon serves it again.", self._order.volume)
         else:
-            _log.warning("%s waits: %s.", self._order.volume, self._lifeline.reason)
+            _log.warning("%s is frozen: %s.", self._order.volume, self._lifeline.reason)
         self._note(replace(self._record, frozen=self._lifeline.reason))
 
     def _note(self, record: Record) -> None:
-        """Save what has changed of a device that is recorded already.
+        """Update the record of an attached device, and only log a failure.
 
-        Where that fails, as on a full filesystem, the record still names the device; nobody loses
-        what is written to it for the sake of a note.
+        If the update fails, for example on a full filesystem, the old record still names the
+        device. That is no reason to detach it and lose writes.
         """
         try:
             self._save(record)
@@ -383,10 +386,10 @@ class Guardian:
 
 
 def protect_process() -> None:
-    """Ask the kernel not to make this process wait for its own device, and to kill others first.
+    """Exempt this process from write-back throttling, and make the OOM killer prefer others.
 
-    Both are inherited by the program that serves the device, and both are for root; where they are
-    not allowed nothing else changes.
+    Throttling could block the monitor on its own device. The program that serves the device
+    inherits both settings. Both need root, and a failure is ignored.
     """
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_IO_FLUSHER, 1, 0, 0, 0)
     with contextlib.suppress(OSError):

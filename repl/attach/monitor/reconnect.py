@@ -1,8 +1,9 @@
-"""The guardian's connection to its volume's daemon: made, checked, kept, and made again.
+"""The monitor's connection to the daemon: open it, validate it, and reopen it when it is lost.
 
-Owns what a failed or refused connection means for the attachment (`lifeline.py`). A new connection
-carries nothing before the volume's history was seen to be this node's own (`history.py`): first the
-export is agreed upon, then the history is read, so that no change of role can fall between the two.
+Each failed or refused attempt is reported to `DaemonLiveness`. A new connection carries no request
+until the lineage shows that no other node has been primary (see `taken_over`). The export is
+negotiated first and the lineage is read afterwards, so that no role change can fall between the
+two.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from repl.errors import ReplError
 #: Between two attempts to connect.
 RETRY_PAUSE_S: Final = 0.2
 CONNECT_TIMEOUT_S: Final = 5.0
-#: How often the history is looked at while the daemon holds the connection.
+#: How often the lineage is checked while the daemon holds the handshake.
 HELD_LOOK_S: Final = 1.0
-#: A connection that ends before it was this old is followed by a pause, the longer the more often.
+#: A connection that ends sooner than this is followed by a pause, which doubles each time.
 YOUNG_S: Final = 2.0
 YOUNG_PAUSE_S_MAX: Final = 5.0
-#: How often the current generation is looked up while all is well. The lineage keeps 64 of them.
+#: How often the current generation is read while connected. The lineage keeps only the last 64.
 GENERATION_LOOK_S: Final = 30.0
 #: How often to ask whether an absent daemon is being restarted. Asking runs systemctl.
 ABSENCE_LOOK_S: Final = 1.0
@@ -39,7 +40,7 @@ _log = logging.getLogger("repl.attach")
 
 
 class Daemon(Protocol):
-    """What is asked of the daemon's control API. Every call may block and raise ReplError."""
+    """The control API calls that the monitor needs. Each may block and raise ReplError."""
 
     def lineage(self, volume: str) -> Lineage: ...
 
@@ -49,7 +50,7 @@ class Daemon(Protocol):
 
 
 class DaemonLine:
-    """One volume's connection; `carrier` takes over each one that is good."""
+    """One volume's connection to the daemon. Each validated socket is handed to the proxy."""
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class DaemonLine:
         while True:
             made_s = time.monotonic()
             await self._watch_generation()
-            # Until the cause is known; an attempt follows at once.
+            # A provisional reason: the next attempt finds the real one.
             self.lifeline.waits("the connection to the daemon was lost")
             self._on_change()
             if time.monotonic() - made_s < YOUNG_S:
@@ -110,7 +111,7 @@ class DaemonLine:
             self._on_change()
 
     async def _watch_generation(self) -> None:
-        """Wait until the connection is lost, and remember meanwhile how far the history went."""
+        """Track the current generation until the connection is lost."""
         gone = self._carrier.server_gone
         while not gone.is_set():
             try:
@@ -123,13 +124,13 @@ class DaemonLine:
         try:
             generation = await asyncio.to_thread(self._daemon.generation, self._volume)
         except ReplError:
-            return  # The one known is older and still right.
-        # What was read is this node's own only if the connection outlived the reading.
+            return  # The known generation is older but still valid.
+        # The generation is known to be this node's only if the connection outlived the query.
         if not self._carrier.server_gone.is_set():
             self._generation = generation or self._generation
 
     async def _reconnected(self) -> bool:
-        """Try once; on failure the lifeline knows what it means."""
+        """Try once to reconnect, and report a failure to `liveness`."""
         try:
             connected = await self._connect_watchfully()
         except NotAgreed as refusal:
@@ -173,11 +174,11 @@ class DaemonLine:
             self.lifeline.gone(time.monotonic(), reason)
 
     async def _connect_watchfully(self) -> tuple[socket.socket, Offer] | None:
-        """Connect; None if the volume is taken over while the daemon holds the connection."""
+        """Connect. Return None if another node takes over while the handshake is held."""
         connecting = asyncio.create_task(self._connect())
         try:
             while not (await asyncio.wait({connecting}, timeout=HELD_LOOK_S))[0]:
-                self.lifeline.waits("the daemon does not serve the volume to anybody yet")
+                self.lifeline.waits("the daemon does not serve the volume yet")
                 own = await self._own_history()
                 if not own and self.lifeline.is_dead(time.monotonic()):
                     return None
@@ -196,7 +197,7 @@ class DaemonLine:
         return await self._own_history()
 
     def why_not(self) -> str:
-        """Return why a new connection may carry nothing; "" if it may. Blocks; for any thread."""
+        """Return why a new connection must not be used, or "". Blocks; for any thread."""
         try:
             lineage = self._daemon.lineage(self._volume)
         except ReplError as error:
@@ -217,7 +218,7 @@ class DaemonLine:
         return True
 
     async def _connect(self) -> tuple[socket.socket, Offer]:
-        """Return a connection on which the export is agreed. May wait as long as it is held."""
+        """Return a negotiated connection. Waits for as long as the daemon holds the handshake."""
         loop = asyncio.get_running_loop()
         family: socket.AddressFamily = socket.AF_UNIX
         where: str | tuple[str, int] = self._address

@@ -1,4 +1,4 @@
-"""The daemon as mounting and unmounting need it."""
+"""The daemon interface that `mount` and `umount` need."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Protocol
 
 
 class Volumes(Protocol):
-    """What is asked of the daemon. Every call may raise ReplError."""
+    """Control API calls on volumes. Each may raise ReplError."""
 
     def role(self, volume: str) -> str: ...
 
@@ -15,19 +15,19 @@ class Volumes(Protocol):
         ...
 
     def other_clients(self, volume: str, own_pid: int, own_clients: int) -> list[str]:
-        """Return the names of who holds the export besides that process, if it is primary here.
+        """Return the names of the export's clients other than `own_pid`, if this node is primary.
 
-        Clients that are about to leave are waited for. Where the process cannot be told from
-        others by its name, as many clients as it is itself are taken for it.
+        Waits briefly for clients that are disconnecting. If no client name identifies the process,
+        `own_clients` connections are assumed to be its own.
         """
         ...
 
     def promote(self, volume: str, peer_dead: str | None) -> None: ...
 
     def demote(self, volume: str, timeout_s: float = ...) -> None:
-        """Make this node a secondary of the volume; nothing happens if it is one.
+        """Demote the volume on this node. Does nothing if it is already secondary.
 
-        timeout_s: how long the daemon may say nothing.
+        timeout_s: how long to wait for the daemon's reply.
         """
         ...
 

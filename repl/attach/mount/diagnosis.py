@@ -1,7 +1,7 @@
 """Explain why a volume's filesystem cannot be mounted, and advise a command that helps.
 
 The evidence is the output of blkid, e2fsck and mount, and the kernel's log. Each function returns
-the error to raise. The `Attempt` spells its advice for the state after the undoing.
+the error to raise. `Attempt` words the advice for the state after the rollback.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def holds_data(attempt: Attempt, content: Content) -> Refused:
     advice = f"if nothing on it is needed, fill it with zeroes:  {attempt.clearing()}"
     why = "it would be overwritten"
     if content.filesystem:
-        why += "; it may be half made, if the making of it was killed or the power was lost"
+        why += "; it may be incomplete if mkfs was killed or the power failed"
         advice = f"mount what is there:  {attempt.again()}   or, {advice}"
     what = f"No {wish.mkfs} is made on {wish.volume}: it holds {held}."
     return Refused(what, why, advice, code="HOLDS_DATA")

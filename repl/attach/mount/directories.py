@@ -1,6 +1,7 @@
-"""The directory that a command was given: looked at, and refused in words where that fails.
+"""Validate the directory given to `mount` or `umount`.
 
-A path may lead through a filesystem whose server is gone, or to what even root may not look at.
+Any access may fail: the path may cross a filesystem whose server is gone, or be closed even to
+root.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def real_path(given: str) -> str:
     try:
         return os.path.realpath(given)
     except OSError as error:
-        raise _not_looked_at(f"{given!r} cannot be looked at.", given, error) from error
+        raise _not_looked_at(f"{given!r} cannot be accessed.", given, error) from error
 
 
 def empty_directory(machine: Machine, given: str) -> str:
@@ -41,13 +42,13 @@ def empty_directory(machine: Machine, given: str) -> str:
         what = "does not exist, and a part of its path is a file"
         raise _bad(given, what, "choose another path") from None
     except OSError as error:
-        what = f"Nothing can be mounted on {given!r}: it cannot be looked at."
+        what = f"Nothing can be mounted on {given!r}: it cannot be accessed."
         raise _not_looked_at(what, given, error) from error
     return real
 
 
 def _not_looked_at(what: str, given: str, error: OSError) -> Refused:
-    next_step = f"choose another one, or see for yourself:  ls -lad {shell.quoted(given)}"
+    next_step = f"choose another one, or inspect it:  ls -lad {shell.quoted(given)}"
     if error.errno == errno.ENAMETOOLONG:
         next_step = "choose a shorter one"
     return Refused(what, error.strerror or str(error), next_step, code="MOUNT_DIRECTORY")

@@ -1,9 +1,8 @@
-"""What a device holds, making a filesystem on it, and what must happen before one is mounted.
+"""Probe a device's content, create a filesystem, and check one before it is mounted.
 
-It is looked at on the device itself, past every cache of an earlier look (`blkid -p`). Nothing is
-ever made over data: a device counts as blank only if no signature is on it and all of it reads as
-zeroes. Every filesystem is made so that it can be mounted on the other node too, however that one
-attaches the volume: with blocks no smaller than any device's sectors.
+Probing reads the device itself and bypasses blkid's cache (`blkid -p`). mkfs never runs over data:
+a device is blank only if it has no signature and reads as all zeroes. Filesystems get blocks at
+least as large as any driver's sectors, so that they also mount on the other node.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from repl.attach.host.machine import Machine, Ran, tool_missing
 from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import ReplError
 
-#: mkfs programs with their options. The volume is zeroes already where it matters, and discarding
-#: all of it first would mark every extent of it as written to.
+#: The mkfs commands. They skip the discard: the volume is already zeroed, and a discard would mark
+#: every extent as written.
 MAKERS: Final[dict[str, tuple[str, ...]]] = {
     "ext4": ("mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard"),
     "xfs": ("mkfs.xfs", "-q", "-K", "-s", "size=4096"),
@@ -34,7 +33,7 @@ _EXT_64BIT: Final = 0x80
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What is on a device: a filesystem's type, or something else in words, or nothing."""
+    """A device's content: a filesystem type, a description of other data, or neither if blank."""
 
     filesystem: str = ""
     other: str = ""
@@ -48,9 +47,9 @@ class Content:
 
 
 def look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
-    """Return what a device holds. Raises ReplError if it cannot be looked at.
+    """Return what a device holds. Raises ReplError if it cannot be read.
 
-    extents: which parts of it may hold data at all; nothing else of it is read.
+    extents: the ranges that may hold data. The zero check reads only these.
     """
     try:
         machine.forget_cached(device)
@@ -59,7 +58,7 @@ def look_at(machine: Machine, device: str, extents: Extents, progress: Progress)
         raise ReplError(
             f"{device} cannot be read.",
             error.strerror or str(error),
-            "see what the daemon says:  replctl status",
+            "check the daemon:  replctl status",
             code="MOUNT_FAILED",
         ) from error
 
@@ -70,8 +69,8 @@ def probe(machine: Machine, device: str) -> Content | None:
     if ran.status == _BLKID_NOTHING:
         return None
     if ran.status:
-        # 8 of blkid(8): several signatures at once, which is more than nothing in any case.
-        return Content(other=f"signatures that contradict each other ({ran.last_line})")
+        # blkid(8) exits with 8 for several signatures. In any case the device is not blank.
+        return Content(other=f"conflicting signatures ({ran.last_line})")
     fields = dict(line.split("=", 1) for line in ran.lines if "=" in line)
     kind, table = fields.get("TYPE", ""), fields.get("PTTYPE", "")
     if kind and fields.get("USAGE") == _USAGE_FILESYSTEM:
@@ -88,7 +87,7 @@ def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress
     first = machine.first_data(device, extents, progress)
     if first is None:
         return Content()
-    return Content(other=f"data of no known kind, the first of it at byte {first}")
+    return Content(other=f"unrecognized data, starting at byte {first}")
 
 
 def check_maker(machine: Machine, kind: str) -> None:
@@ -99,16 +98,16 @@ def check_maker(machine: Machine, kind: str) -> None:
 
 
 def make(machine: Machine, device: str, kind: str) -> Ran | None:
-    """Make a filesystem on a device that was seen to be blank. Return mkfs's run if it failed."""
+    """Run mkfs on a device that was found blank. Return its result if it failed."""
     ran = machine.run_writing(*MAKERS[kind], device)
     return ran if ran.status else None
 
 
 def check(machine: Machine, device: str, kind: str) -> Ran | None:
-    """Do what a filesystem needs after a crash. Return the checker's run if it failed.
+    """Run the check that a filesystem needs after a crash. Return its result if it failed.
 
-    The ext family: `e2fsck -p` replays the journal, and repairs what is safe to repair in a
-    filesystem that is marked as damaged. Others replay their log when they are mounted.
+    For the ext family, `e2fsck -p` replays the journal and makes the safe repairs if the filesystem
+    is marked as damaged. Other filesystems replay their log when they are mounted.
     """
     if kind not in EXT or not machine.has("e2fsck"):
         return None

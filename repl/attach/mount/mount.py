@@ -1,11 +1,12 @@
-"""`mount`: from a secondary to a mounted filesystem, all of it or nothing.
+"""`mount`: take a volume from secondary to a mounted filesystem, or change nothing.
 
-Mounting is a ladder: promote, attach, make or check a filesystem, mount. Everything that can be
-known before the first step is checked before it. The undoing of a step is put down before the step
-is begun, and looks at what is there instead of trusting that the step was done or not; so an error
-or a Ctrl-C at any point is followed by the undoing of exactly what this command has done, in
-reverse order. A filesystem that was made stays made; a part of one does not, so that the same
-command can be given again.
+The steps are: promote, attach, create or check the filesystem, mount. All checks that need none of
+these steps run first.
+
+Each step registers its undo action before it starts. The action inspects the actual state instead
+of assuming how far the step got. So an error or Ctrl-C at any point rolls back exactly what this
+command did, in reverse order. A completed filesystem is kept. A partial one is zeroed, so that the
+same command can be run again.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from repl.attach.mount.directories import empty_directory, real_path
 from repl.attach.mount.request import Attempt, Wish
 from repl.errors import Refused, ReplError, UsageError
 
-#: Options that make of mount(8) something else than the mounting of a device, or have it make
-#: another device of this one, which would stay in use.
+#: Options with which mount(8) does not mount the device itself, or stacks another device on it that
+#: would keep it in use.
 FORBIDDEN_OPTIONS = frozenset(
     {"remount", "bind", "rbind", "move", "loop", "offset", "sizelimit", "encryption"}
 )
@@ -52,9 +53,9 @@ class Mounted:
     formatted: bool
 
 
-#: Runs while a step is undone, so that a second Ctrl-C does not stop the undoing.
+#: A context in which the rollback runs, so that a second Ctrl-C does not interrupt it.
 Shield = Callable[[], contextlib.AbstractContextManager[None]]
-#: What undoes the steps that were begun, in the order of their beginning.
+#: The undo actions of the steps that were started, oldest first.
 Undo = list[Callable[[], None]]
 
 
@@ -76,7 +77,7 @@ class Mounting:
         self._tell = tell
 
     def mount(self, wish: Wish) -> Mounted:
-        """Mount the volume. Raises ReplError, with everything as it was before."""
+        """Mount the volume. Raises ReplError after rolling back."""
         self._attachments.check_allowed()
         check_options(wish.options)
         if wish.mkfs:
@@ -122,15 +123,15 @@ class Mounting:
 
     @contextlib.contextmanager
     def _directory_locked(self, directory: str) -> Iterator[None]:
-        """Keep other volumes from being mounted there too, by commands that saw it empty."""
+        """Lock the directory, so that two commands cannot both find it empty and mount on it."""
         with contextlib.ExitStack() as stack:
-            # One that is not there is refused in a moment.
+            # A missing directory is reported by `empty_directory` later.
             with contextlib.suppress(OSError):
                 stack.enter_context(self._attachments.locked_directory(directory))
             yield
 
     def _mounted_there(self, wish: Wish) -> Mounted | None:
-        """Return what is wished for if it is so already."""
+        """Return the result if the volume is already mounted on the requested directory."""
         found = self._attachments.find(wish.volume)
         there = mounts.at(self._machine.mounts(), real_path(wish.directory))
         if found is None or there is None or not mounts.of_device([there], found.device):
@@ -161,13 +162,13 @@ class Mounting:
         try:
             self._volumes.promote(wish.volume, wish.peer_dead)
         except Refused:
-            # This command has promoted nothing, and what others do meanwhile is theirs.
+            # This command promoted nothing, and must not undo another command's promotion.
             undo.pop()
             raise
         return True
 
     def _undo_promotion(self, volume: str) -> None:
-        """Demote the volume, whatever its role is: the order to promote it may be under way."""
+        """Demote the volume whatever its role is, because the promotion may still be running."""
         deadline_s = time.monotonic() + UNDO_TIMEOUT_S
         while True:
             left_s = deadline_s - time.monotonic()
@@ -195,9 +196,9 @@ class Mounting:
             self._attachments.detach(volume)
 
     def _check_no_other_clients(self, attempt: Attempt, attachment: Attachment) -> None:
-        """Refuse a volume that others use through its export, such as a virtual machine.
+        """Refuse if the export has other clients, such as a virtual machine.
 
-        Each of two that have one filesystem mounted overwrites what the other one wrote.
+        Two hosts that mount the same filesystem overwrite each other's writes.
         """
         pid, volume = attachment.guardian_pid, attempt.wish.volume
         clients = self._volumes.other_clients(volume, pid, attachment.clients)
@@ -209,19 +210,18 @@ class Mounting:
             attempt.again(promote=True, mkfs=attempt.wish.mkfs),
         )
         raise Refused(
-            f"{volume} is not mounted: others use its export.",
-            f"attached: {', '.join(clients[:8])}; a filesystem that is mounted twice destroys "
-            "itself",
-            f"detach them, and run the command again   (or cut them off:  {cutting})",
+            f"{volume} is not mounted: its export has other clients.",
+            f"attached: {', '.join(clients[:8])}; mounting a filesystem twice corrupts it",
+            f"detach them, and run the command again   (or disconnect them:  {cutting})",
             code="MOUNT_CLIENTS",
         )
 
     @contextlib.contextmanager
     def _guarded(self, volume: str) -> Iterator[None]:
-        """Fail if the device was cut off meanwhile, whatever the tools have made of its errors.
+        """Fail if the device is force-detached during the block, whatever the tools reported.
 
-        A guardian notes that it cuts off before it looks for mounts. What is mounted too late for
-        it to be seen there is therefore noticed here, and undone.
+        The monitor records a force-detach before it lists the mounts. A mount that is too late for
+        that list is therefore detected here and rolled back.
         """
         failure: ReplError | None = None
         try:
@@ -230,8 +230,8 @@ class Mounting:
             failure = error
         if self._attachments.find(volume) is None:
             raise ReplError(
-                f"{volume} was not mounted: its device was cut off meanwhile.",
-                "the daemon was gone, another node became primary, or an operator cut it off",
+                f"{volume} was not mounted: its device was force-detached meanwhile.",
+                "the daemon was gone, another node became primary, or an operator requested it",
                 f"replctl status {volume}",
                 code="MOUNT_FAILED",
             ) from failure
@@ -239,7 +239,7 @@ class Mounting:
             raise failure
 
     def _filesystem(self, attempt: Attempt, undo: Undo) -> tuple[str, bool]:
-        """Return the kind of filesystem to mount, and whether it was made just now."""
+        """Return the filesystem type to mount, and whether this command created it."""
         volume, device, mkfs = attempt.wish.volume, attempt.device, attempt.wish.mkfs
         extents = partial(data_extents, self._volumes.address(volume), volume)
         progress = partial(self._looking, volume)
@@ -251,7 +251,7 @@ class Mounting:
             failed = filesystems.make(self._machine, device, mkfs)
             if failed is not None:
                 raise diagnosis.mkfs_failed(attempt, failed)
-            # It is whole, and stays.
+            # A completed filesystem is kept.
             undo.pop()
             return mkfs, True
         if not content.filesystem:
@@ -260,24 +260,24 @@ class Mounting:
 
     def _undo_making(self, attempt: Attempt, extents: Extents) -> None:
         volume = attempt.wish.volume
-        # Whatever becomes of the rest, nothing may go on writing when this command has ended.
+        # Even if the zeroing fails, mkfs must not keep writing after this command exits.
         self._machine.end_writing()
         found = self._attachments.find(volume)
         if found is None or found.frozen:
-            # Nothing can be written to it, and whoever waited for it would wait for ever.
-            raise ReplError(f"{volume} may hold a part of a filesystem.", code="MKFS_FAILED")
+            # The device accepts no writes, so the zeroing would fail or block forever.
+            raise ReplError(f"{volume} may hold a partial filesystem.", code="MKFS_FAILED")
         try:
             self._machine.zero_out(attempt.device, extents)
         except OSError as error:
             raise ReplError(
-                f"{volume} holds a part of a filesystem ({error.strerror or error}); "
+                f"{volume} holds a partial filesystem ({error.strerror or error}); "
                 f"clear it:  {attempt.clearing()}",
                 code="MKFS_FAILED",
             ) from error
 
     def _looking(self, volume: str, looked_bytes: int, size_bytes: int) -> None:
         looked, size = units.format_size(looked_bytes), units.format_size(size_bytes)
-        self._tell(f"{volume} is looked through for data: {looked} of {size}.")
+        self._tell(f"Checking that {volume} is blank: {looked} of {size}.")
 
     def _mounted(self, attempt: Attempt, kind: str, undo: Undo) -> None:
         wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
@@ -292,7 +292,7 @@ class Mounting:
             self._refuse_other(attempt, found)
 
     def _refuse_other(self, attempt: Attempt, found: Mount | None) -> None:
-        """Refuse what mount(8) has mounted instead of the device, and take it away again."""
+        """Unmount what mount(8) mounted in place of the device, and raise ReplError."""
         wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
         what = f"{found.source} ({found.kind})" if found is not None else "nothing"
         why = f"mount put {what} there instead of {device}"
@@ -317,7 +317,7 @@ class Mounting:
 
     @contextlib.contextmanager
     def _undoing(self) -> Iterator[Undo]:
-        """Collect undo steps; run them if the block fails, and say what could not be undone."""
+        """Collect undo actions. If the block fails, run them and report those that fail."""
         steps: Undo = []
         try:
             yield steps
@@ -349,7 +349,7 @@ def check_options(options: str) -> None:
 
 
 def _undo(steps: Undo) -> list[str]:
-    """Undo all steps, the last one first; return what each that could not be undone has said."""
+    """Run the undo actions, newest first, and return the messages of those that fail."""
     troubles = []
     for step in reversed(steps):
         try:

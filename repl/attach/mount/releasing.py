@@ -77,7 +77,7 @@ class Release:
         try:
             result.set_result(self._free())
         except OSError as error:
-            result.set_result(f"it could not be written out ({error.strerror or error})")
+            result.set_result(f"it could not be flushed ({error.strerror or error})")
         except Exception as error:  # `run` raises it in the caller's thread
             result.set_exception(error)
 

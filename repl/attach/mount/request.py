@@ -11,7 +11,7 @@ from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What `mount` was told."""
+    """The arguments of `replctl mount`."""
 
     volume: str
     directory: str
@@ -21,7 +21,7 @@ class Wish:
     peer_dead: str | None = None
     dead_after_s: float = DEAD_AFTER_S
     way: str = ""
-    #: Whether it is as good if the volume is mounted there already.
+    #: Succeed if the volume is already mounted on this directory.
     if_needed: bool = False
 
     def command(self, **changes: Any) -> str:
@@ -73,7 +73,7 @@ class Attempt:
 
     def repairing(self, checker: str) -> str:
         """Return a line that runs a checker on the device, and then mounts again."""
-        # A checker that has repaired something does not exit with 0. The next mount judges.
+        # A checker that has repaired something exits non-zero, so let the next mount decide.
         after = f"replctl detach {self.wish.volume}" if self.attached else "true"
         return self.with_device(f"{{ {checker} $D; {after}; }}", self.again())
 

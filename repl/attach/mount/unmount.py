@@ -1,7 +1,7 @@
-"""`umount`: from a mounted filesystem back to a secondary.
+"""`umount`: unmount a volume, and optionally demote it.
 
-What can be known before the first step is checked before it. What `mount` has attached is detached,
-and what a dead guardian has left is cleared away.
+All checks that can run before the unmount run first. A device that `mount` attached is detached,
+and the leftovers of a dead monitor are removed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Unmounted:
     directory: str
     detached: bool
     demoted: bool
-    #: Why what was not written yet is lost; empty when all was written.
+    #: Why unflushed writes were lost; empty if none were.
     lost: str = ""
 
 
@@ -57,7 +57,7 @@ class Unmounting:
             usage = usage_of(self._machine, attachment.device)
             is_shared = bool(usage.devices) or len(usage.mounted) > 1
             if demote:
-                # By force, everything on the device is cut off with it.
+                # A forced unmount removes everything on the device along with it.
                 if is_shared and not force:
                     raise Refused(
                         f"{volume} cannot be demoted: it is {usage.words}.",
@@ -67,7 +67,9 @@ class Unmounting:
                     )
                 self._check_demotion(given, attachment)
             if force:
-                lost = "it was cut off" + (f": {attachment.frozen}" if attachment.frozen else "")
+                lost = "it was force-detached" + (
+                    f": {attachment.frozen}" if attachment.frozen else ""
+                )
                 self._attachments.detach(volume, force=True)
                 detached = True
             else:
@@ -89,7 +91,7 @@ class Unmounting:
         """Return whether the volume is detached now, and why data was lost."""
         found = self._attachments.find(volume)
         if found is None or not found.served:
-            return True, "its device was cut off while it was unmounted"
+            return True, "its device was force-detached during the unmount"
         if keep:
             return False, ""
         try:
@@ -101,9 +103,9 @@ class Unmounting:
         return True, ""
 
     def _being_unmounted(self, directory: str, force: bool) -> Attachment | None:
-        """Return what another umount has taken from the directory and not written out yet.
+        """Return the attachment that another umount of this directory is still flushing.
 
-        Raises Refused (ATTACH_BUSY) unless it is to be cut off.
+        Raises Refused (ATTACH_BUSY) if there is one, unless `force` is set.
         """
         for attachment in self._attachments.all():
             unmount = self._attachments.unmount_of(attachment.volume)
@@ -116,7 +118,7 @@ class Unmounting:
     def _umount_leftover(
         self, given: str, directory: str, *, demote: bool, force: bool
     ) -> Unmounted:
-        """Unmount what a dead guardian has left; raises Refused (NOT_MOUNTED) for anything else."""
+        """Unmount a dead monitor's device. Raises Refused (NOT_MOUNTED) for any other mount."""
         found = mounts.at(self._machine.mounts(), directory)
         left = self._attachments.left_with(found) if found is not None else None
         if found is None or left is None:
@@ -132,7 +134,7 @@ class Unmounting:
             self._attachments.clear_leftovers(volume, force=force)
             if demote:
                 self._demote(volume, directory)
-        lost = "" if left.works and not force else "the guardian of its device was dead"
+        lost = "" if left.works and not force else "the monitor of its device was dead"
         return Unmounted(volume, directory, True, demote, lost)
 
     def _at(self, directory: str) -> Attachment | None:
@@ -150,20 +152,20 @@ class Unmounting:
         if mounted is None:
             return Refused(
                 f"Nothing is mounted on {given}.",
-                "it was not mounted, or unmounted already, or cut off from its device: because "
-                "the daemon was gone, or another node became primary",
+                "it was never mounted, is already unmounted, or was force-detached because "
+                "the daemon was gone or another node became primary",
                 self._what_to_unmount(demote),
                 code="NOT_MOUNTED",
             )
         return Refused(
-            f"What is mounted on {given} is not an attached volume.",
+            f"The filesystem on {given} is not an attached volume.",
             one_line(f"it is {mounted.source} ({mounted.kind})"),
             self._what_to_unmount(demote),
             code="NOT_MOUNTED",
         )
 
     def _what_to_unmount(self, demote: bool) -> str:
-        """Return the commands that undo what there is on this node, for a person to choose."""
+        """Return a choice of commands that release the volumes in use on this node."""
         commands, attached = [], set()
         for attachment in self._attachments.all():
             volume = attachment.volume
@@ -174,7 +176,7 @@ class Unmounting:
             else:
                 commands.append(usage.freeing() or f"replctl detach {volume}")
         if demote:
-            # Of a volume that is unmounted and detached already only this is left.
+            # A primary that is already unmounted and detached only needs the demotion.
             with contextlib.suppress(ReplError):
                 left = [name for name in self._volumes.primaries() if name not in attached]
                 commands += [f"replctl demote {name}" for name in left]
@@ -184,7 +186,7 @@ class Unmounting:
         return f"what is {found} on this node:  " + "   or   ".join(commands[:8])
 
     def _check_demotion(self, given: str, attachment: Attachment) -> None:
-        """Refuse a demotion that would be refused, before anything is unmounted for its sake."""
+        """Refuse before unmounting if the daemon would refuse the demotion afterwards."""
         volume = attachment.volume
         self._volumes.role(volume)
         pid = attachment.guardian_pid
@@ -193,9 +195,9 @@ class Unmounting:
             umount = _command(given, demote=False)
             detach = f"replctl detach {volume} && " if attachment.made_by == "attach" else ""
             raise Refused(
-                f"{volume} cannot be demoted: others use its export too.",
+                f"{volume} cannot be demoted: its export has other clients.",
                 f"attached: {', '.join(clients[:8])}; it is still mounted",
-                f"detach them, then:  {umount} --demote   (or cut them off:  "
+                f"detach them, then:  {umount} --demote   (or disconnect them:  "
                 f"{umount} && {detach}replctl demote {volume} --drop-clients)",
                 code="DEMOTE_CLIENTS",
             )
@@ -207,7 +209,7 @@ class Unmounting:
             raise type(error)(
                 error.what,
                 f"{error.why}; {directory} is unmounted and {volume} is detached already",
-                f"{error.next_step}   (what is left to do:  replctl demote {volume})",
+                f"{error.next_step}   (remaining step:  replctl demote {volume})",
                 code=error.code,
             ) from error
 
@@ -234,8 +236,8 @@ class Unmounting:
         again = _command(directory, demote)
         advice = shell.chain(*usage.steps, again)
         if holders or not usage.steps:
-            force = f"or give up what is not written yet:  {again} --force"
-            advice = f"end what uses it, then:  {advice}   ({force})"
+            force = f"or discard unflushed writes:  {again} --force"
+            advice = f"stop its users, then:  {advice}   ({force})"
         raise Refused(
             f"{volume} could not be unmounted from {one_line(directory)}.",
             "; ".join(reasons) or ran.last_line,

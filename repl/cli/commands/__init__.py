@@ -1,1 +1,1 @@
-"""One module for each command of `replctl`."""
+"""The commands of `replctl`, one module per subject."""

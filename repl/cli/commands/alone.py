@@ -12,10 +12,10 @@ from repl.cli.output import Session, pass_session
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @pass_session
 def continue_(session: Session, volume: str) -> None:
-    """Let VOL go on without its peer, where alone = "ask".
+    """Let a frozen VOL continue degraded, when alone = "ask".
 
-    The peer's copy is left behind from now on, and brought up to date when it is back. Who said so
-    is stored.
+    The peer's replica becomes outdated and is resynced when the peer returns. The operator's user
+    id is recorded.
     """
     reply = session.client.act(volume, "continue", {})
-    session.done(reply, f"{volume} goes on without its peer.")
+    session.done(reply, f"{volume} continues without its peer.")

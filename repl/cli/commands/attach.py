@@ -1,4 +1,4 @@
-"""`replctl attach` and `replctl detach`: a volume as a block device of this node."""
+"""`replctl attach`, `detach` and `detach-all`: volumes as block devices of this node."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ dead_after_option = click.option(
     type=Duration(),
     default=str(DEAD_AFTER_S),
     show_default=True,
-    help="Take the device away when the daemon is gone for so long.",
+    help="Force-detach the device when the daemon has been gone for this long.",
 )
 
 
 def attachments(session: Session) -> Attachments:
-    """Return this node's attachments: they lie beside the daemon's control socket."""
+    """Return this node's attachments, whose records are beside the daemon's control socket."""
     control = Path(absolute(session.client.socket_path))
     return Attachments(control.parent, Machine(), partial(_start_guardian, control))
 
 
 def absolute(path: str) -> str:
-    """Return the whole path. Raises UsageError where the folder that it starts from is gone."""
+    """Return the absolute path. Raises UsageError if the working directory no longer exists."""
     try:
-        # Not tidied: `..` behind a symbolic link leads elsewhere.
+        # Not normalized: that would change the meaning of `..` after a symbolic link.
         return str(Path(path).absolute())
     except OSError as error:
         raise UsageError(
-            f"{path!r} leads nowhere: the folder that this command runs in is gone.",
-            f"it cannot be asked for: {error.strerror}",
+            f"{path!r} cannot be resolved: the working directory is gone.",
+            f"getcwd failed: {error.strerror}",
             "change to another folder:  cd /   or give a path that begins with /",
         ) from error
 
@@ -81,7 +81,7 @@ def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
 way_option = click.option(
     "--way",
     type=click.Choice(NAMES),
-    help="How to attach; by default the best that there is.",
+    help="The driver to use; by default the best available one.",
 )
 
 
@@ -91,10 +91,10 @@ way_option = click.option(
 @way_option
 @pass_session
 def attach(session: Session, volume: str, dead_after_s: float, way: str | None) -> None:
-    """Make VOL a block device of this node and print its path.
+    """Attach VOL as a block device of this node and print its path.
 
-    If it is one already, that path is printed. The volume must be primary here.
-    Its partitions are devices too: PATHp1, PATHp2 and so on.
+    If VOL is already attached, print the existing path. The volume must be primary on this node.
+    Its partitions appear as PATHp1, PATHp2 and so on.
     """
     here = attachments(session)
     here.check_allowed()
@@ -125,12 +125,12 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
 
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option("--force", is_flag=True, help="Cut it off, even if it is in use or frozen.")
+@click.option("--force", is_flag=True, help="Detach it even if it is in use or frozen.")
 @pass_session
 def detach(session: Session, volume: str, force: bool) -> None:
-    """Give back the block device of VOL on this node.
+    """Remove the block device of VOL from this node.
 
-    Refused while it is mounted or in use. With --force what is not written yet is lost.
+    Refused while the device is mounted or in use. With --force, unflushed writes are lost.
     """
     here = attachments(session)
     here.check_allowed()
@@ -151,5 +151,5 @@ def _check_known(session: Session, volume: str) -> None:
     except NoSuchThing:
         raise
     except ReplError:
-        # It cannot be asked; what is to be said is about this node's devices anyhow.
+        # The daemon is unreachable. The caller's NOT_ATTACHED error is still correct.
         return

@@ -13,14 +13,14 @@ from repl.sanitize import printable
 
 @click.group(no_args_is_help=False)
 def metadata() -> None:
-    """Look into a volume's metadata."""
+    """Inspect a volume's metadata."""
 
 
 @metadata.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @pass_session
 def dump(session: Session, volume: str) -> None:
-    """Print generations, maps and intents of VOL; ask the running daemon for them."""
+    """Print the generations, bitmaps and write intents of VOL, as the daemon reports them."""
     answer = session.client.metadata(volume)
     text = answer.get("text")
     if session.as_json:

@@ -26,7 +26,7 @@ from repl.sanitize import printable
 
 
 class Directory(click.ParamType[str]):
-    """A path that can be printed; whether a directory is there is looked at later."""
+    """A printable path. Whether the directory exists is checked later."""
 
     name = "directory"
 
@@ -50,13 +50,13 @@ class Directory(click.ParamType[str]):
     "--peer-dead",
     metavar="NODE",
     type=names.NODE,
-    help="With --promote: vouch that NODE is stopped and acknowledged no write after contact was "
+    help="With --promote: confirm that NODE is down and acknowledged no write after contact was "
     "lost.",
 )
 @click.option(
     "--mkfs",
     type=click.Choice(sorted(MAKERS)),
-    help="First make a filesystem; refused if VOL holds anything.",
+    help="Create a filesystem first; refused unless VOL is blank.",
 )
 @click.option("--options", metavar="OPTIONS", default="", help="Options for mount(8).")
 @click.option("--if-needed", is_flag=True, help="Do nothing if VOL is mounted at DIR already.")
@@ -92,7 +92,9 @@ def mount(
     )
     if peer_dead is not None and not promote:
         raise UsageError(
-            "--peer-dead needs --promote.", "it vouches for a promotion", wish.command(promote=True)
+            "--peer-dead needs --promote.",
+            "it only affects a promotion",
+            wish.command(promote=True),
         )
     if peer_dead is not None:
         write_words(vouching(session, volume, peer_dead))
@@ -109,12 +111,12 @@ def mount(
 @click.command()
 @click.argument("directory", metavar="DIR", type=Directory())
 @click.option("--demote", is_flag=True, help="Make this node a secondary of the volume afterwards.")
-@click.option("--force", is_flag=True, help="Cut it off, even if it is in use or frozen.")
+@click.option("--force", is_flag=True, help="Force-detach it, even if it is in use or frozen.")
 @pass_session
 def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     """Unmount the volume at DIR, and detach it if `replctl mount` attached it.
 
-    With --force what is not written yet is lost.
+    With --force, unflushed writes are lost.
     """
     with _ended_by_signals():
         done = _unmounting(session).umount(directory, demote=demote, force=force)
@@ -122,13 +124,13 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     sentence += ", detached" if done.detached else ", still attached"
     sentence += ", and secondary on this node." if done.demoted else "."
     if done.lost:
-        sentence += f" What was not written yet is lost: {done.lost}."
+        sentence += f" Unflushed writes are lost: {done.lost}."
     session.done(dataclasses.asdict(done), printable(sentence))
 
 
 def _mounting(session: Session) -> Mounting:
     volumes = DaemonVolumes(session.client)
-    # Also under --json: what an interrupted command could not undo is in no answer of it.
+    # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
     return Mounting(attachments(session), volumes, Machine(), _undisturbed, write_words)
 
 
@@ -138,7 +140,7 @@ def _unmounting(session: Session) -> Unmounting:
 
 @contextlib.contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """Let every signal that ends a command be followed by the undoing, as Ctrl-C is."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
@@ -149,7 +151,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Let no signal end what must be finished; all of it has time limits of its own."""
+    """Ignore the abort signals during a rollback. Each of its steps has its own timeout."""
     with _handlers(signal.SIG_IGN):
         yield
 

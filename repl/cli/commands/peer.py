@@ -13,10 +13,7 @@ from repl.cli.output import Session, pass_session
 @click.argument("peer", metavar="[PEER]", type=names.NODE, required=False)
 @pass_session
 def connect(session: Session, volume: str, peer: str | None) -> None:
-    """Let VOL connect to its peer again.
-
-    With PEER only to that one.
-    """
+    """Let VOL connect to its peers again, or only to PEER."""
     reply = session.client.act(volume, "connect", {"peer": peer})
     session.done(reply, f"{volume} connects to {peer or 'its peers'}.")
 
@@ -26,9 +23,9 @@ def connect(session: Session, volume: str, peer: str | None) -> None:
 @click.argument("peer", metavar="[PEER]", type=names.NODE, required=False)
 @pass_session
 def disconnect(session: Session, volume: str, peer: str | None) -> None:
-    """Cut VOL from its peer until `connect`, or until repld is started again.
+    """Disconnect VOL from its peer until `connect` or a restart of repld.
 
-    What changes meanwhile is remembered, and copied when they are connected again.
+    Writes in the meantime are tracked in the dirty bitmap and resynced after reconnecting.
     """
     reply = session.client.act(volume, "disconnect", {"peer": peer})
     session.done(reply, f"{volume} is disconnected from {peer or 'its peers'}.")

@@ -1,4 +1,4 @@
-"""`replctl resync`: hold copies back, let them go, or order a full comparison by name."""
+"""`replctl resync`: pause, resume or throttle a resync, or start a full one."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from repl.cli.output import Session, pass_session
 from repl.errors import UsageError
 from repl.sanitize import one_line
 
-#: What takes a limit away.
+#: The values of RATE that remove the limit.
 NO_LIMIT = ("none", "off", "0")
-#: Rules of a refused handshake: the two copies have no history in common that is known.
+#: The handshake refusals which mean that the replicas have no known common history.
 STRANGERS = frozenset({"no-common-contact", "unrelated", "not-a-member"})
 
 
@@ -29,12 +29,12 @@ STRANGERS = frozenset({"no-common-contact", "unrelated", "not-a-member"})
     required=False,
 )
 @click.argument("rate", metavar="[RATE]", required=False)
-@click.option("--full", is_flag=True, help="Compare this node's whole copy with NODE's.")
+@click.option("--full", is_flag=True, help="Compare this node's whole replica with NODE's.")
 @click.option(
-    "--from", "source", metavar="NODE", type=names.NODE, help="With --full: whose copy is kept."
+    "--from", "source", metavar="NODE", type=names.NODE, help="With --full: the node to keep."
 )
 @click.option(
-    "--confirm", metavar="VOL", help="With --full, where it can lose data: the volume's name."
+    "--confirm", metavar="VOL", help="With --full, if it can lose data: the volume's name."
 )
 @pass_session
 def resync(
@@ -46,18 +46,18 @@ def resync(
     source: str | None,
     confirm: str | None,
 ) -> None:
-    """Pause, resume or limit the copies of VOL.
+    """Pause, resume or limit the resync of VOL.
 
-    Or, with --full --from NODE, compare the whole copy on this node with NODE's and bring what
-    differs. An order holds until it is taken back or repld ends; the limit of the configuration
-    holds again then.
+    With --full --from NODE, compare this node's whole replica with NODE's and fetch the blocks that
+    differ. A pause or a limit lasts until it is changed or repld exits. After a restart the
+    configured limit applies again.
     """
     if full or source is not None or confirm is not None:
         _compare(session, volume, action, full, source, confirm)
         return
     if action is None:
         raise UsageError(
-            "resync needs to be told what to do.",
+            "resync needs an action.",
             "it is one of: pause, resume, limit RATE, --full --from NODE",
             f"replctl resync {volume} pause",
         )
@@ -83,7 +83,7 @@ def _rate(volume: str, text: str | None) -> int:
     except units.UnitInvalid as refusal:
         raise UsageError("The limit cannot be used.", str(refusal), example) from refusal
     if rate == 0:
-        raise UsageError("A limit of nothing is a pause.", "it would never end", example)
+        raise UsageError("The limit is zero.", "the resync would never finish", example)
     return rate
 
 
@@ -97,8 +97,8 @@ def _compare(
 ) -> None:
     if action is not None or not full or source is None:
         raise UsageError(
-            "--full and --from NODE go together, and alone.",
-            "a full comparison is ordered by the name of the node whose copy is kept",
+            "--full and --from NODE must be given together, without an action.",
+            "a full resync needs the name of the node whose replica is kept",
             f"replctl resync {volume} --full --from NODE",
         )
     found = read_volume(session.client.volume(volume))
@@ -106,11 +106,11 @@ def _compare(
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
         confirm_by_name(volume, confirm, command, lambda: _stake(found, source))
     reply = session.client.act(volume, "resync-full", {"source": source})
-    session.done(reply, f"the copy of {volume} on this node is compared with {source}'s.")
+    session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")
 
 
 def _are_strangers(volume: Volume, source: str) -> bool:
-    """Whether nothing shows that this copy holds no write of its own: then a person must say so."""
+    """Return whether this replica may hold writes that `source` lacks, which needs confirming."""
     return any(
         peer.name == source and peer.connection_state == "refused" and peer.rule in STRANGERS
         for peer in volume.peers
@@ -119,8 +119,8 @@ def _are_strangers(volume: Volume, source: str) -> bool:
 
 def _stake(volume: Volume, source: str) -> str:
     lines = [
-        f"The copy of {volume.name} on this node and {source}'s do not know each other:",
-        f"every block that differs from {source}'s is overwritten here, and cannot be had again.",
+        f"The replica of {volume.name} on this node and {source}'s have no common history:",
+        f"every block that differs from {source}'s is overwritten here and cannot be recovered.",
     ]
     if volume.why:
         lines.append(f"Why   {one_line(volume.why)}")

@@ -1,4 +1,4 @@
-"""`replctl promote` and `replctl demote`: who serves a volume."""
+"""`replctl promote`, `demote` and `continue`: which node serves a volume."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from repl.cli.output import Session, pass_session, write_words
 from repl.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.sanitize import one_line
 
-#: How long a worker that has not spoken yet is waited for before something is worded without it.
+#: How long to wait for a worker's first status before a warning is worded without it.
 WORKER_SPEAKS_S = 10.0
 POLL_PAUSE_S = 0.1
 
@@ -29,19 +29,19 @@ POLL_PAUSE_S = 0.1
     "--peer-dead",
     metavar="NODE",
     type=names.NODE,
-    help="Vouch that NODE is stopped and acknowledged no write after contact was lost.",
+    help="Confirm that NODE is down and acknowledged no write after contact was lost.",
 )
 @click.option(
     "--lose-data",
     metavar="VOL",
     is_flag=False,
     flag_value="",
-    help="Promote a copy that is known to lack writes; repeat the volume's name.",
+    help="Promote a replica that is known to lack writes; repeat the volume's name.",
 )
 @click.option(
     "--accept-half-copied",
     is_flag=True,
-    help="With --lose-data: even if this copy is half copied.",
+    help="With --lose-data: even if this replica is inconsistent (partly resynced).",
 )
 @pass_session
 def promote(
@@ -55,7 +55,7 @@ def promote(
     if accept_half_copied and lose_data is None:
         raise UsageError(
             "--accept-half-copied needs --lose-data.",
-            "a half copied volume can only be promoted by giving up data",
+            "an inconsistent replica can only be promoted by accepting data loss",
             f"replctl promote {volume} --lose-data {volume} --accept-half-copied",
         )
     if lose_data is not None:
@@ -63,10 +63,10 @@ def promote(
         command += " --accept-half-copied" if accept_half_copied else ""
         confirm_by_name(volume, lose_data, command, lambda: _stake(session, volume))
         if lose_data:
-            # Who gives the name with the command is told, too: the last line is a condition.
+            # Warn even if the name was on the command line: the last line states a condition.
             write_words(_stake(session, volume))
     if peer_dead is not None:
-        # Printed whatever the output format: it is what the operator vouches for.
+        # Printed in every output format, because it is what the operator confirms.
         write_words(vouching(session, volume, peer_dead))
     reply = session.client.act(
         volume,
@@ -92,7 +92,7 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
         raise (_held_by_device(session, volume, refusal) or refusal) from None
     _done(session, reply, f"{volume} is secondary on this node")
     if drop_clients:
-        # The demotion is done, whatever can be found out of what it leaves.
+        # The demotion has succeeded, so a failure to describe its effects is not an error.
         with contextlib.suppress(ReplError):
             _tell_of_what_waits(session, volume)
 
@@ -100,13 +100,13 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
 def _tell_of_what_waits(session: Session, volume: str) -> None:
     if device := _device(session, volume):
         session.say(
-            f"What uses it here waits ({device}): it goes on when {volume} is promoted here again, "
-            "and is cut off once another node has been primary."
+            f"I/O on its local device is frozen ({device}). It resumes when {volume} is promoted "
+            "here again. The device is force-detached once another node has been primary."
         )
 
 
 def _done(session: Session, reply: dict[str, Any], sentence: str) -> None:
-    """End the verb: what is now, and the daemon's reason for it."""
+    """Report the new role, with the daemon's reason if it gave one."""
     reason = reply.get("reason")
     said = f"{sentence}: {one_line(reason)}." if isinstance(reason, str) and reason else ""
     session.done(
@@ -116,7 +116,7 @@ def _done(session: Session, reply: dict[str, Any], sentence: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Device:
-    """A volume's block device on this node, what uses it, and the command that demotes in order."""
+    """A volume's local block device, its users, and the command for a clean demotion."""
 
     path: str
     used: str
@@ -127,7 +127,7 @@ class _Device:
 
 
 def _device(session: Session, volume: str) -> _Device | None:
-    """Return the device that this node itself has made of the volume, if there is one."""
+    """Return the volume's local block device, if it is attached."""
     from repl.attach.host.machine import Machine
     from repl.attach.host.usage import usage_of
     from repl.cli.commands.attach import attachments
@@ -140,9 +140,9 @@ def _device(session: Session, volume: str) -> _Device | None:
 
 
 def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused | None:
-    """Return the refusal with the device and the mount by which this node itself holds the volume.
+    """Add the local device and its mounts to a DEMOTE_CLIENTS refusal.
 
-    None if it is refused for something else, or nothing of it is attached.
+    Returns None for any other refusal, or if the volume is not attached.
     """
     device = _device(session, volume) if refusal.code == "DEMOTE_CLIENTS" else None
     if device is None:
@@ -150,13 +150,13 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
     return Refused(
         refusal.what,
         f"{refusal.why}; its device on this node is {device}",
-        f"{device.demoting}   (or cut all clients off: replctl demote {volume} --drop-clients)",
+        f"{device.demoting}   (or disconnect all clients: replctl demote {volume} --drop-clients)",
         code=refusal.code,
     )
 
 
 def vouching(session: Session, volume: str, peer_name: str) -> str:
-    """Return the sentence that `--peer-dead` stands for; raises NoSuchThing for another node."""
+    """Return the statement that `--peer-dead` confirms. Raises NoSuchThing for an unknown node."""
     found = _known_volume(session, volume)
     peers = {peer.name: peer for peer in (*found.peers, *found.removed_members)}
     if peer_name not in peers:
@@ -167,18 +167,21 @@ def vouching(session: Session, volume: str, peer_name: str) -> str:
             f"replctl status {volume}",
             code="NO_SUCH_PEER",
         )
-    # That node may be promoted without a word, and would serve the copy that it has now.
+    # A peer that holds a promotion grant can be promoted without options, and would serve old data.
     released = found.released or found.worker_silent
-    lasting = ", and will not be promoted before the two have met again"
+    lasting = ", and will not be promoted until the nodes have reconnected"
     return (
-        f"You vouch: {peer_name} is stopped and acknowledged no write after contact was lost"
+        f"You confirm: {peer_name} is down and acknowledged no write after contact was lost"
         f"{_time_of(peers[peer_name])}{lasting if released else ''}."
     )
 
 
 def _known_volume(session: Session, volume: str) -> Volume:
-    """Return the volume as its worker shows it. Just after the daemon's start none has spoken yet,
-    and what people vouch for would be worded without the facts: it is waited for, a while."""
+    """Return the volume's status, waiting up to `WORKER_SPEAKS_S` for its worker.
+
+    Right after the daemon starts, the worker has not reported yet. The operator would then confirm
+    a statement that lacks the facts.
+    """
     deadline_s = time.monotonic() + WORKER_SPEAKS_S
     while (found := read_volume(session.client.volume(volume))).worker_silent:
         if time.monotonic() > deadline_s:
@@ -211,15 +214,15 @@ def _zoned(time_s: float | None) -> str:
 def _stake(session: Session, volume: str) -> str:
     """Return what a promotion by --lose-data may cost, as far as this node knows."""
     found = _known_volume(session, volume)
-    lines = [f"{volume} on this node: the copy is {found.disk_state}{_differences(found)}."]
+    lines = [f"{volume} on this node: the replica is {found.disk_state}{_differences(found)}."]
     if found.promotable is not None and found.promotable.reason:
         lines.append(f"Why   {one_line(found.promotable.reason)}")
-    lines.append("Writes that only another copy has are given up on this node.")
-    lines.append("If that copy comes back, it is not overwritten before you choose one of the two.")
+    lines.append("Writes that only another replica has are discarded on this node.")
+    lines.append("If that replica returns, it is not overwritten until you choose which to keep.")
     if found.released:
         peers = ", ".join(one_line(peer.name) for peer in found.peers) or "the other node"
         lines.append(
-            f"Do not promote {peers} before the two have met again: nothing would refuse it."
+            f"Do not promote {peers} until the nodes have reconnected: nothing would prevent it."
         )
     return "\n".join(lines)
 

@@ -1,7 +1,7 @@
-"""`replctl splitbrain show` and `resolve`: both histories side by side, and the choice of one.
+"""`replctl splitbrain show` and `resolve`: compare both histories and keep one.
 
-Both commands may be run on either node and say the same there. What the daemon answers is read
-without trust, as the status is.
+Both commands give the same output on either node. The daemon's reply is validated field by field,
+like the status.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from repl.cli.output import Session, pass_session
 from repl.errors import NoSuchThing, Refused
 from repl.sanitize import one_line
 
-#: How a generation came to be, as people say it.
+#: A description of each generation origin.
 _MADE = {
-    "first-contact": "both copies met as new",
+    "first-contact": "first handshake of two new replicas",
     "adopted": "adopted as the volume's data",
     "promoted": "promoted",
-    "alone": "went on alone",
-    "joined": "a copy joined",
+    "alone": "continued degraded",
+    "joined": "a replica joined",
     "peer-dead": "promoted with --peer-dead",
     "data-lost": "promoted with --lose-data",
 }
@@ -33,14 +33,14 @@ CLIENTS_SHOWN = 4
 
 @click.group(no_args_is_help=False)
 def splitbrain() -> None:
-    """Look at two copies that were written apart, and keep one."""
+    """Inspect two diverged replicas, and keep one."""
 
 
 @splitbrain.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @pass_session
 def show(session: Session, volume: str) -> None:
-    """Show where the copies of VOL parted and what each side did since."""
+    """Show where the replicas of VOL diverged and what each side did since."""
     found = session.client.splitbrain(volume)
     if session.as_json:
         session.object(found)
@@ -48,8 +48,8 @@ def show(session: Session, volume: str) -> None:
         session.data("\n".join(_picture(found)))
     else:
         if found.get("unresolved") is True:
-            text = f"was in a split-brain at the last contact with {_text(found, 'peer')}, whose "
-            text += "word is needed to show and to resolve it; it is not connected"
+            text = f"was in a split-brain at the last contact with {_text(found, 'peer')}, which "
+            text += "must be connected to show or resolve it; it is not connected"
         else:
             text = f"is not in a split-brain: {_text(found, 'why') or 'no reason given'}"
         session.data(f"{volume} {text}.")
@@ -64,16 +64,16 @@ def show(session: Session, volume: str) -> None:
     metavar="NODE",
     type=names.NODE,
     required=True,
-    help="The node whose copy is kept; what only the other one has is given up.",
+    help="The node whose replica is kept. Writes that only the other node has are discarded.",
 )
 @click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
 @pass_session
 def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> None:
-    """Keep one copy of VOL and overwrite what differs on the other one."""
+    """Keep one replica of VOL and overwrite the blocks that differ on the other."""
     found = session.client.splitbrain(volume)
     _check(volume, keep, found)
     if confirm is None and found.get("split_brain") is not True:
-        # Nobody is asked to confirm what cannot be done; a script hears it from the daemon.
+        # Do not prompt for an impossible action. With --confirm, the daemon refuses it.
         raise Refused(
             f"{volume} is not in a split-brain.",
             _text(found, "why"),
@@ -87,26 +87,26 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
 
 
 def _check(volume: str, keep: str, found: dict[str, Any]) -> None:
-    """Refuse a node that has no copy before anything else is asked."""
+    """Refuse a node that has no replica, before prompting for confirmation."""
     nodes = [name for name in (_text(found, "node"), _text(found, "peer")) if name]
     if keep not in nodes:
         raise NoSuchThing(
-            f"{volume} has no copy on {keep}.",
-            f"its copies are on: {', '.join(nodes) or 'unknown nodes'}",
+            f"{volume} has no replica on {keep}.",
+            f"its replicas are on: {', '.join(nodes) or 'unknown nodes'}",
             f"replctl splitbrain show {volume}",
             code="NO_SUCH_PEER",
         )
 
 
 def _stake(volume: str, keep: str, found: dict[str, Any]) -> str:
-    """What a choice costs, before the name is asked for."""
+    """Describe what the choice discards, for the confirmation prompt."""
     lost = [side for side in _sides(found) if _text(side, "node") != keep]
     names_lost = ", ".join(_text(side, "node") for side in lost)
     return "\n".join(
         [
             *_picture(found),
             f"You keep {keep}: what only {names_lost} has of {volume} since the fork is "
-            "overwritten, for good.",
+            "permanently overwritten.",
         ]
     )
 
@@ -114,11 +114,11 @@ def _stake(volume: str, keep: str, found: dict[str, Any]) -> str:
 def _picture(found: dict[str, Any]) -> list[str]:
     volume, sides = _text(found, "volume"), _sides(found)
     nodes = [_text(side, "node") for side in sides]
-    lines = [f"{volume} is in a split-brain: {' and '.join(nodes)} were written apart."]
+    lines = [f"{volume} is in a split-brain: {' and '.join(nodes)} have diverged."]
     fork = found.get("fork")
     if isinstance(fork, dict):
         lines.append(
-            f"Fork    generation {_count(fork, 'counter')} is the last that both copies hold "
+            f"Fork    generation {_count(fork, 'counter')} is the last that both replicas have "
             f"({_made(fork)}, {_moment(fork)})"
         )
     for side in sides:
@@ -134,22 +134,22 @@ def _picture(found: dict[str, Any]) -> list[str]:
     lines.append(f"Next    {choices if step in ('', showing) else step}")
     if step in ("", showing) and any(_text(side, "role") == "primary" for side in sides):
         lines.append(
-            f"        first, on the one to be given up: replctl demote {volume} --drop-clients"
+            f"        first, on the node to be discarded: replctl demote {volume} --drop-clients"
         )
     return lines
 
 
 def _side(side: dict[str, Any]) -> list[str]:
     changed = side.get("changed_bytes_at_most")
-    amount = "nobody knows where it changed"
+    amount = "its changed blocks are unknown"
     if isinstance(changed, int) and not isinstance(changed, bool) and changed >= 0:
         amount = f"changed {units.format_size(changed)} at most"
     head = f"{_text(side, 'node'):<7} {_text(side, 'role')}, {_text(side, 'disk_state')}"
     marks = [
         text
         for key, text in (
-            ("kept", "it is kept: that was chosen and stored"),
-            ("agreed", "it agreed to be given up"),
+            ("kept", "it was chosen to be kept, and the choice is stored"),
+            ("agreed", "it agreed to discard its writes"),
         )
         if side.get(key) is True
     ]
@@ -180,7 +180,7 @@ def _left_out(side: dict[str, Any]) -> list[str]:
 def _generation(entry: dict[str, Any]) -> str:
     permit = _text(entry, "permit")
     why = f": {permit}" if permit else ""
-    wrote = "answered writes" if entry.get("answered") is True else "answered no write"
+    wrote = "acknowledged writes" if entry.get("answered") is True else "acknowledged no write"
     return (
         f"{_moment(entry)}  {_made(entry)}{why}  (generation {_count(entry, 'counter')}, {wrote})"
     )
@@ -194,9 +194,9 @@ def _made(entry: dict[str, Any]) -> str:
 def _difference(found: dict[str, Any]) -> str:
     most, size = found.get("differing_bytes_at_most"), found.get("size_bytes")
     if not isinstance(most, int) or not isinstance(size, int) or min(most, size) < 0:
-        return "nobody knows how much"
+        return "by an unknown amount"
     if found.get("differing_known_from_maps") is not True:
-        return f"nobody knows where: all {units.format_size(size)} are compared by digest"
+        return f"in unknown blocks: all {units.format_size(size)} are compared by digest"
     return (
         f"at most {units.format_size(most)} of {units.format_size(size)}: the blocks that either "
         "side changed; of those, only what really differs is copied"

@@ -1,5 +1,4 @@
-"""`replctl tls init | client | show`: certificates by which nodes know each other and their NBD
-clients. No daemon is needed."""
+"""`replctl tls`: create and inspect certificates for nodes and NBD clients, without a daemon."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ AUTHORITY_CERTIFICATE = "ca.crt"
 
 @click.group(no_args_is_help=False)
 def tls() -> None:
-    """Make and show the certificates by which nodes know each other and their NBD clients."""
+    """Create and inspect the certificates that authenticate nodes and NBD clients."""
 
 
 _days = click.option(
@@ -33,7 +32,7 @@ _days = click.option(
     type=click.IntRange(1, DAYS_MAX),
     default=DAYS_DEFAULT,
     show_default=True,
-    help="How long the certificates are good.",
+    help="How long the certificates are valid.",
 )
 
 
@@ -52,16 +51,16 @@ _days = click.option(
 def init(
     session: Session, folder: Path, nodes: tuple[str, ...], hosts: tuple[str, ...], days: int
 ) -> None:
-    """Make an authority in DIR, and a certificate and key for each NODE.
+    """Create a CA in DIR, and a certificate and key for each NODE.
 
-    An authority that is in DIR already signs the new ones. Nothing that exists is overwritten.
+    If DIR already holds a CA, it signs the new certificates. No existing file is overwritten.
     """
     for node in nodes:
         _check_name(node, "a node's name", "replctl tls init DIR alpha beta")
         if f"{node}.crt" == AUTHORITY_CERTIFICATE:
             raise UsageError(
                 f"No node called {node} can have a certificate here.",
-                f"{AUTHORITY_CERTIFICATE} is the authority's own",
+                f"{AUTHORITY_CERTIFICATE} is the CA's certificate",
                 "give the node another name, here and in the configurations",
             )
     made = _make(folder, list(dict.fromkeys(nodes)), _by_node(nodes, hosts), days)
@@ -83,10 +82,11 @@ def init(
 @_days
 @pass_session
 def client(session: Session, folder: Path, names: tuple[str, ...], days: int) -> None:
-    """Make a certificate and key for each NBD client NAME, by the authority in DIR.
+    """Create a certificate and key for each NBD client NAME, signed by the CA in DIR.
 
-    Each gets a folder DIR/NAME that is what libnbd (tls-certificates=) and qemu (tls-creds-x509,
-    dir=) take. A volume is for some clients only by  clients = ["NAME"]  in its configuration.
+    Each client gets a directory DIR/NAME in the layout of libnbd (tls-certificates=) and qemu
+    (tls-creds-x509, dir=). To restrict a volume to certain clients, set  clients = ["NAME"]  in its
+    configuration.
     """
     for name in names:
         _check_name(name, "a client's name", "replctl tls client DIR backup")
@@ -97,7 +97,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     for path in made:
         session.data(str(folder / path))
     session.say(
-        f"Copy the folder {folder / names[0]} to its client, and nobody else. There, for example:  "
+        f"Copy the folder {folder / names[0]} to that client only. There, for example:  "
         f"nbdinfo 'nbds://NODE:10809/VOLUME?tls-certificates=…/{names[0]}'"
     )
 
@@ -112,14 +112,14 @@ def _check_name(name: str, what: str, example: str) -> None:
 
 
 def _by_node(nodes: Sequence[str], hosts: Sequence[str]) -> dict[str, list[str]]:
-    """The hosts of each node. No certificate may name a node that it is not of."""
+    """Return the hosts of each node. A certificate must not carry another node's name."""
     found: dict[str, list[str]] = {}
     for text in hosts:
         node, _, host = text.partition("=")
         if node not in nodes or not host.isascii() or not host or host in set(nodes) - {node}:
             raise UsageError(
-                f"{text!r} does not say by which host a node is reached.",
-                "it is NODE=HOST, with a NODE of this command and a HOST that is no other node",
+                f"{text!r} is not a valid --host.",
+                "it must be NODE=HOST, where NODE is in this command and HOST is not another node",
                 "replctl tls init DIR alpha beta --host alpha=10.0.0.1 --host beta=10.0.0.2",
             )
         found.setdefault(node, []).append(host)
@@ -130,7 +130,7 @@ def _by_node(nodes: Sequence[str], hosts: Sequence[str]) -> dict[str, list[str]]
 @click.argument("file", metavar="CERTIFICATE", type=click.Path(readable=False, path_type=Path))
 @pass_session
 def show(session: Session, file: Path) -> None:
-    """Show whose CERTIFICATE this is, until when, and its fingerprint."""
+    """Show the names, expiry and fingerprint of CERTIFICATE."""
     from repl.tls.ca import fingerprint_of_pem, names_of_pem
 
     data = _read(file)
@@ -175,7 +175,7 @@ def _make_clients(folder: Path, names: list[str], days: int) -> list[str]:
     """Write a folder for each client; return the paths of the files written, below `folder`."""
     authority = _load_authority(folder)
     now = datetime.datetime.now(datetime.UTC)
-    # Programs tell a client from a node of the same name; people might not.
+    # The software can tell a client from a node of the same name, but an operator might not.
     _refuse_taken(folder, [taken for name in names for taken in (name, f"{name}.crt")])
     own, _ = authority.pem()
     files: dict[str, tuple[bytes, int]] = {}
@@ -195,8 +195,8 @@ def _refuse_taken(folder: Path, names: list[str]) -> None:
     if taken:
         raise Refused(
             f"{folder / taken[0]} exists already.",
-            "nothing that exists is overwritten: somebody may be using it",
-            f"name only new ones, or take this away:  rm -r {folder / taken[0]}",
+            "existing files are never overwritten, because they may be in use",
+            f"name only new ones, or remove it:  rm -r {folder / taken[0]}",
             code="TLS_FILE_EXISTS",
         )
 
@@ -208,9 +208,9 @@ def _load_authority(folder: Path) -> Authority:
         return Authority.load(_read(folder / AUTHORITY_CERTIFICATE), _read(folder / "ca.key"))
     except ValueError as failure:
         raise UsageError(
-            f"The authority in {folder} cannot be used.",
+            f"The CA in {folder} cannot be used.",
             str(failure),
-            "bring back its ca.crt and ca.key, or begin in an empty folder",
+            "restore its ca.crt and ca.key, or begin in an empty folder",
         ) from failure
 
 

@@ -16,7 +16,7 @@ from repl.sanitize import one_line
 def version(session: Session) -> None:
     """Print the versions of replctl and repld.
 
-    And whether the hot path of this installation, and the one that runs, is compiled.
+    Also show whether the hot path is compiled, in this installation and in the running daemon.
     """
     daemon: str | None = None
     build = why = ""
@@ -24,7 +24,7 @@ def version(session: Session) -> None:
         said = session.client.version()
         daemon, build = str(said.get("version", "unknown")), str(said.get("build", ""))
     except ReplError as failure:
-        # Not having a daemon is no failure here: the question was answered for this side.
+        # An unreachable daemon is not an error here: replctl's own version is still printed.
         why = failure.what
     if session.as_json:
         session.object(
