@@ -20,11 +20,11 @@ from typing import Any, Final, Protocol
 
 from repl.attach.drivers.driver import CLIENTS, Way
 from repl.attach.drivers.force_detach import cut_off
-from repl.attach.host import mounts, systemd, usage
-from repl.attach.host.machine import Machine
+from repl.attach.host import stack, systemd, usage
+from repl.attach.host.host import Machine
 from repl.attach.host.mounts import Mount
+from repl.attach.host.release import Release
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
-from repl.attach.mount.releasing import Release
 from repl.attach.registry import (
     FORCE_SIGNAL,
     Folder,
@@ -182,7 +182,7 @@ class Attachments:
             if record is None or record.guardian.alive or not record.device:
                 continue
             way = self._way_of(folder, record)
-            if mounts.of_device([mount], record.device) and way.owns(Path(record.device)):
+            if stack.mounts_of([mount], record.device) and way.owns(Path(record.device)):
                 return Leftover(folder.volume, way.outlives_guardian)
         return None
 
@@ -319,7 +319,7 @@ class Attachments:
     def sync_filesystems(self) -> None:
         """Sync all mounted volumes, so that no data is lost if the daemon fails to restart."""
         for attachment in self.all():
-            mounted = mounts.of_device(self._machine.mounts(), attachment.device)
+            mounted = stack.mounts_of(self._machine.mounts(), attachment.device)
             points = [mount.point for mount in mounted]
             if points and not attachment.frozen:
                 # A sync that hangs cannot be killed. In the daemon's unit it would hold up the

@@ -29,39 +29,26 @@ from typing import IO, Any, Final
 
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import Offer
-from repl.attach.drivers.kernel_reconnect import Keeper, Plan
-from repl.attach.drivers.nbd_control import NbdControl, load_module
+from repl.attach.drivers.kernel_reconnect import (
+    DEAD_CONN_TIMEOUT_S,
+    REQUEST_TIMEOUT_S,
+    Keeper,
+    Plan,
+)
+from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host.processes import ignore_habitual_signals
-from repl.errors import NoSuchThing, PermissionRefused, Refused, ReplError
+from repl.errors import NoSuchThing, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 
 #: With several connections, the kernel resends a timed-out request on another one by itself. A
 #: server that was paused could then apply the two copies in either order.
 CONNECTIONS: Final = 1
-#: Longer than `peer_timeout_s` + `reconnect_grace_s`, so that a write is not resent merely because
-#: the primary is waiting for a lost peer. After a connection dies, requests in flight wait this
-#: long.
-REQUEST_TIMEOUT_S: Final = 10
-#: Block I/O instead of failing it: an operator has a day to bring the volume back.
-DEAD_CONN_TIMEOUT_S: Final = 86_400
 
 PR_SET_IO_FLUSHER: Final = 57
 MCL_CURRENT, MCL_FUTURE, MCL_ONFAULT = 1, 2, 4
 
 log = logging.getLogger("repl.attach")
-
-
-def device_index(device: Path) -> int:
-    """Return N of /dev/nbdN. Raises NoSuchThing."""
-    number = device.name.removeprefix("nbd")
-    if device.parent != Path("/dev") or not number.isdecimal() or device.name == number:
-        raise NoSuchThing(
-            f"{device} is not a device of the kernel's nbd driver.",
-            "they are called /dev/nbd0, /dev/nbd1 and so on",
-            code="NOT_ATTACHED",
-        )
-    return int(number)
 
 
 class Record:
@@ -246,24 +233,6 @@ def _write_through(keeper: Keeper, record: Record) -> None:
 
     keeper.on_move = write
     write()
-
-
-def open_control() -> NbdControl:
-    """Open the kernel's nbd driver, loading the module if necessary. Raises ReplError."""
-    try:
-        load_module()
-        return NbdControl()
-    except FileNotFoundError as error:
-        raise Refused(
-            "This kernel has no nbd driver.",
-            "the nbd module could not be loaded",
-            "modprobe nbd, or attach through nbdfuse",
-            code="ATTACH_IMPOSSIBLE",
-        ) from error
-    except PermissionError as error:
-        raise PermissionRefused(
-            "Only root may make block devices.", str(error), "run it as root"
-        ) from error
 
 
 def _stay_clear_of_the_device() -> None:

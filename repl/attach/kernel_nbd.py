@@ -19,17 +19,15 @@ from pathlib import Path
 from typing import Final
 
 from repl import errors
-from repl.attach.drivers import partitions
-from repl.attach.drivers.nbd_control import NbdControl, module_is_installed
-from repl.attach.keeper import (
-    CONNECTIONS,
-    DEAD_CONN_TIMEOUT_S,
-    REQUEST_TIMEOUT_S,
-    RUNTIME_DIR,
-    Record,
+from repl.attach.drivers.kernel_reconnect import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S
+from repl.attach.drivers.nbd_control import (
+    NbdControl,
+    available,
     device_index,
     open_control,
 )
+from repl.attach.host import partitions
+from repl.attach.keeper import CONNECTIONS, RUNTIME_DIR, Record
 from repl.errors import NoSuchThing, Refused, ReplError
 from repl.spawn import own_environment, own_program
 
@@ -38,16 +36,8 @@ ATTACH_DEADLINE_S: Final = 60.0
 KEEPER_EXIT_S: Final = 10.0
 DETACH_DEADLINE_S: Final = 30.0
 POLL_S: Final = 0.02
-CAP_SYS_ADMIN: Final = 21
 
-
-def available() -> tuple[bool, str]:
-    """Return whether this process can use the kernel's nbd driver, and if not, why."""
-    if not _may_administrate():
-        return False, "only root may make block devices"
-    if not module_is_installed():
-        return False, f"the kernel {os.uname().release} has no module nbd"
-    return True, ""
+__all__ = ["attach", "available", "detach", "resume"]
 
 
 def attach(
@@ -110,14 +100,6 @@ def detach(device: Path, *, force: bool = False) -> None:
             _await_gone(kernel, device, index)
         record.remove()
     partitions.remove_stale(str(device))
-
-
-def _may_administrate() -> bool:
-    for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
-        name, _, value = line.partition(":")
-        if name == "CapEff":
-            return bool(int(value, 16) & 1 << CAP_SYS_ADMIN)
-    return False
 
 
 def _start_keeper(command: Sequence[str]) -> Path:

@@ -20,9 +20,9 @@ import uvloop
 from repl.api.client import Client
 from repl.attach.attachments import ways_for
 from repl.attach.drivers.driver import choose
-from repl.attach.host.machine import Machine, logs_to_journal
+from repl.attach.host.host import Machine, logs_to_journal
 from repl.attach.host.processes import ignore_habitual_signals
-from repl.attach.monitor.daemon_process import DaemonProcess
+from repl.attach.monitor.daemon_liveness import DaemonProcess
 from repl.attach.monitor.process import Guardian, Order, protect_process
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes

@@ -15,16 +15,14 @@ import sys
 import click
 
 from repl.api.client import Client
-from repl.cli.commands.alone import continue_
-from repl.cli.commands.attach import attach, detach
+from repl.cli.commands.attach import attach, detach, detach_all
 from repl.cli.commands.config import config
-from repl.cli.commands.detach_all import detach_all
 from repl.cli.commands.events import events
 from repl.cli.commands.metadata import metadata
 from repl.cli.commands.mount import mount, umount
 from repl.cli.commands.peer import connect, disconnect
 from repl.cli.commands.resync import resync
-from repl.cli.commands.role import demote, promote
+from repl.cli.commands.role import continue_, demote, promote
 from repl.cli.commands.splitbrain import splitbrain
 from repl.cli.commands.status import status
 from repl.cli.commands.tls import tls

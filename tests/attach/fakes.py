@@ -10,8 +10,8 @@ from typing import Any
 
 from repl.attach.attachments import Attachment, Attachments, Leftover, Started
 from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.host.host import Machine, Ran, tool_missing
 from repl.attach.host.kernel_log import Message
-from repl.attach.host.machine import Machine, Ran, tool_missing
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.host.zeroes import Extents, Progress

@@ -11,7 +11,7 @@ import pytest
 
 from repl.spawn import own_environment
 
-ASK = "from repl.attach.host.machine import logs_to_journal as found; print(found())"
+ASK = "from repl.attach.host.host import logs_to_journal as found; print(found())"
 
 
 @pytest.mark.parametrize("is_journal", [True, False])

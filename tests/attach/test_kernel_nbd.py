@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach import kernel_nbd
+from repl.attach.drivers import nbd_control
 from repl.errors import NoSuchThing, Refused, ReplError
 
 
@@ -23,14 +24,14 @@ def keeper_that(says: str) -> list[str]:
 
 
 def test_availability_says_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kernel_nbd, "_may_administrate", lambda: False)
+    monkeypatch.setattr(nbd_control, "_may_administrate", lambda: False)
     assert kernel_nbd.available() == (False, "only root may make block devices")
-    monkeypatch.setattr(kernel_nbd, "_may_administrate", lambda: True)
-    monkeypatch.setattr(kernel_nbd, "module_is_installed", lambda: False)
+    monkeypatch.setattr(nbd_control, "_may_administrate", lambda: True)
+    monkeypatch.setattr(nbd_control, "module_is_installed", lambda: False)
     possible, why = kernel_nbd.available()
     assert not possible
     assert "no module nbd" in why
-    monkeypatch.setattr(kernel_nbd, "module_is_installed", lambda: True)
+    monkeypatch.setattr(nbd_control, "module_is_installed", lambda: True)
     assert kernel_nbd.available() == (True, "")
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.host.machine import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Machine
 from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,

@@ -14,7 +14,7 @@ from repl.api.client import Client
 from repl.attach.attachments import Attachments
 from repl.attach.client.connect import dial
 from repl.attach.drivers.kernel import KernelWay
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from repl.attach.monitor.process import Guardian, Order
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes

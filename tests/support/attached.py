@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from repl.attach.drivers.loop_device import binding_of
-from repl.attach.host.machine import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Machine
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Record, folders
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for

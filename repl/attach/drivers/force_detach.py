@@ -11,10 +11,9 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from repl.attach.drivers import partitions
 from repl.attach.drivers.driver import Way
-from repl.attach.host import stack
-from repl.attach.host.machine import Machine
+from repl.attach.host import partitions, stack
+from repl.attach.host.host import Machine
 from repl.attach.host.mounts import Mount
 from repl.sanitize import one_line
 

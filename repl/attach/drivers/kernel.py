@@ -19,15 +19,19 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from repl.attach import kernel_nbd
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import Offer
-from repl.attach.drivers import partitions
+from repl.attach.drivers import nbd_control
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.kernel_reconnect import Keeper, Plan
-from repl.attach.drivers.nbd_control import NbdControl
+from repl.attach.drivers.kernel_reconnect import (
+    DEAD_CONN_TIMEOUT_S,
+    REQUEST_TIMEOUT_S,
+    Keeper,
+    Plan,
+)
+from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
+from repl.attach.host import partitions
 from repl.attach.host.processes import ProcessId, boot_id
-from repl.attach.keeper import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S, device_index, open_control
 from repl.errors import ReplError
 
 DETACH_TIMEOUT_S: Final = 15.0
@@ -60,7 +64,7 @@ class KernelWay:
         self._leaving: Path | None = None
 
     def available(self) -> Availability:
-        possible, why = kernel_nbd.available()
+        possible, why = nbd_control.available()
         return Availability(possible, why)
 
     def attach(self, address: str, export: str) -> Path:

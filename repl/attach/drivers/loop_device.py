@@ -22,7 +22,6 @@ from repl.attach.host.processes import boot_id
 CONTROL: Final = "/dev/loop-control"
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
-_GET_STATUS64: Final = 0x4C05
 _FLAG_AUTOCLEAR: Final = 4
 #: The kernel makes a device of each partition, and removes them when the loop device is cleared.
 _FLAG_PARTSCAN: Final = 8
@@ -73,15 +72,6 @@ def _bind(path: str, backing: int) -> int | None:
             return None
         raise
     return descriptor
-
-
-def filesystem_of_file(device: str) -> int:
-    """Return `st_dev` of the file behind a loop device. Raises OSError."""
-    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return int(_INFO.unpack(fcntl.ioctl(descriptor, _GET_STATUS64, bytes(_INFO.size)))[0])
-    finally:
-        os.close(descriptor)
 
 
 def binding_of(device: str) -> str:

@@ -16,6 +16,7 @@ from typing import Final
 
 from repl.attach.drivers import nbd_netlink, netlink
 from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.errors import NoSuchThing, PermissionRefused, Refused
 
 NETLINK_GENERIC: Final = 16
 SOL_NETLINK: Final = 270
@@ -25,6 +26,8 @@ RECEIVE_BYTES: Final = 64 << 10
 ANSWER_DEADLINE_S: Final = 30.0
 MODULE: Final = "nbd"
 SYSFS: Final = Path("/sys/block")
+
+CAP_SYS_ADMIN: Final = 21
 
 
 def netlink_socket() -> socket.socket:
@@ -150,6 +153,53 @@ class NbdControl:
                 if number:
                     raise OSError(number, os.strerror(number))
                 return answer
+
+
+def available() -> tuple[bool, str]:
+    """Return whether this process can use the kernel's nbd driver, and if not, why."""
+    if not _may_administrate():
+        return False, "only root may make block devices"
+    if not module_is_installed():
+        return False, f"the kernel {os.uname().release} has no module nbd"
+    return True, ""
+
+
+def _may_administrate() -> bool:
+    for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
+        name, _, value = line.partition(":")
+        if name == "CapEff":
+            return bool(int(value, 16) & 1 << CAP_SYS_ADMIN)
+    return False
+
+
+def device_index(device: Path) -> int:
+    """Return N of /dev/nbdN. Raises NoSuchThing."""
+    number = device.name.removeprefix("nbd")
+    if device.parent != Path("/dev") or not number.isdecimal() or device.name == number:
+        raise NoSuchThing(
+            f"{device} is not a device of the kernel's nbd driver.",
+            "they are called /dev/nbd0, /dev/nbd1 and so on",
+            code="NOT_ATTACHED",
+        )
+    return int(number)
+
+
+def open_control() -> NbdControl:
+    """Open the kernel's nbd driver, loading the module if necessary. Raises ReplError."""
+    try:
+        load_module()
+        return NbdControl()
+    except FileNotFoundError as error:
+        raise Refused(
+            "This kernel has no nbd driver.",
+            "the nbd module could not be loaded",
+            "modprobe nbd, or attach through nbdfuse",
+            code="ATTACH_IMPOSSIBLE",
+        ) from error
+    except PermissionError as error:
+        raise PermissionRefused(
+            "Only root may make block devices.", str(error), "run it as root"
+        ) from error
 
 
 def load_module() -> bool:

@@ -26,7 +26,7 @@ from urllib.parse import quote
 from repl.attach.drivers.driver import Availability, permitted
 from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
 from repl.attach.host import mounts
-from repl.attach.host.machine import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Machine
 from repl.attach.host.processes import ProcessId
 from repl.errors import ReplError
 

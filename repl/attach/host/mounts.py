@@ -7,8 +7,6 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from repl.attach.host import stack
-
 _OCTAL = re.compile(rb"\\([0-7]{3})")
 
 
@@ -39,13 +37,6 @@ def at(mounts: Iterable[Mount], point: str) -> Mount | None:
     """Return the topmost mount on exactly this directory, if there is one."""
     found = [mount for mount in mounts if mount.point == point]
     return found[-1] if found else None
-
-
-def of_device(mounts: Iterable[Mount], path: str) -> list[Mount]:
-    """Return the mounts of a block device, of its partitions and of the devices stacked on it."""
-    table = list(mounts)
-    layers = stack.layers(path, table)
-    return [mount for mount in table if any(layer.carries(mount) for layer in layers)]
 
 
 def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:

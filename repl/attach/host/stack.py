@@ -6,19 +6,21 @@ They are read from sysfs, so the result does not depend on udev and needs no I/O
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
-from collections.abc import Iterator, Sequence
+import struct
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from repl.attach.drivers.loop_device import filesystem_of_file
 from repl.attach.host.bounded import bounded
-
-if TYPE_CHECKING:
-    from repl.attach.host.mounts import Mount
+from repl.attach.host.mounts import Mount
 
 SYSFS = Path("/sys/class/block")
+
+#: LOOP_GET_STATUS64 of linux/loop.h, and its struct loop_info64, which begins with `lo_device`.
+_LOOP_GET_STATUS64 = 0x4C05
+_LOOP_INFO = struct.Struct("=Q224x")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,13 @@ def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:
     return queue
 
 
+def mounts_of(mounts: Iterable[Mount], path: str) -> list[Mount]:
+    """Return the mounts of a block device, of its partitions and of the devices stacked on it."""
+    table = list(mounts)
+    stacked = layers(path, table)
+    return [mount for mount in table if any(layer.carries(mount) for layer in stacked)]
+
+
 def partitions(device: str) -> dict[int, str]:
     """Return the paths of a disk's partition devices by their numbers."""
     name = Path(device).name
@@ -118,7 +127,7 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
     # The path alone proves nothing: it may lead into a mount below, or be of another namespace.
     def is_inside() -> bool:
         try:
-            number = filesystem_of_file(loop)
+            number = _filesystem_of_file(loop)
             if mount.kind == "btrfs":
                 return number == os.stat(mount.point).st_dev
             return f"{os.major(number)}:{os.minor(number)}" == mount.device
@@ -127,6 +136,16 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
             return error.errno == errno.EIO
 
     return bounded(is_inside, late=False, key=f"file of {loop}")
+
+
+def _filesystem_of_file(device: str) -> int:
+    """Return `st_dev` of the file behind a loop device. Raises OSError."""
+    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        info = fcntl.ioctl(descriptor, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
+        return int(_LOOP_INFO.unpack(info)[0])
+    finally:
+        os.close(descriptor)
 
 
 def _names(folder: Path) -> list[str]:

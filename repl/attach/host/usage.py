@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.attach.host import mounts, shell, stack
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from repl.attach.host.mounts import Mount
 from repl.errors import Refused
 from repl.sanitize import one_line
@@ -65,7 +65,7 @@ def usage_of(machine: Machine, device: str, below: str = "") -> Usage:
     """
     table = machine.mounts()
     layers = stack.layers(device, table)
-    mounted = mounts.of_device(table, device)
+    mounted = stack.mounts_of(table, device)
     if below:
         target = mounts.at(table, below)
         layers = _above(layers, target)

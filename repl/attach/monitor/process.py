@@ -26,17 +26,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from repl.attach.client.carrier import Carrier
 from repl.attach.client.handshake import Cause, NotAgreed, Offer
+from repl.attach.client.replay_proxy import Carrier
 from repl.attach.drivers.driver import Way
 from repl.attach.drivers.force_detach import cut_off
-from repl.attach.host import mounts, systemd
-from repl.attach.host.machine import Machine
+from repl.attach.host import stack, systemd
+from repl.attach.host.host import Machine
 from repl.attach.host.processes import ProcessId
-from repl.attach.monitor.daemon_liveness import Lifeline
-from repl.attach.monitor.daemon_process import DaemonProcess
+from repl.attach.host.release import Release
+from repl.attach.monitor.daemon_liveness import DaemonProcess, Lifeline
 from repl.attach.monitor.reconnect import Daemon, DaemonLine
-from repl.attach.mount.releasing import Release
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
 from repl.errors import Refused, ReplError
 
@@ -299,7 +298,7 @@ class Guardian:
             await asyncio.gather(*waits.values(), return_exceptions=True)
 
     def _in_use(self, device: Path) -> bool:
-        if mounts.of_device(self._machine.mounts(), str(device)):
+        if stack.mounts_of(self._machine.mounts(), str(device)):
             return True
         return self._machine.is_claimed(str(device))
 

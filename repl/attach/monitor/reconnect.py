@@ -15,11 +15,10 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from repl.attach.client.carrier import Carrier, negotiate
 from repl.attach.client.connect import host_and_port
 from repl.attach.client.handshake import Cause, NotAgreed, Offer, ask_for
-from repl.attach.monitor.daemon_liveness import Lifeline
-from repl.attach.monitor.daemon_process import DaemonProcess
+from repl.attach.client.replay_proxy import Carrier, negotiate
+from repl.attach.monitor.daemon_liveness import DaemonProcess, Lifeline
 from repl.attach.monitor.history import Lineage, taken_over
 from repl.errors import ReplError
 

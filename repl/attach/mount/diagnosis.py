@@ -11,10 +11,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from repl import units
-from repl.attach.drivers import partitions
-from repl.attach.host import shell
+from repl.attach.host import partitions, shell
+from repl.attach.host.host import Machine, Ran
 from repl.attach.host.kernel_log import Message
-from repl.attach.host.machine import Machine, Ran
 from repl.attach.host.usage import listed
 from repl.attach.mount import filesystems
 from repl.attach.mount.filesystems import Content

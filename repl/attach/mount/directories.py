@@ -11,7 +11,7 @@ import os
 import stat
 
 from repl.attach.host import mounts, shell
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from repl.errors import Refused
 
 

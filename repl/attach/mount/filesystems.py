@@ -11,7 +11,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from repl.attach.host.machine import Machine, Ran, tool_missing
+from repl.attach.host.host import Machine, Ran, tool_missing
 from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import ReplError
 

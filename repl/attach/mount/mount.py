@@ -21,7 +21,7 @@ from repl import units
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal, not_primary
 from repl.attach.client.extents import data_extents
 from repl.attach.host import mounts, shell, stack
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from repl.attach.host.mounts import Mount
 from repl.attach.host.usage import listed, usage_of
 from repl.attach.host.zeroes import Extents
@@ -124,17 +124,17 @@ class Mounting:
     @contextlib.contextmanager
     def _directory_locked(self, directory: str) -> Iterator[None]:
         """Lock the directory, so that two commands cannot both find it empty and mount on it."""
-        with contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as locks:
             # A missing directory is reported by `empty_directory` later.
             with contextlib.suppress(OSError):
-                stack.enter_context(self._attachments.locked_directory(directory))
+                locks.enter_context(self._attachments.locked_directory(directory))
             yield
 
     def _mounted_there(self, wish: Wish) -> Mounted | None:
         """Return the result if the volume is already mounted on the requested directory."""
         found = self._attachments.find(wish.volume)
         there = mounts.at(self._machine.mounts(), real_path(wish.directory))
-        if found is None or there is None or not mounts.of_device([there], found.device):
+        if found is None or there is None or not stack.mounts_of([there], found.device):
             return None
         self._attachments.name_guardian(wish.volume)
         return Mounted(wish.volume, there.point, found.device, there.kind, False, False, False)
@@ -310,7 +310,7 @@ class Mounting:
 
     def _undo_mount(self, device: str, directory: str) -> None:
         found = mounts.at(self._machine.mounts(), directory)
-        if found is not None and found in mounts.of_device([found], device):
+        if found is not None and found in stack.mounts_of([found], device):
             ran = self._machine.run("umount", "--", directory, timeout_s=UNDO_TIMEOUT_S)
             if ran.status:
                 raise ReplError(f"umount: {ran.last_line}", code="MOUNT_FAILED")

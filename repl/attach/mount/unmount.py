@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal
-from repl.attach.host import mounts, shell
-from repl.attach.host.machine import Machine
+from repl.attach.host import mounts, shell, stack
+from repl.attach.host.host import Machine
 from repl.attach.host.usage import listed, usage_of
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
@@ -143,7 +143,7 @@ class Unmounting:
         if found is None:
             return None
         for attachment in self._attachments.all():
-            if found in mounts.of_device(table, attachment.device):
+            if found in stack.mounts_of(table, attachment.device):
                 return attachment
         return None
 

@@ -11,7 +11,7 @@ from types import FrameType
 
 import click
 
-from repl.attach.host.machine import ENDING_SIGNALS, Machine
+from repl.attach.host.host import ENDING_SIGNALS, Machine
 from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import Wish

@@ -97,6 +97,19 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
             _tell_of_what_waits(session, volume)
 
 
+@click.command("continue")
+@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@pass_session
+def continue_(session: Session, volume: str) -> None:
+    """Let a frozen VOL continue degraded, when alone = "ask".
+
+    The peer's replica becomes outdated and is resynced when the peer returns. The operator's user
+    id is recorded.
+    """
+    reply = session.client.act(volume, "continue", {})
+    session.done(reply, f"{volume} continues without its peer.")
+
+
 def _tell_of_what_waits(session: Session, volume: str) -> None:
     if device := _device(session, volume):
         session.say(
@@ -128,7 +141,7 @@ class _Device:
 
 def _device(session: Session, volume: str) -> _Device | None:
     """Return the volume's local block device, if it is attached."""
-    from repl.attach.host.machine import Machine
+    from repl.attach.host.host import Machine
     from repl.attach.host.usage import usage_of
     from repl.cli.commands.attach import attachments
 

@@ -10,7 +10,7 @@ import pytest
 from repl.attach.attachments import ways_for
 from repl.attach.drivers.driver import NAMES, Availability, choose
 from repl.attach.drivers.nbdfuse import NbdfuseWay
-from repl.attach.host.machine import Machine, Ran
+from repl.attach.host.host import Machine, Ran
 from repl.attach.registry import Folder
 from repl.errors import Refused, ReplError
 from tests.attach.fakes import Diary, FakeMachine, FakeWay

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach import kernel_nbd
-from repl.attach.drivers import kernel
+from repl.attach.drivers import kernel, nbd_control
 from repl.attach.drivers.kernel import KernelWay
 from repl.attach.drivers.nbd_netlink import DeviceSettings
 from repl.errors import ReplError
@@ -139,7 +138,7 @@ def test_failed_attaching_is_told_in_its_words(scene: Scene, refused: bool) -> N
 
 
 def test_availability_is_the_drivers(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kernel_nbd, "available", lambda: (False, "the kernel has no module nbd"))
+    monkeypatch.setattr(nbd_control, "available", lambda: (False, "the kernel has no module nbd"))
     assert scene.way.available().why == "the kernel has no module nbd"
-    monkeypatch.setattr(kernel_nbd, "available", lambda: (True, ""))
+    monkeypatch.setattr(nbd_control, "available", lambda: (True, ""))
     assert scene.way.available().ok

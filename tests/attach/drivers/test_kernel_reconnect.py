@@ -20,8 +20,7 @@ from nbdserver.protocol import (
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import kernel_reconnect
-from repl.attach.drivers.kernel_reconnect import DeviceGone, Keeper, Plan
-from repl.attach.drivers.kernel_socket import KernelSocket
+from repl.attach.drivers.kernel_reconnect import DeviceGone, Keeper, KernelSocket, Plan
 from tests.attach.fake_kernel import FakeKernel, fill
 
 FLAGS = NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA | NBD_FLAG_SEND_TRIM

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from repl.attach.drivers.kernel_socket import KernelSocket
+from repl.attach.drivers.kernel_reconnect import KernelSocket
 from tests.attach.fake_kernel import fill
 from tests.support.daemon import wait_for
 

@@ -15,7 +15,7 @@ import pytest
 
 from nbdserver import protocol as nbd
 from repl.attach.drivers.nbdfuse import NbdfuseWay
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from tests.attach.fake_nbd import SIZE_BYTES, FakeNbd
 from tests.support.daemon import wait_for
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from repl.attach.host.mounts import at, of_device, parse_mounts
+from repl.attach.host.mounts import at, parse_mounts
+from repl.attach.host.stack import mounts_of
 
 TABLE = (
     rb"""22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
@@ -39,10 +40,10 @@ def test_last_mount_on_a_point_is_the_one_seen() -> None:
 
 
 def test_device_is_found_by_name_and_by_number() -> None:
-    assert [mount.point for mount in of_device(parse_mounts(TABLE), "/dev/loop4")] == ["/mnt/b"]
+    assert [mount.point for mount in mounts_of(parse_mounts(TABLE), "/dev/loop4")] == ["/mnt/b"]
     number = "1:3"
     table = b"50 22 1:3 / /null rw - ext4 other rw\n"
-    assert [mount.device for mount in of_device(parse_mounts(table), "/dev/null")] == [number]
+    assert [mount.device for mount in mounts_of(parse_mounts(table), "/dev/null")] == [number]
 
 
 def test_own_table_can_be_parsed() -> None:

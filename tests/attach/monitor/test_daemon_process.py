@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from repl.attach.monitor.daemon_process import DaemonProcess
+from repl.attach.monitor.daemon_liveness import DaemonProcess
 
 LISTENER = """
 import socket, sys

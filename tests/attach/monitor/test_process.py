@@ -15,13 +15,12 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
-from repl.attach.host import systemd
-from repl.attach.host.machine import Ran
+from repl.attach.host import release, systemd
+from repl.attach.host.host import Ran
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.monitor.history import Generation
 from repl.attach.monitor.process import CUT_OFF_EXIT_STATUS, Guardian, Order
-from repl.attach.mount import releasing
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase
 from repl.errors import ReplError
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
@@ -128,7 +127,7 @@ def test_used_device_is_given_back_when_its_user_is_done(guarded: Guarded) -> No
 @pytest.mark.parametrize("cause", ["systemd", "a thread that fails"])
 @pytest.mark.parametrize("busy", [False, True])
 def test_release_unmounts_or_else_syncs_before_it_uses_force(guarded, monkeypatch, cause, busy):
-    monkeypatch.setattr(releasing, "BUSY_S", 0.0)
+    monkeypatch.setattr(release, "BUSY_S", 0.0)
     monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: cause == "systemd")
     guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     guarded.machine.says = {"umount": Ran(32 if busy else 0, ""), "mount": Ran(32, "")}
@@ -151,8 +150,8 @@ def test_release_unmounts_or_else_syncs_before_it_uses_force(guarded, monkeypatc
 def test_stop_of_the_mount_unit_alone_leaves_a_busy_filesystem_writable(
     guarded, monkeypatch, caplog
 ):
-    monkeypatch.setattr(releasing, "BUSY_S", 0.0)
-    monkeypatch.setattr(releasing, "BUSY_UNFORCED_S", 0.0)
+    monkeypatch.setattr(release, "BUSY_S", 0.0)
+    monkeypatch.setattr(release, "BUSY_UNFORCED_S", 0.0)
     guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     guarded.machine.says = {"umount": Ran(32, "")}
 
@@ -169,7 +168,7 @@ def test_stop_of_the_mount_unit_alone_leaves_a_busy_filesystem_writable(
 
 
 def test_release_of_a_device_that_answers_nothing_ends_by_force(guarded, monkeypatch):
-    monkeypatch.setattr(releasing, "STALL_S", 0.0)
+    monkeypatch.setattr(release, "STALL_S", 0.0)
     monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: True)
     guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     failed = threading.Event()

@@ -16,8 +16,8 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
-from repl.attach.client.carrier import Carrier, negotiate
 from repl.attach.client.handshake import Cause, NotAgreed, ask_for
+from repl.attach.client.replay_proxy import Carrier, negotiate
 from repl.attach.monitor import reconnect
 from repl.attach.monitor.daemon_liveness import Lifeline
 from repl.attach.monitor.history import Generation

@@ -2,8 +2,8 @@
 
 import pytest
 
+from repl.attach.host.host import Ran
 from repl.attach.host.kernel_log import Message
-from repl.attach.host.machine import Ran
 
 GENERIC = "mount: /x: wrong fs type, bad option, bad superblock"
 

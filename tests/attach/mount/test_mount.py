@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.attachments import Attachment, Leftover
-from repl.attach.host.machine import Ran
+from repl.attach.host.host import Ran
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import mount as mounting
 from repl.attach.mount.mount import Mounting, check_options

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.attachments import Attachment, Leftover
-from repl.attach.host.machine import Ran
+from repl.attach.host.host import Ran
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record

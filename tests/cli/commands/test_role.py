@@ -9,7 +9,7 @@ import pytest
 
 from repl import errors
 from repl.attach.attachments import Attachment, Attachments
-from repl.attach.host.machine import Machine
+from repl.attach.host.host import Machine
 from repl.attach.host.mounts import Mount
 from repl.node.supervisor.volume_status import unanswered_volume, unknown_volume
 from tests.cli import recorded
@@ -181,7 +181,7 @@ def test_demotion_that_a_mount_bars_names_it_and_its_umount(
     monkeypatch.setattr(Attachments, "find", lambda *_: device)
     mounted = [Mount("/srv/my data", "ext4", "/dev/loop9", "7:9")]
     monkeypatch.setattr(Machine, "mounts", lambda _: mounted)
-    monkeypatch.setattr("repl.attach.host.mounts.of_device", lambda table, _: table)
+    monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
     lines = replctl("demote", "r0").err.splitlines()
     assert lines[1].endswith("its device on this node is /dev/loop9, mounted on /srv/my data")
     assert lines[2].startswith("Next  replctl umount '/srv/my data' --demote   (or ")
@@ -198,7 +198,7 @@ def test_demotion_that_freezes_a_mounted_device_says_so(
     monkeypatch.setattr(
         Machine, "mounts", lambda _: [Mount("/srv/data", "ext4", "/dev/loop9", "7:9")]
     )
-    monkeypatch.setattr("repl.attach.host.mounts.of_device", lambda table, _: table)
+    monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
     said = replctl("demote", "r0", "--drop-clients").err.splitlines()
     assert said[0] == "r0 is secondary on this node."
     assert said[1].startswith("What uses it here waits (/dev/loop9, mounted on /srv/data): ")

@@ -16,8 +16,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Final
 
-from repl.attach.host import mounts, stack, systemd
-from repl.attach.host.machine import Machine
+from repl.attach.host import stack, systemd
+from repl.attach.host.host import Machine
 
 #: How long the users of a device get to close it when the daemon is about to stop.
 BUSY_S: Final = 10.0
@@ -101,7 +101,7 @@ class Release:
         return waited_s < BUSY_AT_SHUTDOWN_S and systemd.is_shutting_down()
 
     def _points(self) -> list[str]:
-        found = mounts.of_device(self._machine.mounts(), self._device)
+        found = stack.mounts_of(self._machine.mounts(), self._device)
         return [mount.point for mount in reversed(found)]
 
     def _unmount(self) -> str:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from repl.attach.host import stack
 
 if TYPE_CHECKING:
-    from repl.attach.host.machine import Machine
+    from repl.attach.host.host import Machine
 
 SCAN_TIMEOUT_S: Final = 10.0
 #: linux/fs.h: drop a disk's partitions and read its table again.
