@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.attach.drivers.driver import CLIENTS, Way
-from repl.attach.drivers.force_detach import cut_off
+from repl.attach.drivers.driver import CLIENTS, Driver
+from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import stack, systemd, usage
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.release import Release
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
@@ -41,9 +41,9 @@ from repl.errors import PermissionRefused, Refused, ReplError, TimedOut, from_js
 ATTACH_TIMEOUT_S: Final = 60.0
 #: How long a monitor may take to exit. It flushes the device first.
 END_TIMEOUT_S: Final = 40.0
-CUT_TIMEOUT_S: Final = 20.0
+FORCE_TIMEOUT_S: Final = 20.0
 #: How long a command waits for a detach in progress before it refuses.
-GIVEN_BACK_TIMEOUT_S: Final = 5.0
+DETACHING_TIMEOUT_S: Final = 5.0
 #: The same while other processes have the device open. udev opens it, but only briefly.
 HELD_TIMEOUT_S: Final = 0.5
 #: How long the sync of one filesystem may take before the daemon restarts.
@@ -72,19 +72,19 @@ class Attachment:
 
     volume: str
     device: str
-    way: str
+    driver: str
     made_by: str
     frozen: str = ""
     new: bool = False
     #: The monitor process, which is a client of the daemon.
-    guardian_pid: int = 0
+    monitor_pid: int = 0
     #: False if the program that serves the device has exited and the monitor has not noticed yet.
     served: bool = True
 
     @property
     def clients(self) -> int:
         """The number of NBD connections that this attachment has to the daemon."""
-        return CLIENTS.get(self.way, 1)
+        return CLIENTS.get(self.driver, 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,27 +95,27 @@ class Leftover:
     works: bool
 
 
-def ways_for(machine: Machine, folder: Folder, record: Record | None = None) -> list[Way]:
+def drivers_for(host: Host, folder: Folder, record: Record | None = None) -> list[Driver]:
     """Return all drivers, best first. Given a record, they can recognize its device."""
     # Imported here to keep the start of `replctl` fast: most commands need no driver.
     from repl.attach.drivers.kernel import KernelWay
-    from repl.attach.drivers.nbdfuse import NbdfuseWay
+    from repl.attach.drivers.nbdfuse import NbdfuseDriver
 
     mark, program = (record.mark, record.program) if record is not None else ("", None)
-    return [KernelWay(mark), NbdfuseWay(machine, folder.path, mark, program)]
+    return [KernelWay(mark), NbdfuseDriver(host, folder.path, mark, program)]
 
 
 class Attachments:
     """The attachments of one node. `run` is the directory of the daemon's control socket."""
 
-    def __init__(self, run: Path, machine: Machine, start: Start) -> None:
+    def __init__(self, run: Path, host: Host, start: Start) -> None:
         self._run = run
-        self._machine = machine
+        self._host = host
         self._start = start
 
     def check_allowed(self) -> None:
         """Raise PermissionRefused unless this user may make devices and mounts."""
-        if not self._machine.is_root():
+        if not self._host.is_root():
             raise PermissionRefused(
                 "Only root may attach and mount volumes.",
                 "creating a block device or a mount requires root",
@@ -137,9 +137,9 @@ class Attachments:
             return contextlib.nullcontext()
         return folder.locked()
 
-    def name_guardian(self, volume: str) -> None:
+    def write_pid_file(self, volume: str) -> None:
         """Write the monitor's pid to `guardian.pid`, for a service manager."""
-        Folder(self._run, volume).name_guardian()
+        Folder(self._run, volume).write_pid_file()
 
     def note_unmount(self, volume: str, directory: str, pid: int) -> None:
         """Record which process is unmounting the volume, and from which directory."""
@@ -171,7 +171,7 @@ class Attachments:
             record.way,
             record.made_by,
             record.frozen,
-            guardian_pid=record.guardian.pid,
+            monitor_pid=record.guardian.pid,
             served=record.program is None or record.program.alive,
         )
 
@@ -181,14 +181,14 @@ class Attachments:
             record = folder.load()
             if record is None or record.guardian.alive or not record.device:
                 continue
-            way = self._way_of(folder, record)
-            if stack.mounts_of([mount], record.device) and way.owns(Path(record.device)):
-                return Leftover(folder.volume, way.outlives_guardian)
+            driver = self._driver_of(folder, record)
+            if stack.mounts_of([mount], record.device) and driver.owns(Path(record.device)):
+                return Leftover(folder.volume, driver.outlives_monitor)
         return None
 
-    def _way_of(self, folder: Folder, record: Record) -> Way:
-        ways = ways_for(self._machine, folder, record)
-        return next(way for way in ways if way.name == record.way)
+    def _driver_of(self, folder: Folder, record: Record) -> Driver:
+        drivers = drivers_for(self._host, folder, record)
+        return next(driver for driver in drivers if driver.name == record.way)
 
     def clear_leftovers(self, volume: str, *, force: bool = False) -> None:
         """Remove what a crashed monitor left of the volume's attachment.
@@ -200,18 +200,18 @@ class Attachments:
         if (record is not None and record.guardian.alive) or not folder.path.exists():
             return
         if record is None:
-            for way in ways_for(self._machine, folder):
-                way.cut_off(None)
+            for driver in drivers_for(self._host, folder):
+                driver.force_detach(None)
         else:
-            way = self._way_of(folder, record)
+            driver = self._driver_of(folder, record)
             device = Path(record.device) if record.device else None
-            if device is not None and way.owns(device):
-                if way.outlives_guardian and not force:
+            if device is not None and driver.owns(device):
+                if driver.outlives_monitor and not force:
                     self.check_unused(record.device, volume)
                     self._await_closed(record)
-                cut_off(way, self._machine, device)
+                force_detach(driver, self._host, device)
             else:
-                way.cut_off(None)
+                driver.force_detach(None)
         folder.remove()
 
     def attach(
@@ -220,7 +220,7 @@ class Attachments:
         address: str,
         made_by: str,
         dead_after_s: float = DEAD_AFTER_S,
-        way: str = "",
+        driver: str = "",
     ) -> Attachment:
         """Return the volume's attachment, creating it if necessary. Raises ReplError.
 
@@ -240,7 +240,7 @@ class Attachments:
                 "address": address,
                 "made_by": made_by,
                 "dead_after_s": dead_after_s,
-                "way": way,
+                "way": driver,
             }
         )
         try:
@@ -248,7 +248,7 @@ class Attachments:
         except BaseException:
             started.send_signal(FORCE_SIGNAL)
             with contextlib.suppress(subprocess.TimeoutExpired, ReplError):
-                started.wait(CUT_TIMEOUT_S)
+                started.wait(FORCE_TIMEOUT_S)
                 # A monitor that was signalled while starting has not removed its directory.
                 self.clear_leftovers(volume)
             raise
@@ -256,8 +256,8 @@ class Attachments:
         if record is None:
             # The device was force-detached at once. Its user will get I/O errors.
             return Attachment(volume, device, "", made_by, new=True)
-        guardian_pid = record.guardian.pid
-        return Attachment(volume, device, record.way, made_by, new=True, guardian_pid=guardian_pid)
+        monitor_pid = record.guardian.pid
+        return Attachment(volume, device, record.way, made_by, new=True, monitor_pid=monitor_pid)
 
     def detach(self, volume: str, *, force: bool = False) -> None:
         """Detach the volume.
@@ -273,7 +273,7 @@ class Attachments:
         """
         record = Folder(self._run, volume).load()
         if record is None or not record.guardian.alive:
-            if self._was_left(volume, force):
+            if self._clear_if_left(volume, force):
                 return
             raise Refused(
                 f"{volume} is not attached on this node.",
@@ -284,14 +284,14 @@ class Attachments:
             )
         if force:
             record.guardian.signal(record.force_signal)
-            self._wait_for_end(record, CUT_TIMEOUT_S)
+            self._wait_for_end(record, FORCE_TIMEOUT_S)
             return
         self.check_unused(record.device, volume)
         if record.frozen:
             raise frozen_refusal(volume, record.frozen, f"replctl detach {volume} --force")
         record.guardian.signal(signal.SIGTERM)
         self._wait_for_end(record, END_TIMEOUT_S)
-        self._check_written_out(record)
+        self._check_flushed(record)
 
     def recorded(self) -> list[str]:
         """Return the volumes that have a record, whether or not their monitor lives."""
@@ -308,8 +308,8 @@ class Attachments:
         if record is None:
             return ""
         reason = ""
-        if record.device and self._way_of(folder, record).owns(Path(record.device)):
-            reason = Release(self._machine, record.device, record.guardian.pid, lambda: True).run()
+        if record.device and self._driver_of(folder, record).owns(Path(record.device)):
+            reason = Release(self._host, record.device, record.guardian.pid, lambda: True).run()
         if record.guardian.alive:
             record.guardian.signal(record.force_signal if reason else signal.SIGTERM)
             self._wait_for_end(record, END_TIMEOUT_S)
@@ -319,23 +319,23 @@ class Attachments:
     def sync_filesystems(self) -> None:
         """Sync all mounted volumes, so that no data is lost if the daemon fails to restart."""
         for attachment in self.all():
-            mounted = stack.mounts_of(self._machine.mounts(), attachment.device)
+            mounted = stack.mounts_of(self._host.mounts(), attachment.device)
             points = [mount.point for mount in mounted]
             if points and not attachment.frozen:
                 # A sync that hangs cannot be killed. In the daemon's unit it would hold up the
                 # restart that it is waiting for.
                 command = [*systemd.in_scope(), "sync", "--file-system", "--", *points]
-                self._machine.run(*command, timeout_s=SYNC_TIMEOUT_S)
+                self._host.run(*command, timeout_s=SYNC_TIMEOUT_S)
 
     def check_unused(self, device: str, volume: str) -> None:
         """Raise Refused (DEVICE_IN_USE) if a device is mounted or claimed."""
         if device:
-            usage.check_unused(self._machine, device, volume)
-        if device and self._machine.is_claimed(device):
+            usage.check_unused(self._host, device, volume)
+        if device and self._host.is_claimed(device):
             unmount = self.unmount_of(volume)
             if unmount is not None:
                 raise still_unmounting(volume, unmount)
-            elsewhere = self._machine.holders_elsewhere(device)
+            elsewhere = self._host.holders_elsewhere(device)
             raise Refused(
                 f"{device}, the device of {volume}, is in use.",
                 "it is still mounted in containers or services with their own mount namespace: "
@@ -362,7 +362,7 @@ class Attachments:
                 )
             time.sleep(POLL_PAUSE_S)
 
-    def _was_left(self, volume: str, force: bool) -> bool:
+    def _clear_if_left(self, volume: str, force: bool) -> bool:
         folder = Folder(self._run, volume)
         if not folder.path.exists():
             return False
@@ -382,20 +382,20 @@ class Attachments:
             waited_s = time.monotonic() - began_s
             if record.phase is Phase.ENDING:
                 holders = self._holders(record)
-                if waited_s > (HELD_TIMEOUT_S if holders else GIVEN_BACK_TIMEOUT_S):
+                if waited_s > (HELD_TIMEOUT_S if holders else DETACHING_TIMEOUT_S):
                     raise still_detaching(record, holders)
             elif waited_s > END_TIMEOUT_S:
-                raise self._too_late(record)
+                raise self._timeout_error(record)
             time.sleep(POLL_PAUSE_S)
 
     def _wait_for_end(self, record: Record, timeout_s: float) -> None:
         deadline_s = time.monotonic() + timeout_s
         while record.guardian.alive:
             if time.monotonic() > deadline_s:
-                raise self._too_late(record)
+                raise self._timeout_error(record)
             time.sleep(POLL_PAUSE_S)
 
-    def _check_written_out(self, record: Record) -> None:
+    def _check_flushed(self, record: Record) -> None:
         """Raise ReplError (WRITES_LOST) if the monitor exited without a clean detach."""
         volume = record.volume
         folder = Folder(self._run, volume)
@@ -403,7 +403,7 @@ class Attachments:
         left = folder.load()
         if left is not None and left.guardian == record.guardian:
             # The monitor was killed. A device that outlives it was flushed on its last close.
-            why = "" if self._way_of(folder, left).outlives_monitor else "its guardian was killed"
+            why = "" if self._driver_of(folder, left).outlives_monitor else "its monitor was killed"
             self.clear_leftovers(volume)
         if why:
             raise ReplError(
@@ -413,7 +413,7 @@ class Attachments:
                 code="WRITES_LOST",
             )
 
-    def _too_late(self, record: Record) -> TimedOut:
+    def _timeout_error(self, record: Record) -> TimedOut:
         holders = self._holders(record)
         return TimedOut(
             f"{record.volume} is still attached.",
@@ -428,7 +428,7 @@ class Attachments:
         if not record.device:
             return []
         own = f"{record.guardian.pid} ("
-        found = self._machine.holders([record.device])
+        found = self._host.holders([record.device])
         return [holder for holder in found if not holder.startswith(own)]
 
     def _answer_of(self, started: Started, volume: str) -> str:
@@ -458,7 +458,7 @@ class Attachments:
             folder = Folder(self._run, volume)
             raise ReplError(
                 f"{volume} could not be attached.",
-                f"its monitor exited without a result: {folder.last_words() or 'no log'}",
+                f"its monitor exited without a result: {folder.last_log_line() or 'no log'}",
                 f"see {folder.log_path}",
                 code="ATTACH_FAILED",
             ) from None

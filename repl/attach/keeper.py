@@ -32,8 +32,8 @@ from repl.attach.client.handshake import Offer
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
-    Keeper,
     Plan,
+    Reconnector,
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host.processes import ignore_habitual_signals
@@ -70,7 +70,7 @@ class Record:
         self._file = file
         return True
 
-    def keeper_pid(self) -> int | None:
+    def reconnector_pid(self) -> int | None:
         """Return the process that holds the record, or None."""
         try:
             with self.path.open(encoding="utf-8") as file:
@@ -114,20 +114,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     _end_on_signals()
     try:
         kernel = open_control()
-        keeper, record = _begin(kernel, arguments)
+        reconnector, record = _begin(kernel, arguments)
     except ReplError as error:
         _report({"error": error.to_json()})
         return error.exit_status
-    _stay_clear_of_the_device()
+    _protect_from_own_device()
     try:
-        _report({"device": f"/dev/nbd{keeper.index}"})
+        _report({"device": f"/dev/nbd{reconnector.index}"})
         # Close stdout, because the caller may read it until EOF.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except BrokenPipeError:
         # The caller has gone, and no other process knows of the device.
-        log.error("the caller has gone; disconnecting /dev/nbd%d", keeper.index)
-        kernel.disconnect(keeper.index)
-    keeper.keep()
+        log.error("the caller has gone; disconnecting /dev/nbd%d", reconnector.index)
+        kernel.disconnect(reconnector.index)
+    reconnector.keep()
     record.remove()
     return 0
 
@@ -151,7 +151,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     return arguments
 
 
-def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Keeper, Record]:
+def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Reconnector, Record]:
     if arguments.resume is not None:
         return _resumed(kernel, arguments.resume)
     plan = Plan(
@@ -161,9 +161,9 @@ def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Keeper, R
         arguments.request_timeout_s,
         arguments.dead_conn_timeout_s,
     )
-    keeper = Keeper(plan, kernel, dial)
+    reconnector = Reconnector(plan, kernel, dial)
     try:
-        index = keeper.attach()
+        index = reconnector.attach()
     except NoConnection as failure:
         raise Refused(
             f"Cannot attach {plan.export}: no server offers it.",
@@ -183,11 +183,11 @@ def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Keeper, R
         # The kernel reused the index before the old reconnector noticed that its device is gone.
         kernel.disconnect(index)
         raise ReplError(f"Another reconnector still holds {record.path}.", code="ATTACH_FAILED")
-    _write_through(keeper, record)
-    return keeper, record
+    _write_through(reconnector, record)
+    return reconnector, record
 
 
-def _resumed(kernel: NbdControl, device: Path) -> tuple[Keeper, Record]:
+def _resumed(kernel: NbdControl, device: Path) -> tuple[Reconnector, Record]:
     index = device_index(device)
     record = Record(index)
     if not kernel.is_connected(index):
@@ -210,32 +210,32 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Keeper, Record]:
             f"{record.path} cannot be read: {error}",
             code="NOT_ATTACHED",
         ) from error
-    keeper = Keeper(plan, kernel, dial)
-    keeper.resume(index, plan.connections, offer, address)
-    _write_through(keeper, record)
-    return keeper, record
+    reconnector = Reconnector(plan, kernel, dial)
+    reconnector.resume(index, plan.connections, offer, address)
+    _write_through(reconnector, record)
+    return reconnector, record
 
 
-def _write_through(keeper: Keeper, record: Record) -> None:
+def _write_through(reconnector: Reconnector, record: Record) -> None:
     """Write the record now, and again whenever the server address changes."""
 
     def write() -> None:
-        plan = keeper.plan
+        plan = reconnector.plan
         record.write(
             asdict(plan)
             | {
                 "pid": os.getpid(),
-                "connections": keeper.connections,
-                "offer": asdict(keeper.offer),
-                "address": keeper.address,
+                "connections": reconnector.connections,
+                "offer": asdict(reconnector.offer),
+                "address": reconnector.address,
             }
         )
 
-    keeper.on_move = write
+    reconnector.on_move = write
     write()
 
 
-def _stay_clear_of_the_device() -> None:
+def _protect_from_own_device() -> None:
     """Ensure that this process can run while all writers to its device are blocked."""
     os.chdir("/")
     libc = ctypes.CDLL(None, use_errno=True)

@@ -33,7 +33,7 @@ from repl.spawn import own_environment, own_program
 
 #: How long a reconnector may take to try each address once and create the device.
 ATTACH_DEADLINE_S: Final = 60.0
-KEEPER_EXIT_S: Final = 10.0
+RECONNECTOR_EXIT_S: Final = 10.0
 DETACH_DEADLINE_S: Final = 30.0
 POLL_S: Final = 0.02
 
@@ -69,12 +69,12 @@ def attach(
     command += ["--connections", str(connections)]
     command += ["--request-timeout-s", str(request_timeout_s)]
     command += ["--dead-conn-timeout-s", str(dead_conn_timeout_s)]
-    return _start_keeper(command)
+    return _start_reconnector(command)
 
 
 def resume(device: Path) -> None:
     """Start a new reconnector for a device that has lost its own. Raises ReplError."""
-    _start_keeper([*own_program("repl.attach.keeper"), "--resume", str(device)])
+    _start_reconnector([*own_program("repl.attach.keeper"), "--resume", str(device)])
 
 
 def detach(device: Path, *, force: bool = False) -> None:
@@ -93,7 +93,7 @@ def detach(device: Path, *, force: bool = False) -> None:
             _refuse_if_used(device)
         record = Record(index)
         # Stop the reconnector first, or it would treat the closed connections as a failure.
-        _end_keeper(record)
+        _stop_reconnector(record)
         kernel.disconnect(index)
         if not force:
             # After a forced detach the dead device may stay until its last user closes it.
@@ -102,7 +102,7 @@ def detach(device: Path, *, force: bool = False) -> None:
     partitions.remove_stale(str(device))
 
 
-def _start_keeper(command: Sequence[str]) -> Path:
+def _start_reconnector(command: Sequence[str]) -> Path:
     """Start a reconnector and return the device that it reports. It logs to a file."""
     RUNTIME_DIR.mkdir(parents=True, exist_ok=True)
     log_path = RUNTIME_DIR / "keepers.log"
@@ -150,10 +150,10 @@ def _refuse_if_used(device: Path) -> None:
         ) from error
 
 
-def _end_keeper(record: Record) -> None:
+def _stop_reconnector(record: Record) -> None:
     number = signal.SIGTERM
-    ends = time.monotonic() + KEEPER_EXIT_S
-    while (pid := record.keeper_pid()) is not None:
+    ends = time.monotonic() + RECONNECTOR_EXIT_S
+    while (pid := record.reconnector_pid()) is not None:
         os.kill(pid, number)
         if time.monotonic() >= ends:
             number = signal.SIGKILL

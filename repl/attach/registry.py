@@ -56,7 +56,9 @@ class Record:
     """The stored state of one attachment."""
 
     volume: str
+    #: The driver's name.
     way: str
+    #: The monitor process.
     guardian: ProcessId
     #: The command that attached it, "attach" or "mount". `umount` detaches only the latter.
     made_by: str
@@ -121,14 +123,14 @@ class Folder:
         self.path = self._attached / volume
         self.log_path = self._attached / ".logs" / volume
         self._lost_path = self._attached / ".lost" / volume
-        self.relay_socket = self.path / "relay.sock"
+        self.proxy_socket = self.path / "relay.sock"
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
-        if len(os.fsencode(self.relay_socket)) > UNIX_PATH_BYTES_MAX:
+        if len(os.fsencode(self.proxy_socket)) > UNIX_PATH_BYTES_MAX:
             raise Refused(
                 f"{self.volume} cannot be attached: the path of its socket would be too long.",
-                f"{self.relay_socket} has over {UNIX_PATH_BYTES_MAX} bytes",
+                f"{self.proxy_socket} has over {UNIX_PATH_BYTES_MAX} bytes",
                 "use a control socket in a folder with a shorter path ([node] control)",
                 code="ATTACH_IMPOSSIBLE",
             )
@@ -181,11 +183,11 @@ class Folder:
             new.write_text(json.dumps(record.to_json(), indent=1) + "\n")
             new.rename(self.path / "record.json")
             if not (self.path / "guardian.pid").exists():
-                self._name_guardian(record)
+                self._write_pid_file(record)
         except OSError as error:
             raise self._not_written(error) from error
 
-    def name_guardian(self) -> None:
+    def write_pid_file(self) -> None:
         """Write `guardian.pid` again. Raises ReplError.
 
         A service manager deletes the file when its service fails to start.
@@ -193,11 +195,11 @@ class Folder:
         record = self.load()
         try:
             if record is not None:
-                self._name_guardian(record)
+                self._write_pid_file(record)
         except OSError as error:
             raise self._not_written(error) from error
 
-    def _name_guardian(self, record: Record) -> None:
+    def _write_pid_file(self, record: Record) -> None:
         (self.path / "guardian.pid").write_text(f"{record.guardian.pid}\n")
 
     def _not_written(self, error: OSError) -> ReplError:
@@ -229,15 +231,15 @@ class Folder:
         with contextlib.suppress(OSError):
             self.path.rmdir()
 
-    def why_lost(self, guardian: ProcessId) -> str:
+    def why_lost(self, monitor: ProcessId) -> str:
         """Return why the device of an exited monitor was force-detached; "" if it was not."""
         found = _record_in(self._lost_path)
-        if found is None or found.guardian != guardian:
+        if found is None or found.guardian != monitor:
             # An earlier monitor's record does not apply to this one.
             return ""
         return found.frozen or "its monitor could not record the reason"
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of the monitor's log."""
         try:
             lines = self.log_path.read_text(errors="replace").splitlines()

@@ -18,12 +18,12 @@ from typing import Any
 import uvloop
 
 from repl.api.client import Client
-from repl.attach.attachments import ways_for
+from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import choose
-from repl.attach.host.host import Machine, logs_to_journal
+from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.host.processes import ignore_habitual_signals
 from repl.attach.monitor.daemon_liveness import DaemonProcess
-from repl.attach.monitor.process import Guardian, Order, protect_process
+from repl.attach.monitor.process import Monitor, MonitorSettings, protect_process
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.errors import ReplError
@@ -39,26 +39,26 @@ def main() -> int:
     folder = Folder(Path(fields["run"]), fields["volume"])
     _log_to(folder)
     protect_process()
-    order = Order(
+    settings = MonitorSettings(
         volume=fields["volume"],
         address=fields["address"],
         made_by=fields["made_by"],
         dead_after_s=float(fields["dead_after_s"]),
     )
-    machine = Machine()
+    host = Host()
     try:
-        way = choose(ways_for(machine, folder), fields["way"])
+        driver = choose(drivers_for(host, folder), fields["way"])
         daemon = DaemonVolumes(Client(fields["control"]))
         process = DaemonProcess(fields["control"])
-        guardian = Guardian(order, folder, way, machine, daemon, _announce, process)
+        monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(guardian.run())
+            return runner.run(monitor.run())
     except ReplError as error:
         folder.remove()
         _answer({"error": error.to_json()})
         return error.exit_status
     except Exception:  # stderr may be /dev/null, so the trace has to go to the log
-        logging.getLogger("repl.attach").exception("The monitor of %s failed.", order.volume)
+        logging.getLogger("repl.attach").exception("The monitor of %s failed.", settings.volume)
         return ReplError.exit_status
 
 

@@ -1,4 +1,4 @@
-"""The stage for mounting and unmounting."""
+"""The `stage` fixture for the mount and unmount tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from repl.attach.mount.unmount import Unmounting
 from tests.attach.fakes import (
     Diary,
     FakeAttachments,
-    FakeMachine,
+    FakeHost,
     FakeVolumes,
 )
 from tests.attach.stage import Stage
@@ -22,8 +22,8 @@ def stage(tmp_path: Path) -> Stage:
     directory = tmp_path / "mnt with space"
     directory.mkdir()
     diary = Diary()
-    machine, volumes = FakeMachine(diary), FakeVolumes(diary)
-    attachments = FakeAttachments(diary, machine, tmp_path)
-    mounting = Mounting(attachments, volumes, machine)
-    unmounting = Unmounting(attachments, volumes, machine)
-    return Stage(diary, machine, volumes, attachments, mounting, unmounting, directory, tmp_path)
+    host, volumes = FakeHost(diary), FakeVolumes(diary)
+    attachments = FakeAttachments(diary, host, tmp_path)
+    mounting = Mounting(attachments, volumes, host)
+    unmounting = Unmounting(attachments, volumes, host)
+    return Stage(diary, host, volumes, attachments, mounting, unmounting, directory, tmp_path)

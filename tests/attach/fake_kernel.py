@@ -1,4 +1,4 @@
-"""Stands in for the kernel's nbd driver: adopts sockets as it does, and sees them die."""
+"""A fake of the kernel's nbd driver, which adopts sockets and notices when they die."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class FakeKernel:
         os.close(self._event_in)
         os.close(self._event_out)
 
-    # What a keeper asks.
+    # What a reconnector asks.
 
     def connect(self, settings: DeviceSettings, descriptors: Sequence[int]) -> int:
         self.settings = settings
@@ -143,7 +143,7 @@ class OwnedKernel(FakeKernel):
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
-        """Have the device open, as a process has; whoever closes it last may take it down."""
+        """Hold the device open like a process. The last close may disconnect it."""
         self.openers += 1
         try:
             yield

@@ -1,6 +1,6 @@
-"""An NBD server on a Unix socket that behaves as it is told to, and a daemon's answers beside it.
+"""A scriptable NBD server on a Unix socket, and a fake of the daemon's control API.
 
-It keeps one bytearray as its content and speaks simple replies only.
+The server keeps its content in one bytearray and sends only simple replies.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class FakeNbd:
         self._server = await asyncio.start_unix_server(self._serve, str(self.path))
 
     async def stop(self) -> None:
-        """Be gone, as a daemon that was killed."""
+        """Stop listening and drop all connections, like a killed daemon."""
         assert self._server is not None
         self._server.close()
         self._server = None

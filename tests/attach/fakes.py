@@ -1,4 +1,4 @@
-"""A machine, a daemon and attachments that only remember what was done to them."""
+"""Fakes of the host, the daemon, the attachments and a driver, which record their calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from repl.attach.attachments import Attachment, Attachments, Leftover, Started
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.host.host import Machine, Ran, tool_missing
+from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.kernel_log import Message
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
@@ -18,12 +18,12 @@ from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import Refused, ReplError
 
 DEVICE = "/dev/fake0"
-NOTHING_FOUND = Ran(2, "")
-EXT4 = Ran(0, "DEVNAME=/dev/fake0\nUUID=1\nTYPE=ext4\nUSAGE=filesystem\n")
+NOTHING_FOUND = RunResult(2, "")
+EXT4 = RunResult(0, "DEVNAME=/dev/fake0\nUUID=1\nTYPE=ext4\nUSAGE=filesystem\n")
 
 
 class Diary(list[str]):
-    """What was done, in order; and what is to go wrong when it comes to a given entry."""
+    """The calls in order, and the failure to inject at a given call."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,16 +35,16 @@ class Diary(list[str]):
             raise self.trouble[entry]
 
 
-class FakeMachine(Machine):
+class FakeHost(Host):
     """Programs succeed unless told otherwise; mount and umount change the table of mounts."""
 
     def __init__(self, diary: Diary | None = None) -> None:
         self.diary = diary if diary is not None else Diary()
         self.root = True
         self.lacks: set[str] = set()
-        #: What a program says, by its name.
-        self.says: dict[str, Ran] = {"blkid": EXT4}
-        #: Nothing that is cached of the device is older than the volume.
+        #: Each program's result, by its name.
+        self.says: dict[str, RunResult] = {"blkid": EXT4}
+        #: Whether the device's page cache is up to date with the volume.
         self.fresh = False
         self.table: list[Mount] = []
         self.writing = False
@@ -70,7 +70,7 @@ class FakeMachine(Machine):
         *command: str,
         timeout_s: float | None = None,
         started: Callable[[int], None] | None = None,
-    ) -> Ran:
+    ) -> RunResult:
         program = command[0]
         if program in self.lacks:
             raise tool_missing(program)
@@ -81,7 +81,7 @@ class FakeMachine(Machine):
         if started is not None:
             started(os.getpid())
         self.diary.note(program)
-        ran = self.says.get(program, Ran(0, ""))
+        ran = self.says.get(program, RunResult(0, ""))
         if ran.status == 0 and program == "mount":
             kind, device, point = command[2], command[-2], command[-1]
             self.table.append(Mount(point, kind, device, "7:99"))
@@ -90,7 +90,7 @@ class FakeMachine(Machine):
         self.after(program)
         return ran
 
-    def run_writing(self, *command: str) -> Ran:
+    def run_writing(self, *command: str) -> RunResult:
         self.writing = True
         ran = self.run(*command)
         self.writing = False
@@ -116,7 +116,7 @@ class FakeMachine(Machine):
         return []
 
     def shut_down(self, mount, root=""):
-        """The mounts are made up: nothing of this machine may be shut down in their place."""
+        """Do nothing: the mounts are fake, and a real filesystem must not be shut down."""
 
     def swap_areas(self):
         return list(self.swaps)
@@ -127,7 +127,7 @@ class FakeMachine(Machine):
     def is_claimed(self, device: str) -> bool:
         return device in self.claimed
 
-    def forget_cached(self, device: str) -> None:
+    def drop_cache(self, device: str) -> None:
         self.fresh = True
 
     def first_data(self, device: str, extents: Extents, progress: Progress) -> int | None:
@@ -172,8 +172,8 @@ class FakeVolumes:
 class FakeAttachments(Attachments):
     """At most one attachment, of any volume."""
 
-    def __init__(self, diary: Diary, machine: FakeMachine, run: Path) -> None:
-        super().__init__(run, machine, never_start)
+    def __init__(self, diary: Diary, host: FakeHost, run: Path) -> None:
+        super().__init__(run, host, never_start)
         self.diary = diary
         self.current: Attachment | None = None
         self.left: Leftover | None = None
@@ -193,7 +193,7 @@ class FakeAttachments(Attachments):
             self.left = None
 
     def attach(
-        self, volume: str, address: str, made_by: str, dead_after_s: float = 5.0, way: str = ""
+        self, volume: str, address: str, made_by: str, dead_after_s: float = 5.0, driver: str = ""
     ) -> Attachment:
         found = self.find(volume)
         if found is not None:
@@ -208,15 +208,15 @@ class FakeAttachments(Attachments):
 
 
 def never_start(order: dict[str, Any]) -> Started:
-    raise AssertionError("no guardian is started here")
+    raise AssertionError("no monitor is started here")
 
 
-class FakeWay:
-    """A way that makes no device."""
+class FakeDriver:
+    """A driver that creates no device."""
 
     name = "fake"
-    relayed = False
-    outlives_guardian = False
+    needs_proxy = False
+    outlives_monitor = False
     program: ProcessId | None = None
 
     def __init__(self, diary: Diary) -> None:
@@ -234,7 +234,7 @@ class FakeWay:
     def detach(self, device: Path) -> None:
         self.diary.note("detach")
 
-    def cut_off(self, device: Path | None) -> None:
+    def force_detach(self, device: Path | None) -> None:
         self.diary.note("cut off")
 
     def owns(self, device: Path) -> bool:

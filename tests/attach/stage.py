@@ -1,4 +1,4 @@
-"""A node on which nothing is real, for mounting and unmounting."""
+"""A fake node for the mount and unmount tests."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import pytest
 from repl.attach.attachments import Attachment
 from repl.attach.host.mounts import Mount
 from repl.attach.mount.mount import Mounting
-from repl.attach.mount.request import Wish
+from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
 from repl.errors import ReplError
 from tests.attach.fakes import (
     DEVICE,
     Diary,
     FakeAttachments,
-    FakeMachine,
+    FakeHost,
     FakeVolumes,
 )
 
@@ -26,7 +26,7 @@ from tests.attach.fakes import (
 @dataclass
 class Stage:
     diary: Diary
-    machine: FakeMachine
+    host: FakeHost
     volumes: FakeVolumes
     attachments: FakeAttachments
     mounting: Mounting
@@ -34,22 +34,22 @@ class Stage:
     directory: Path
     run: Path
 
-    def wish(self, **fields: Any) -> Wish:
-        return replace(Wish("r0", str(self.directory)), **fields)
+    def request(self, **fields: Any) -> MountRequest:
+        return replace(MountRequest("r0", str(self.directory)), **fields)
 
     def refused(self, code: str, **fields: Any) -> ReplError:
         """Mount, which must be refused with `code`; afterwards all is as it was."""
-        before = (self.volumes.current, self.attachments.current, list(self.machine.table))
+        before = (self.volumes.current, self.attachments.current, list(self.host.table))
         with pytest.raises(ReplError) as refused:
-            self.mounting.mount(self.wish(**fields))
+            self.mounting.mount(self.request(**fields))
         assert refused.value.code == code, refused.value.lines()
         assert refused.value.why and refused.value.next_step
-        after = (self.volumes.current, self.attachments.current, self.machine.table)
+        after = (self.volumes.current, self.attachments.current, self.host.table)
         assert after == before
         return refused.value
 
     def mounted(self, made_by: str = "mount") -> None:
-        """Be as after a mount."""
+        """Set up the state after a mount."""
         self.volumes.current = "primary"
         self.attachments.current = Attachment("r0", DEVICE, "fake", made_by)
-        self.machine.table = [Mount(str(self.directory), "ext4", DEVICE, "7:99")]
+        self.host.table = [Mount(str(self.directory), "ext4", DEVICE, "7:99")]

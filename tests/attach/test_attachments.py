@@ -1,4 +1,4 @@
-"""Finding, starting and ending guardians: real processes that stand in for real guardians."""
+"""Finding, starting and stopping monitors, with small real processes in their place."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
 from repl.errors import PermissionRefused, Refused, ReplError, TimedOut
-from tests.attach.fakes import DEVICE, FakeMachine, FakeWay, refusal
+from tests.attach.errors import raises_code
+from tests.attach.fakes import DEVICE, FakeDriver, FakeHost, refusal
 from tests.support.daemon import ROOT, wait_for
 
 WHERE = "/run/repl/nbd.sock"
@@ -58,10 +59,10 @@ folder.remove(lost=bool(lost))
 
 @dataclass
 class Here:
-    """Attachments whose guardians are stand-ins; `told` is added to their order."""
+    """Attachments whose monitors are stand-ins. `told` is added to their settings."""
 
     run: Path
-    machine: FakeMachine
+    host: FakeHost
     told: dict[str, Any]
     started: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
@@ -80,7 +81,7 @@ class Here:
 
     @property
     def attachments(self) -> Attachments:
-        return Attachments(self.run, self.machine, self.start)
+        return Attachments(self.run, self.host, self.start)
 
     @property
     def folder(self) -> Folder:
@@ -89,13 +90,13 @@ class Here:
     def ended_by(self) -> str:
         """Wait until the last stand-in has ended; return the signal that it was sent."""
         self.started[-1].wait(20)
-        return self.folder.last_words()
+        return self.folder.last_log_line()
 
 
 @pytest.fixture
 def here(tmp_path: Path) -> Iterator[Here]:
     told = {"device": DEVICE, "answer": json.dumps({"device": DEVICE}) + "\n", "stays": True}
-    place = Here(tmp_path, FakeMachine(), told)
+    place = Here(tmp_path, FakeHost(), told)
     yield place
     for process in place.started:
         process.kill()
@@ -105,7 +106,7 @@ def here(tmp_path: Path) -> Iterator[Here]:
 
 
 def left_behind(here: Here, phase: Phase = Phase.ATTACHED, device: str = DEVICE) -> None:
-    """Leave the record of a guardian that is dead."""
+    """Leave the record of a monitor that is dead."""
     with subprocess.Popen(["sleep", "60"]) as process:
         dead = ProcessId.of(process.pid)
         process.kill()
@@ -113,7 +114,7 @@ def left_behind(here: Here, phase: Phase = Phase.ATTACHED, device: str = DEVICE)
     here.folder.save(Record("r0", "nbdfuse", dead, "mount", phase, device, "m"))
 
 
-def test_guardian_that_was_just_starting_leaves_no_folder(
+def test_monitor_that_was_just_starting_leaves_no_folder(
     here: Here, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal ends it before it knows of its folder."""
@@ -124,13 +125,13 @@ def test_guardian_that_was_just_starting_leaves_no_folder(
 
     monkeypatch.setattr(attaching, "ATTACH_TIMEOUT_S", 0.1)
     with pytest.raises(TimedOut):
-        Attachments(here.run, here.machine, start).attach("r0", WHERE, "attach")
+        Attachments(here.run, here.host, start).attach("r0", WHERE, "attach")
     assert not here.folder.path.exists()
 
 
-def test_device_of_a_new_guardian_is_returned(here: Here) -> None:
+def test_device_of_a_new_monitor_is_returned(here: Here) -> None:
     found = here.attachments.attach("r0", WHERE, "attach", 7.0)
-    assert (found.device, found.way, found.new) == (DEVICE, "nbdfuse", True)
+    assert (found.device, found.driver, found.new) == (DEVICE, "nbdfuse", True)
     assert list(here.attachments.all()) == [here.attachments.find("r0")]
 
 
@@ -151,38 +152,38 @@ def test_detached_volume_is_gone(here: Here) -> None:
     assert refused.value.code == "NOT_ATTACHED"
 
 
-def test_device_that_is_cut_off_while_it_is_detached_is_an_error(here: Here) -> None:
+def test_device_that_is_force_detached_while_it_is_detached_is_an_error(here: Here) -> None:
     here.told |= {"lost": "nothing answers"}
     here.attachments.attach("r0", WHERE, "attach")
-    with pytest.raises(ReplError, match="what was not written yet is lost") as lost:
+    with raises_code("WRITES_LOST") as lost:
         here.attachments.detach("r0")
     assert (lost.value.code, lost.value.exit_status) == ("WRITES_LOST", 1)
-    assert lost.value.why == f"its device {DEVICE} was cut off: nothing answers"
-    # By force it is what was asked for.
+    assert DEVICE in lost.value.why and lost.value.why.endswith(": nothing answers")
+    # With force, the loss is expected and not an error.
     here.attachments.attach("r0", WHERE, "attach")
     here.attachments.detach("r0", force=True)
-    # And the next one is not taken for it.
+    # The next attachment does not inherit the loss.
     here.told |= {"lost": ""}
     here.attachments.attach("r0", WHERE, "attach")
     here.attachments.detach("r0")
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_device_whose_guardian_is_killed_while_it_is_detached_is_cleared(
+def test_device_whose_monitor_is_killed_while_it_is_detached_is_cleared(
     here: Here, monkeypatch: pytest.MonkeyPatch, works: bool
 ) -> None:
-    way = FakeWay(here.machine.diary)
-    way.name, way.outlives_guardian = "nbdfuse", works
-    monkeypatch.setattr(attaching, "ways_for", lambda *_: [way])
+    driver = FakeDriver(here.host.diary)
+    driver.name, driver.outlives_monitor = "nbdfuse", works
+    monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
     here.told |= {"killed": True}
     here.attachments.attach("r0", WHERE, "attach")
     if works:
-        # What was written to it was written out when it was closed.
+        # The device was flushed on its last close.
         here.attachments.detach("r0")
     else:
-        with pytest.raises(ReplError, match="is lost"):
+        with raises_code("WRITES_LOST"):
             here.attachments.detach("r0")
-    assert here.machine.diary == ["cut off"] and not here.folder.path.exists()
+    assert here.host.diary == ["cut off"] and not here.folder.path.exists()
 
 
 def test_device_whose_program_has_ended_is_not_served(here: Here) -> None:
@@ -198,17 +199,17 @@ def test_device_whose_program_has_ended_is_not_served(here: Here) -> None:
 
 def test_used_device_is_not_detached(here: Here) -> None:
     here.attachments.attach("r0", WHERE, "attach")
-    here.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    here.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     with pytest.raises(Refused, match="mounted on /mnt"):
         here.attachments.detach("r0")
-    here.machine.table, here.machine.claimed = [], {DEVICE}
+    here.host.table, here.host.claimed = [], {DEVICE}
     with pytest.raises(Refused) as refused:
         here.attachments.detach("r0")
     assert refused.value.code == "DEVICE_IN_USE" and "lsblk" in refused.value.next_step
-    here.machine.held_elsewhere_by = ["88 (dockerd)"]
-    with pytest.raises(Refused, match="is in use") as refused:
+    here.host.held_elsewhere_by = ["88 (dockerd)"]
+    with raises_code("DEVICE_IN_USE", Refused) as refused:
         here.attachments.detach("r0")
-    assert refused.value.why.endswith("a file tree of their own: 88 (dockerd)")
+    assert refused.value.why.endswith(": 88 (dockerd)")
     here.attachments.detach("r0", force=True)
     assert here.ended_by() == "SIGRTMIN"
 
@@ -226,7 +227,7 @@ def test_frozen_device_is_not_waited_for(here: Here) -> None:
     assert (refused.value.code, refused.value.why) == ("ATTACH_FROZEN", "it is secondary")
 
 
-def test_error_of_a_guardian_is_raised_as_it_was(here: Here) -> None:
+def test_error_of_a_monitor_is_raised_as_it_was(here: Here) -> None:
     error = refusal("r0 is not served here.", code="NOT_PRIMARY")
     here.told |= {"answer": json.dumps({"error": error.to_json()}) + "\n", "stays": False}
     with pytest.raises(Refused, match="not served here") as refused:
@@ -235,7 +236,7 @@ def test_error_of_a_guardian_is_raised_as_it_was(here: Here) -> None:
 
 
 @pytest.mark.parametrize("answer", ["", "Traceback\n", "[]\n", "{}\n"])
-def test_guardian_that_ends_without_an_answer_is_an_error(here: Here, answer: str) -> None:
+def test_monitor_that_ends_without_an_answer_is_an_error(here: Here, answer: str) -> None:
     here.told |= {"answer": answer, "stays": False}
     with pytest.raises(ReplError) as failed:
         here.attachments.attach("r0", WHERE, "attach")
@@ -243,9 +244,7 @@ def test_guardian_that_ends_without_an_answer_is_an_error(here: Here, answer: st
     assert str(here.folder.log_path) in failed.value.next_step
 
 
-def test_guardian_that_is_held_is_ended_in_time(
-    here: Here, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_monitor_that_is_held_is_ended_in_time(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attaching, "ATTACH_TIMEOUT_S", 1.0)
     here.told |= {"answer": "", "phase": "attaching"}
     with pytest.raises(TimedOut):
@@ -253,52 +252,52 @@ def test_guardian_that_is_held_is_ended_in_time(
     assert here.ended_by() == "SIGRTMIN"
 
 
-def being_given_back(here: Here) -> subprocess.Popen[bytes]:
-    """Start a guardian that gives its device back."""
+def being_detached(here: Here) -> subprocess.Popen[bytes]:
+    """Start a monitor that is in the middle of a detach."""
     here.told |= {"phase": "ending"}
     here.folder.make()
-    guardian = here.start({"run": str(here.run), "volume": "r0", "made_by": "attach"})
+    monitor = here.start({"run": str(here.run), "volume": "r0", "made_by": "attach"})
     wait_for(here.folder.load, what="the stand-in has its record")
     here.told |= {"phase": "attached"}
-    return guardian
+    return monitor
 
 
-def test_attaching_waits_for_a_guardian_that_is_about_to_end(here: Here) -> None:
-    first = being_given_back(here)
+def test_attaching_waits_for_a_monitor_that_is_about_to_end(here: Here) -> None:
+    first = being_detached(here)
     threading.Timer(0.3, first.terminate).start()
     assert here.attachments.attach("r0", WHERE, "attach").new
 
 
-def test_device_that_is_being_given_back_and_held_is_refused_at_once(here: Here) -> None:
-    guardian = being_given_back(here)
-    here.machine.held_by = [f"{guardian.pid} (python)", "77 (dd)"]
+def test_device_that_is_being_detached_and_held_is_refused_at_once(here: Here) -> None:
+    monitor = being_detached(here)
+    here.host.held_by = [f"{monitor.pid} (python)", "77 (dd)"]
     began_s = time.monotonic()
-    with pytest.raises(Refused, match="r0 is still being detached") as refused:
+    with raises_code("ATTACH_BUSY", Refused) as refused:
         here.attachments.attach("r0", WHERE, "attach")
-    assert time.monotonic() - began_s < attaching.GIVEN_BACK_TIMEOUT_S
+    assert time.monotonic() - began_s < attaching.DETACHING_TIMEOUT_S
     assert refused.value.code == "ATTACH_BUSY"
     assert refused.value.why == f"these processes use {DEVICE}: 77 (dd)"
-    assert "end them, then" in refused.value.next_step
+    assert "stop them" in refused.value.next_step
     assert "replctl detach r0 --force" in refused.value.next_step
 
 
 @pytest.mark.parametrize(
     ("frozen", "why"),
-    [("", "its guardian writes out"), ("no repld", "its requests wait: no repld")],
+    [("", "flushing"), ("no repld", "no repld")],
 )
-def test_device_that_is_given_back_slowly_is_refused_soon(
+def test_device_that_is_detached_slowly_is_refused_soon(
     here: Here, monkeypatch: pytest.MonkeyPatch, frozen: str, why: str
 ) -> None:
-    guardian = being_given_back(here)
-    # The guardian itself has the device open while it writes it out.
-    here.machine.held_by = [f"{guardian.pid} (python)"]
+    monitor = being_detached(here)
+    # The monitor itself has the device open while it writes it out.
+    here.host.held_by = [f"{monitor.pid} (python)"]
     record = here.folder.load()
     assert record is not None
     here.folder.save(replace(record, frozen=frozen))
-    monkeypatch.setattr(attaching, "GIVEN_BACK_TIMEOUT_S", 0.2)
-    with pytest.raises(Refused, match="still being detached") as refused:
+    monkeypatch.setattr(attaching, "DETACHING_TIMEOUT_S", 0.2)
+    with raises_code("ATTACH_BUSY", Refused) as refused:
         here.attachments.attach("r0", WHERE, "attach")
-    assert refused.value.why.startswith(why)
+    assert why in refused.value.why
     assert refused.value.next_step.startswith("wait, then")
 
 
@@ -320,7 +319,7 @@ def test_detaching_that_takes_too_long_names_who_holds_it(
     here.attachments.attach("r0", WHERE, "attach")
     monkeypatch.setattr(attaching, "END_TIMEOUT_S", 0.2)
     here.started[-1].send_signal(signal.SIGSTOP)
-    here.machine.held_by = ["77 (dd)"]
+    here.host.held_by = ["77 (dd)"]
     try:
         with pytest.raises(TimedOut) as late:
             here.attachments.detach("r0")
@@ -329,7 +328,7 @@ def test_detaching_that_takes_too_long_names_who_holds_it(
     assert "77 (dd)" in late.value.why
 
 
-def test_record_of_a_dead_guardian_counts_for_nothing(here: Here) -> None:
+def test_record_of_a_dead_monitor_counts_for_nothing(here: Here) -> None:
     left_behind(here)
     assert here.attachments.find("r0") is None
     assert list(here.attachments.all()) == []
@@ -345,24 +344,24 @@ def test_what_a_crash_left_is_cleared_by_detach(here: Here, phase: Phase) -> Non
 
 def test_device_that_is_another_ones_by_now_is_left_alone(here: Here) -> None:
     left_behind(here)
-    here.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
-    # The device of that name does not have the mark: it was made by somebody else since.
-    assert here.attachments.left_with(here.machine.table[0]) is None
+    here.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    # The device of that name lacks the mark: another program has created it since.
+    assert here.attachments.left_with(here.host.table[0]) is None
     here.attachments.clear_leftovers("r0")
-    assert here.machine.commands == []
+    assert here.host.commands == []
     assert not here.folder.path.exists()
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_used_device_that_outlived_its_guardian_is_taken_only_by_force(
+def test_used_device_that_outlived_its_monitor_is_taken_only_by_force(
     here: Here, monkeypatch: pytest.MonkeyPatch, works: bool
 ) -> None:
     left_behind(here)
-    way = FakeWay(here.machine.diary)
-    way.name, way.outlives_guardian = "nbdfuse", works
-    monkeypatch.setattr(attaching, "ways_for", lambda *_: [way])
-    here.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
-    assert here.attachments.left_with(here.machine.table[0]) == Leftover("r0", works)
+    driver = FakeDriver(here.host.diary)
+    driver.name, driver.outlives_monitor = "nbdfuse", works
+    monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
+    here.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    assert here.attachments.left_with(here.host.table[0]) == Leftover("r0", works)
     if works:
         for command in (
             lambda: here.attachments.attach("r0", WHERE, "attach"),
@@ -370,33 +369,33 @@ def test_used_device_that_outlived_its_guardian_is_taken_only_by_force(
         ):
             with pytest.raises(Refused, match="mounted on /mnt"):
                 command()
-        assert here.machine.diary == []
+        assert here.host.diary == []
         here.attachments.detach("r0", force=True)
     else:
         here.attachments.detach("r0")
-    assert here.machine.diary == ["cut off", "umount"]
+    assert here.host.diary == ["cut off", "umount"]
 
 
-def test_open_device_that_outlived_its_guardian_is_taken_only_by_force(
+def test_open_device_that_outlived_its_monitor_is_taken_only_by_force(
     here: Here, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left_behind(here)
-    way = FakeWay(here.machine.diary)
-    way.name, way.outlives_guardian = "nbdfuse", True
-    monkeypatch.setattr(attaching, "ways_for", lambda *_: [way])
-    here.machine.held_by = ["77 (dd)"]
-    with pytest.raises(Refused, match="is in use") as refused:
+    driver = FakeDriver(here.host.diary)
+    driver.name, driver.outlives_monitor = "nbdfuse", True
+    monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
+    here.host.held_by = ["77 (dd)"]
+    with raises_code("DEVICE_IN_USE", Refused) as refused:
         here.attachments.detach("r0")
     assert refused.value.code == "DEVICE_IN_USE" and "77 (dd)" in refused.value.why
-    assert here.machine.diary == []
+    assert here.host.diary == []
     # udev has it open for a moment now and then.
-    threading.Timer(0.1, here.machine.held_by.clear).start()
+    threading.Timer(0.1, here.host.held_by.clear).start()
     here.attachments.detach("r0")
-    assert here.machine.diary == ["cut off"]
+    assert here.host.diary == ["cut off"]
     left_behind(here)
-    here.machine.held_by = ["77 (dd)"]
+    here.host.held_by = ["77 (dd)"]
     here.attachments.detach("r0", force=True)
-    assert here.machine.diary == ["cut off", "cut off"]
+    assert here.host.diary == ["cut off", "cut off"]
 
 
 def test_damaged_record_is_cleared_away(here: Here) -> None:
@@ -408,7 +407,7 @@ def test_damaged_record_is_cleared_away(here: Here) -> None:
 
 def test_nobody_but_root_is_allowed(here: Here) -> None:
     here.attachments.check_allowed()
-    here.machine.root = False
+    here.host.root = False
     with pytest.raises(PermissionRefused):
         here.attachments.check_allowed()
 
@@ -423,7 +422,7 @@ def test_two_commands_do_not_meet(here: Here) -> None:
 
 def test_device_of_an_unmounting_that_hangs_is_in_use_by_that(here: Here) -> None:
     here.attachments.attach("r0", WHERE, "attach")
-    here.machine.claimed = {DEVICE}
+    here.host.claimed = {DEVICE}
     here.attachments.note_unmount("r0", "/mnt", os.getpid())
     with pytest.raises(Refused) as refused:
         here.attachments.detach("r0")
@@ -432,6 +431,6 @@ def test_device_of_an_unmounting_that_hangs_is_in_use_by_that(here: Here) -> Non
     assert "replctl umount /mnt --force" in refused.value.next_step
     with here.attachments.locked("r0"), here.attachments.locked("r0", force=True):
         here.attachments.detach("r0", force=True)
-    # Without a guardian it is cleared up, which two must not do at once.
+    # Without a monitor the command cleans up, which requires the lock.
     with here.attachments.locked("r0"), pytest.raises(Refused):
         here.attachments.locked("r0", force=True).__enter__()

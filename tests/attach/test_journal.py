@@ -1,4 +1,4 @@
-"""Who logs to the journal, and who must not hold the stderr that it was started with."""
+"""A monitor keeps its inherited stderr only if that is the journal."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ ASK = "from repl.attach.host.host import logs_to_journal as found; print(found()
 def test_journal_is_told_from_what_a_service_has_put_in_its_place(
     tmp_path: Path, is_journal: bool
 ) -> None:
-    """A script of a service that waits for a pipe's end would wait for as long as a guardian
-    lives."""
+    """A service's script that reads a pipe until EOF would block while the monitor lives."""
     with (tmp_path / "stderr").open("wb") as stderr:
         found = os.fstat(stderr.fileno())
         environment = {

@@ -1,4 +1,4 @@
-"""The keeper's process: its record, its arguments, and what it reports."""
+"""The reconnector's process: its record, its arguments, and what it reports."""
 
 from __future__ import annotations
 
@@ -11,25 +11,26 @@ import pytest
 from repl.attach import keeper
 from repl.attach.keeper import Record
 from repl.errors import NoSuchThing, Refused
+from tests.attach.errors import raises_code
 
 
-def test_record_belongs_to_one_keeper_at_a_time(tmp_path: Path) -> None:
+def test_record_belongs_to_one_reconnector_at_a_time(tmp_path: Path) -> None:
     record, other = Record(3, tmp_path), Record(3, tmp_path)
-    assert record.keeper_pid() is None
+    assert record.reconnector_pid() is None
     assert record.lock()
     record.write({"pid": os.getpid(), "export": "r0"})
     assert not other.lock()
-    assert other.keeper_pid() == os.getpid()
+    assert other.reconnector_pid() == os.getpid()
     assert other.read() == {"pid": os.getpid(), "export": "r0"}
     record.write({"pid": 1})
     assert other.read() == {"pid": 1}
 
 
-def test_record_of_a_dead_keeper_can_be_taken_over(tmp_path: Path) -> None:
+def test_record_of_a_dead_reconnector_can_be_taken_over(tmp_path: Path) -> None:
     path = tmp_path / "nbd0.json"
     path.write_text(json.dumps({"pid": 4_000_000, "export": "r0"}))
     record = Record(0, tmp_path)
-    assert record.keeper_pid() is None
+    assert record.reconnector_pid() is None
     assert record.lock()
     assert record.read()["export"] == "r0"
     record.remove()
@@ -43,7 +44,7 @@ def test_device_is_known_by_its_number(device: str, index: int) -> None:
 
 @pytest.mark.parametrize("device", ["/dev/sda", "/dev/nbd", "/dev/nbd1p2", "nbd1", "/srv/nbd1"])
 def test_other_devices_are_refused_by_name(device: str) -> None:
-    with pytest.raises(NoSuchThing, match="no device of the kernel's nbd driver"):
+    with raises_code("NOT_ATTACHED", NoSuchThing):
         keeper.device_index(Path(device))
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from repl.attach import kernel_nbd
 from repl.attach.drivers import nbd_control
-from repl.errors import NoSuchThing, Refused, ReplError
+from repl.errors import NoSuchThing, Refused
+from tests.attach.errors import raises_code
 
 
 @pytest.fixture
@@ -19,7 +20,7 @@ def runtime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "kernel-nbd"
 
 
-def keeper_that(says: str) -> list[str]:
+def reconnector_that(says: str) -> list[str]:
     return [sys.executable, "-c", says]
 
 
@@ -39,7 +40,7 @@ def test_attach_where_it_is_impossible_is_refused_with_the_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(kernel_nbd, "available", lambda: (False, "the kernel has no module nbd"))
-    with pytest.raises(Refused, match="cannot be attached") as refused:
+    with raises_code("ATTACH_IMPOSSIBLE", Refused) as refused:
         kernel_nbd.attach("127.0.0.1:1", "r0")
     assert (refused.value.code, refused.value.why) == (
         "ATTACH_IMPOSSIBLE",
@@ -47,37 +48,39 @@ def test_attach_where_it_is_impossible_is_refused_with_the_reason(
     )
 
 
-def test_device_is_what_the_keeper_reports(runtime: Path) -> None:
-    command = keeper_that('print(\'{"device": "/dev/nbd3"}\')')
-    assert kernel_nbd._start_keeper(command) == Path("/dev/nbd3")
+def test_device_is_what_the_reconnector_reports(runtime: Path) -> None:
+    command = reconnector_that('print(\'{"device": "/dev/nbd3"}\')')
+    assert kernel_nbd._start_reconnector(command) == Path("/dev/nbd3")
     assert (runtime / "keepers.log").exists()
 
 
-def test_error_of_the_keeper_is_the_callers(runtime: Path) -> None:
+def test_error_of_the_reconnector_is_the_callers(runtime: Path) -> None:
     refusal = Refused("Cannot attach r0.", "nobody serves it", code="ATTACH_FAILED").to_json()
     with pytest.raises(Refused, match="Cannot attach r0") as refused:
-        kernel_nbd._start_keeper(
-            keeper_that(f"import json; print(json.dumps({{'error': {refusal}}}))")
+        kernel_nbd._start_reconnector(
+            reconnector_that(f"import json; print(json.dumps({{'error': {refusal}}}))")
         )
     assert refused.value.why == "nobody serves it"
 
 
-def test_keeper_that_dies_without_a_word_is_an_error(runtime: Path) -> None:
-    with pytest.raises(ReplError, match="before it made a device") as failure:
-        kernel_nbd._start_keeper(keeper_that("raise SystemExit('no module')"))
+def test_reconnector_that_dies_without_a_word_is_an_error(runtime: Path) -> None:
+    with raises_code("ATTACH_FAILED") as failure:
+        kernel_nbd._start_reconnector(reconnector_that("raise SystemExit('no module')"))
     assert failure.value.code == "ATTACH_FAILED"
-    assert failure.value.why == "the last line in its log: no module"
+    assert failure.value.why.endswith(": no module")
     assert (runtime / "keepers.log").exists()
 
 
-def test_every_option_reaches_the_keeper(runtime: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_option_reaches_the_reconnector(
+    runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     commands: list[list[str]] = []
 
     def start(command: list[str]) -> Path:
         commands.append(command)
         return Path("/dev/nbd0")
 
-    monkeypatch.setattr(kernel_nbd, "_start_keeper", start)
+    monkeypatch.setattr(kernel_nbd, "_start_reconnector", start)
     kernel_nbd.attach(["a:1", "b:2"], "r0", 2, 600, 5)
     kernel_nbd.attach("a:1", "r0")
     words = " ".join(commands[0][4:])

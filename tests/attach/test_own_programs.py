@@ -1,4 +1,4 @@
-"""A program of ours that root starts loads nothing from the folder in which it is started."""
+"""Our helper programs, which run as root, import nothing from the working directory."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from repl.attach import kernel_nbd
 from repl.attach.registry import Folder
-from repl.cli.commands.attach import _start_guardian
+from repl.cli.commands.attach import _start_monitor
 from repl.errors import ReplError
 
 SHADOWED = ("uvloop.py", "json.py", "repl/__init__.py", "nbdserver/__init__.py", "argparse.py")
@@ -17,7 +17,7 @@ SHADOWED = ("uvloop.py", "json.py", "repl/__init__.py", "nbdserver/__init__.py",
 
 @pytest.fixture
 def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Be in a folder of modules that shadow ours; return the file that tells of their loading."""
+    """Enter a directory whose modules shadow ours. Return the file that records their import."""
     folder, told = tmp_path / "anybody's", tmp_path / "loaded"
     for name in SHADOWED:
         module = folder / name
@@ -28,18 +28,18 @@ def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return told
 
 
-def test_guardian_is_what_is_installed_here(loaded: Path, tmp_path: Path) -> None:
+def test_monitor_is_what_is_installed_here(loaded: Path, tmp_path: Path) -> None:
     Folder(tmp_path, "r0").make()
     order: dict[str, object] = {"run": str(tmp_path), "volume": "r0", "way": ""}
     order |= {"address": str(tmp_path / "absent"), "made_by": "attach", "dead_after_s": 1}
-    with _start_guardian(tmp_path / "control.sock", order) as guardian:
-        assert guardian.stdout is not None
-        line = guardian.stdout.readline()
+    with _start_monitor(tmp_path / "control.sock", order) as monitor:
+        assert monitor.stdout is not None
+        line = monitor.stdout.readline()
     assert not loaded.exists(), loaded.read_text()
     assert "error" in json.loads(line)
 
 
-def test_keeper_is_what_is_installed_here(
+def test_reconnector_is_what_is_installed_here(
     loaded: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kernel_nbd, "RUNTIME_DIR", tmp_path / "kernel-nbd")
@@ -51,4 +51,4 @@ def test_keeper_is_what_is_installed_here(
         with pytest.raises(ReplError) as failed:
             act()
         assert not loaded.exists(), loaded.read_text()
-        assert "ended, or hangs" not in failed.value.what, failed.value.why
+        assert "keepers.log" not in failed.value.next_step, failed.value.why

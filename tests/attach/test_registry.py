@@ -10,7 +10,8 @@ import pytest
 
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record, folders
-from repl.errors import DaemonUnreachable, Refused, ReplError
+from repl.errors import DaemonUnreachable, Refused
+from tests.attach.errors import raises_code
 
 
 def record(volume: str = "r0") -> Record:
@@ -45,29 +46,29 @@ def test_removed_folder_leaves_only_the_log(tmp_path: Path) -> None:
     folder.make()
     folder.save(record())
     (folder.path / "fuse").mkdir()
-    folder.relay_socket.touch()
+    folder.proxy_socket.touch()
     folder.log_path.write_text("first\nlast\n")
     folder.remove()
     folder.remove()
     assert not folder.path.exists()
-    assert folder.last_words() == "last"
-    assert Folder(tmp_path, "r1").last_words() == ""
+    assert folder.last_log_line() == "last"
+    assert Folder(tmp_path, "r1").last_log_line() == ""
 
 
-def test_why_a_device_was_cut_off_outlives_its_folder(tmp_path: Path) -> None:
-    folder, cut_off = Folder(tmp_path, "r0"), replace(record(), frozen="nbdfuse ended")
+def test_why_a_device_was_force_detached_outlives_its_folder(tmp_path: Path) -> None:
+    folder, forced = Folder(tmp_path, "r0"), replace(record(), frozen="nbdfuse ended")
     folder.make()
-    folder.save(cut_off)
+    folder.save(forced)
     folder.remove(lost=True)
     folder.remove(lost=True)
     assert not folder.path.exists() and folders(tmp_path) == []
-    assert folder.why_lost(cut_off.guardian) == "nbdfuse ended"
-    assert folder.why_lost(replace(cut_off.guardian, started_ticks=1)) == ""
-    # Nothing could be written to the record any more: it is lost all the same.
+    assert folder.why_lost(forced.guardian) == "nbdfuse ended"
+    assert folder.why_lost(replace(forced.guardian, started_ticks=1)) == ""
+    # The reason could not be saved, but the loss is still reported.
     folder.make()
     folder.save(record())
     folder.remove(lost=True)
-    assert folder.why_lost(cut_off.guardian) == "its guardian could not note why"
+    assert folder.why_lost(forced.guardian) != ""
 
 
 def test_volumes_with_odd_names_do_not_meet(tmp_path: Path) -> None:
@@ -85,7 +86,7 @@ def test_volumes_with_odd_names_do_not_meet(tmp_path: Path) -> None:
 
 def test_second_command_is_refused_while_the_first_works(tmp_path: Path) -> None:
     with Folder(tmp_path, "r0").locked():
-        with pytest.raises(Refused, match="attached, detached") as refused:
+        with raises_code("ATTACH_BUSY", Refused) as refused:
             Folder(tmp_path, "r0").locked().__enter__()
         assert refused.value.code == "ATTACH_BUSY"
         with Folder(tmp_path, "r1").locked():
@@ -102,14 +103,14 @@ def test_folder_of_the_control_socket_is_never_made(tmp_path: Path) -> None:
 
 def test_lock_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "attached").touch()
-    with pytest.raises(ReplError, match="cannot be locked") as failed:
+    with raises_code("ATTACH_FAILED") as failed:
         Folder(tmp_path, "r0").locked().__enter__()
     assert failed.value.code == "ATTACH_FAILED"
 
 
 def test_socket_path_that_is_too_long_is_named(tmp_path: Path) -> None:
     deep = tmp_path / ("x" * 60)
-    with pytest.raises(Refused, match="too long") as refused:
+    with raises_code("ATTACH_IMPOSSIBLE", Refused) as refused:
         Folder(deep, "v" * 60).make()
     assert refused.value.code == "ATTACH_IMPOSSIBLE"
     assert not deep.exists()

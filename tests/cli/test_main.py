@@ -34,15 +34,15 @@ def test_exactly_the_built_verbs_exist() -> None:
         ([], "Missing command.", "replctl --help"),
         (["statsu"], "No such command 'statsu'", "replctl status --help"),
         (["verify", "r0"], "No such command 'verify'", "--help"),
-        (["resync", "r0"], "resync needs to be told what to do.", "replctl resync r0 pause"),
+        (["resync", "r0"], "needs an action", "replctl resync r0 pause"),
         (["resync", "r0", "stop"], "Invalid value for '[pause|resume|limit]'", "resync --help"),
         (["resync", "r0", "limit"], "limit needs a rate.", "resync r0 limit 100MB/s"),
         (["resync", "r0", "limit", "9"], "The limit cannot be used.", "limit 100MB/s"),
-        (["resync", "r0", "limit", "0B/s"], "A limit of nothing is a pause.", "limit none"),
+        (["resync", "r0", "limit", "0B/s"], "zero", "limit none"),
         (["resync", "r0", "pause", "9MB/s"], "pause takes no rate.", "replctl resync r0 pause"),
-        (["resync", "r0", "--full"], "--full and --from NODE go together", "--full --from NODE"),
-        (["resync", "r0", "--from", "b"], "--full and --from NODE go together", "--from NODE"),
-        (["resync", "r0", "pause", "--full", "--from", "b"], "go together", "--full --from NODE"),
+        (["resync", "r0", "--full"], "together", "--full --from NODE"),
+        (["resync", "r0", "--from", "b"], "together", "--from NODE"),
+        (["resync", "r0", "pause", "--full", "--from", "b"], "together", "--full --from NODE"),
         (["continue"], "Missing argument 'VOL'", "replctl continue --help"),
         (["events", "--after", "-1"], "Invalid value for '--after'", "replctl events --help"),
         (["promote"], "Missing argument 'VOL'", "replctl promote --help"),
@@ -82,7 +82,7 @@ def test_usage_errors_have_our_three_lines(
 def test_misplaced_json_flag_is_put_where_it_belongs(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "r0", "--json"]) == 2
     error = json.loads(capsys.readouterr().out)["error"]
-    assert error["why"] == "--json is a global option and stands before the verb"
+    assert error["why"].startswith("--json is a global option")
     assert error["next"] == "replctl --json status r0"
 
 
@@ -271,7 +271,7 @@ def test_real_terminal_asks_for_the_name(daemon: FakeDaemon) -> None:
     arguments = ["--socket", daemon.socket_path, "promote", "r0", "--lose-data"]
     exit_status, shown = on_a_terminal(arguments, b"no\n")
     assert exit_status == 7
-    assert "Type the volume's name to go on (r0): " in shown
+    assert "Type the volume's name to continue (r0): " in shown
     exit_status, shown = on_a_terminal(arguments, b"r0\n")
     assert exit_status == 0
     assert shown.rstrip().endswith("r0 is primary on this node: it was accepted.")

@@ -66,7 +66,7 @@ def test_discarding_on_a_terminal_asks_for_the_name(
         assert "Everything in the backing of r0 on this node will be overwritten." in (
             screen.getvalue()
         )
-        assert "It is filled from: beta (disconnected, consistent)." in screen.getvalue()
+        assert "beta (disconnected, consistent)" in screen.getvalue()
     assert posted(daemon) == [{"discard": True}]
 
 

@@ -1,9 +1,9 @@
-"""The first and only program of the emulated machine: boots it, then does what the test asks.
+"""The emulated machine's only program: it boots the guest and then runs the test's commands.
 
-Runs inside the guest (`emulated.py` is the other side) as process 1, from the initramfs that
-`guest_image.py` packs. It speaks over the second serial port, one line of JSON a question and one
-an answer; the kernel's log goes to the first. Only the standard library and `repl.attach` exist in
-there, no shell and no other command than those that the image names.
+It runs as process 1, from the initramfs that `guest_image.py` packs. `emulated.py` is the host's
+side. Commands and results are JSON lines on the second serial port; the kernel logs to the first.
+The guest has only the standard library, `repl.attach`, and the programs that the image names. It
+has no shell.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def set_up(interface: str) -> None:
 
 
 class Writer:
-    """Writes file after file, each with fsync, and keeps what it was told is safe."""
+    """Writes and fsyncs one file after another, and records those that were synced."""
 
     def __init__(self, folder: str, file_bytes: int) -> None:
         self._folder = Path(folder)
@@ -130,11 +130,11 @@ def write_synced(path: Path, content: bytes) -> None:
 
 
 class Agent:
-    """The questions by name; each method's answer must fit into JSON."""
+    """The commands, by name. Each result must be serializable as JSON."""
 
     def __init__(self) -> None:
         self._writer: Writer | None = None
-        self._way: Any = None
+        self._driver: Any = None
         self._opened = -1
 
     def run(self, *command: str) -> str:
@@ -168,22 +168,22 @@ class Agent:
     def attach_guarded(self, address: str, export: str) -> str:
         from repl.attach.drivers.kernel import KernelWay
 
-        self._way = KernelWay()
-        return str(self._way.attach(address, export))
+        self._driver = KernelWay()
+        return str(self._driver.attach(address, export))
 
     def permit(self, reason: str) -> None:
-        """Permit new connections of the guarded device, or say why not."""
-        self._way.permit = lambda: reason
+        """Set the reason to reject new connections of the monitored device; "" permits them."""
+        self._driver.permit = lambda: reason
 
     def cut_off_guarded(self, device: str) -> None:
-        self._way.cut_off(Path(device))
+        self._driver.force_detach(Path(device))
 
     def owns_guarded(self, device: str) -> bool:
-        owns: bool = self._way.owns(Path(device))
+        owns: bool = self._driver.owns(Path(device))
         return owns
 
     def detach_guarded(self, device: str) -> None:
-        self._way.detach(Path(device))
+        self._driver.detach(Path(device))
 
     def open_device(self, device: str) -> None:
         self._opened = os.open(device, os.O_WRONLY)

@@ -1,4 +1,4 @@
-"""Partitions of an attached volume are devices, and all that is on a device is cut off with it."""
+"""An attached volume's partitions are devices, and a force-detach removes everything on it."""
 
 import contextlib
 import os
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.host.host import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Host
 from tests.support.attached import (
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     attaching_pair,
-    guardian_log,
+    monitor_log,
     partition_table,
     shell,
     stopped,
@@ -56,7 +56,7 @@ def test_partitions_are_devices_until_the_volume_is_detached():
         wait_for(lambda: not partitions_of(device), GONE_DEADLINE_S, "the partitions are gone")
 
 
-def test_mounted_partition_is_cut_off_with_its_device():
+def test_mounted_partition_is_force_detached_with_its_device():
     with attaching_pair() as pair:
         alpha = pair.alpha
         device = attached_with_partitions(pair, 16 * MIB)
@@ -71,7 +71,7 @@ def test_mounted_partition_is_cut_off_with_its_device():
 
 
 @pytest.mark.slow
-def test_binds_stacked_devices_and_other_namespaces_are_cut_off():
+def test_binds_stacked_devices_and_other_namespaces_are_force_detached():
     with attaching_pair(400 * MIB) as pair, contextlib.ExitStack() as stack:
         alpha = pair.alpha
         device = attached_with_partitions(pair, 320 * MIB, 32 * MIB, 16 * MIB)
@@ -103,12 +103,12 @@ def test_binds_stacked_devices_and_other_namespaces_are_cut_off():
 
             take_over(pair)
             wait_for(lambda: not traces.record.guardian.alive, what="the device is cut off")
-            assert not [it for it in Machine().mounts() if it.point.startswith(f"{folder}/")]
+            assert not [it for it in Host().mounts() if it.point.startswith(f"{folder}/")]
             for file in files:
                 assert_fails(file.fileno())
             (other / "still works").touch()
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the device is gone")
-        assert "could not" not in guardian_log(alpha)
+        assert "could not" not in monitor_log(alpha)
 
 
 @pytest.mark.slow
@@ -122,6 +122,6 @@ def test_check_for_users_does_not_hang_while_the_kernel_holds_the_disk():
                 f"dd if=/dev/zero of={device} bs=4k seek=1 count=1; blockdev --rereadpt {device}"
             )
             reader = subprocess.Popen(["sh", "-c", script], env={"PATH": SEARCH_PATH})
-            wait_for(lambda: Machine().is_claimed(device), what="the device counts as busy")
+            wait_for(lambda: Host().is_claimed(device), what="the device counts as busy")
         reader.wait(60)
-        wait_for(lambda: not Machine().is_claimed(device), what="the device is free")
+        wait_for(lambda: not Host().is_claimed(device), what="the device is free")

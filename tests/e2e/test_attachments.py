@@ -1,6 +1,6 @@
-"""Attachments of real daemons: what freezes and goes on, what is cut off, what a crash leaves.
+"""Attachments of real daemons: freezing and resuming, force-detach, and crash leftovers.
 
-In one test where they can share a pair of daemons, since starting one costs seconds.
+Scenarios share a test where they can, because starting a pair of daemons takes seconds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.attached import (
     attaching_pair,
     broken_promises,
     frozen,
-    guardian_log,
+    monitor_log,
     mount_point,
     refusal,
     traces_of,
@@ -51,7 +51,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause() -> None:
             alpha.kill()
             alpha.start()
             writer.read(len(writer.promises) + 10)
-        assert "goes on" in guardian_log(alpha)
+        assert "has resumed" in monitor_log(alpha)
         assert broken_promises(here, writer.promises) == []
         device = traces_of(alpha).record.device
         assert alpha.ctl_ok("attach", "r0", *BY_NBDFUSE) == f"{device}\n"
@@ -66,7 +66,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause() -> None:
         pair.assert_copies_equal()
 
 
-def test_device_of_a_volume_taken_over_elsewhere_is_cut_off() -> None:
+def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
     with attaching_pair() as pair:
         alpha, beta = pair.nodes
         here, there = mount_point(alpha), mount_point(beta)
@@ -74,7 +74,7 @@ def test_device_of_a_volume_taken_over_elsewhere_is_cut_off() -> None:
         (here / "kept").write_text("kept")
         subprocess.run(["sync", "-f", str(here)], check=True)
         traces = traces_of(alpha)
-        # Nobody else has it yet: the device waits, however long, and goes on when it may.
+        # No other node is primary yet, so the device stays frozen and later resumes.
         alpha.ctl_ok("demote", "r0", "--drop-clients")
         wait_for(lambda: frozen(alpha), what="the device is frozen")
         assert refusal(alpha, "umount", str(here))["code"] == "ATTACH_FROZEN"
@@ -82,18 +82,18 @@ def test_device_of_a_volume_taken_over_elsewhere_is_cut_off() -> None:
         wait_for(lambda: not frozen(alpha), what="the device goes on")
         (here / "also").write_text("also kept")
         subprocess.run(["sync", "-f", str(here)], check=True)
-        # Now the other node has it: what this device's cache holds is too old to be written.
+        # Now the other node is primary, so this device's cache is stale and must not be written.
         alpha.ctl_ok("demote", "r0", "--drop-clients")
         beta.ctl_ok("mount", "r0", *BY_NBDFUSE, str(there), "--promote")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the old device is cut off")
-        assert "another node has been primary" in guardian_log(alpha)
+        assert "another node has been primary" in monitor_log(alpha)
         assert (there / "kept").read_text() == "kept"
         assert (there / "also").read_text() == "also kept"
         beta.ctl_ok("umount", str(there))
 
 
 @pytest.mark.slow
-def test_what_a_killed_guardian_leaves_is_cleared_by_the_next_command() -> None:
+def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command() -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
         here = mounted_on_alpha(pair)
@@ -101,7 +101,7 @@ def test_what_a_killed_guardian_leaves_is_cleared_by_the_next_command() -> None:
         subprocess.run(["sync", "-f", str(here)], check=True)
         first = traces_of(alpha)
         first.record.guardian.signal(signal.SIGKILL)
-        # nbdfuse goes with its guardian; the mount stays, and every use of it fails.
+        # nbdfuse goes with its monitor; the mount stays, and every use of it fails.
         program = first.record.program
         assert program is not None
         wait_for(lambda: not program.alive, what="nbdfuse ended with its guardian")
@@ -115,7 +115,7 @@ def test_what_a_killed_guardian_leaves_is_cleared_by_the_next_command() -> None:
         second.record.guardian.signal(signal.SIGKILL)
         wait_for(lambda: not second.record.guardian.alive, what="the guardian is dead")
         said = alpha.ctl("umount", str(here))
-        assert said.returncode == 0 and "guardian of its device was dead" in said.stderr
+        assert said.returncode == 0 and "monitor of its device was dead" in said.stderr
         assert second.left() == []
 
         device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
@@ -135,7 +135,7 @@ def test_end_of_nbdfuse_takes_everything_down() -> None:
         assert traces.record.program is not None
         traces.record.program.signal(signal.SIGKILL)
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
-        assert "nbdfuse ended" in guardian_log(pair.alpha)
+        assert "nbdfuse ended" in monitor_log(pair.alpha)
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_held_device_goes_when_its_last_user_does() -> None:
             pair.alpha.ctl_ok("umount", str(here), "--force")
             assert str(here) not in Path("/proc/mounts").read_text()
             assert traces.left() == [traces.record.device]
-            assert f"{holder.pid} (" in guardian_log(pair.alpha)
+            assert f"{holder.pid} (" in monitor_log(pair.alpha)
         finally:
             holder.communicate(b"")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the device went with its last user")
@@ -190,7 +190,7 @@ def test_stopped_daemon_freezes_its_device_without_an_error() -> None:
             writer.read(5)
             os.killpg(alpha.process.pid, signal.SIGSTOP)
             try:
-                # Longer than `dead_after_s`: a daemon that is there is not a daemon that is gone.
+                # Wait longer than `dead_after_s`: a running daemon does not count as gone.
                 seen = len(writer.promises)
                 with pytest.raises(subprocess.TimeoutExpired):
                     writer.process.wait(4)
@@ -239,7 +239,7 @@ def test_device_keeps_its_content_through_many_restarts() -> None:
         assert load.stdout is not None
         assert load.returncode == 0, load.stdout.read()
         load.stdout.close()
-        assert guardian_log(alpha).count("goes on") >= 2
+        assert monitor_log(alpha).count("has resumed") >= 2
         # The daemon serves before the device has connected again.
         wait_for(lambda: not frozen(alpha), what="the device goes on")
         alpha.ctl_ok("detach", "r0")

@@ -1,7 +1,7 @@
-"""A filesystem on the kernel's own nbd device, in an emulated machine, over a live pair of nodes.
+"""A filesystem on a kernel nbd device, in an emulated machine, served by a live pair of nodes.
 
-The claim of all of them: whatever happens to the server, nothing above the device sees an error,
-and what was synced is there afterwards.
+Every test checks that the filesystem sees no error whatever happens to the server, and that all
+synced data survives.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ FILE_BYTES = 32 << 10
 REQUEST_TIMEOUT_S = 2
 MOUNT_POINT = "/mnt"
 E2FSCK_DEADLINE_S = 60.0
-#: So many looks in a row at which nothing was written say that the writer waits.
+#: After this many polls without progress, the writer counts as blocked.
 LOOKS = 10
 
 
@@ -116,7 +116,7 @@ class Scenario:
         return self.log()[self._log_before :]
 
     def assert_intact(self, *nodes: Node) -> None:
-        """Nobody was told of trouble, and each node's copy holds a clean filesystem."""
+        """Check that no error was logged, and that each replica holds a clean filesystem."""
         bad = [line for line in self.new_log().splitlines() if BAD_NEWS.search(line)]
         assert not bad, "\n".join(bad)
         for node in nodes:
@@ -228,7 +228,7 @@ def test_requests_of_a_frozen_server_are_sent_again_and_harm_nothing(scenario: S
 
 
 @pytest.mark.slow
-def test_resumed_keeper_finds_out_what_died_while_there_was_none(scenario: Scenario) -> None:
+def test_resumed_reconnector_finds_out_what_died_while_there_was_none(scenario: Scenario) -> None:
     pair, guest = scenario.pair, scenario.guest
     scenario.attach(pair.alpha)
     scenario.write_files()
@@ -240,7 +240,7 @@ def test_resumed_keeper_finds_out_what_died_while_there_was_none(scenario: Scena
     scenario.wait_blocked()
     guest.ask("resume", scenario.device)
     scenario.wait_written(5)
-    # And the next death is the new keeper's.
+    # And the next death is the new reconnector's.
     pair.alpha.wait_primary()
     pair.alpha.signal_worker(signal.SIGKILL)
     scenario.wait_written(5)
@@ -288,7 +288,7 @@ def test_guarded_kernel_device_goes_on_only_as_permitted(scenario: Scenario) -> 
 
 
 @pytest.mark.slow
-def test_guarded_kernel_device_is_given_back_when_it_is_closed(scenario: Scenario) -> None:
+def test_guarded_kernel_device_is_detached_when_it_is_closed(scenario: Scenario) -> None:
     pair, guest = scenario.pair, scenario.guest
     scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
     guest.ask("open_device", scenario.device)
@@ -307,7 +307,7 @@ def test_guarded_kernel_device_is_given_back_when_it_is_closed(scenario: Scenari
 
 
 @pytest.mark.slow
-def test_guarded_kernel_device_that_is_cut_off_fails_at_once(scenario: Scenario) -> None:
+def test_guarded_kernel_device_that_is_force_detached_fails_at_once(scenario: Scenario) -> None:
     pair, guest = scenario.pair, scenario.guest
     scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
     scenario.write_files()

@@ -36,7 +36,7 @@ def fail_over(kind: str, size_bytes: int, seed: int) -> None:
             wait_for(
                 lambda: not traces.left(), GONE_DEADLINE_S, "nothing of the dead device is left"
             )
-            # It was in the middle of a write; that one failed, and none after it was promised.
+            # The writer was in the middle of a write. That one failed, and no later one was synced.
             assert writer.end() != 0
         assert list(here.iterdir()) == []
 

@@ -30,7 +30,7 @@ def failure(node: Node, *arguments: str, status: int = 5) -> dict[str, str]:
 
 
 def write_in_the_middle(node: Node, data: bytes, offset: int) -> None:
-    """Write through the device, as somebody would who keeps data of his own on it."""
+    """Write raw data through the device."""
     device = node.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
     descriptor = os.open(device, os.O_WRONLY)
     try:
@@ -126,7 +126,7 @@ def test_what_a_killed_mount_left_half_made_is_cleared_as_advised(tmp_path: Path
             mounting.kill()
             mounting.wait()
         refused = failure(alpha, *mkfs(alpha, "xfs"))
-        assert refused["code"] == "HOLDS_DATA" and "half made" in refused["why"]
+        assert refused["code"] == "HOLDS_DATA" and "incomplete" in refused["why"]
         run_next(alpha, refused)
         alpha.ctl_ok(*mkfs(alpha, "xfs"))
         alpha.ctl_ok("umount", str(mount_point(alpha)), "--demote")

@@ -14,8 +14,8 @@ from repl.api.client import Client
 from repl.attach.attachments import Attachments
 from repl.attach.client.connect import dial
 from repl.attach.drivers.kernel import KernelWay
-from repl.attach.host.host import Machine
-from repl.attach.monitor.process import Guardian, Order
+from repl.attach.host.host import Host
+from repl.attach.monitor.process import Monitor, MonitorSettings
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from tests.attach.fake_kernel import OwnedKernel
@@ -49,7 +49,7 @@ def test_other_client_keeps_the_volume_mounted() -> None:
 def test_device_of_the_kernels_driver_is_no_other_client(pair: Pair, tmp_path: Path) -> None:
     pair.start_in_sync(primary=pair.alpha)
     attached, others = asyncio.run(clients_of_kernel_device(pair.alpha, tmp_path))
-    # The guardian's and the kernel's: both were connected by the one process.
+    # The monitor's and the kernel's: both were connected by the one process.
     assert attached == [f"unix pid {os.getpid()}"] * 2
     assert others == []
 
@@ -57,18 +57,18 @@ def test_device_of_the_kernels_driver_is_no_other_client(pair: Pair, tmp_path: P
 async def clients_of_kernel_device(node: Node, folder: Path) -> tuple[list[str], list[str]]:
     """Attach by a fake of the kernel; return all clients, and those that count as others."""
     kernel, volumes = OwnedKernel(folder), DaemonVolumes(Client(str(node.control)))
-    way, files = KernelWay("", kernel.control, folder), Folder(folder, "r0")
+    driver, files = KernelWay("", kernel.control, folder), Folder(folder, "r0")
     files.make()
-    order = Order("r0", str(node.nbd_socket), "mount", 5.0)
+    order = MonitorSettings("r0", str(node.nbd_socket), "mount", 5.0)
     announced = asyncio.Event()
-    guardian = Guardian(order, files, way, Machine(), volumes, lambda device: announced.set())
-    guarding = asyncio.create_task(guardian.run())
+    monitor = Monitor(order, files, driver, Host(), volumes, lambda device: announced.set())
+    guarding = asyncio.create_task(monitor.run())
     async with asyncio.timeout(START_DEADLINE_S):
         await announced.wait()
-    found = Attachments(folder, Machine(), never_start).find("r0")
+    found = Attachments(folder, Host(), never_start).find("r0")
     assert found is not None
     attached = node.volume()["client_names"]
-    asked = ("r0", found.guardian_pid, found.clients)
+    asked = ("r0", found.monitor_pid, found.clients)
     others = await asyncio.to_thread(volumes.other_clients, *asked)
     os.kill(os.getpid(), signal.SIGUSR1)
     await guarding

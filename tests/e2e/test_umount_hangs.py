@@ -1,4 +1,4 @@
-"""An unmounting that waits for a volume that does not answer: said as it is, ended by force."""
+"""An unmount that blocks on a frozen volume is reported as such, and --force ends it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.attached import (
 )
 from tests.support.daemon import Node, wait_for
 
-#: Opens a device, reads of it when it is told to, and says how that ended.
+#: Opens a device, reads from it on request, and prints the result.
 READER = """
 import errno, os, sys
 device = os.open(sys.argv[1], os.O_RDONLY)
@@ -40,7 +40,7 @@ except OSError as error:
 
 @contextlib.contextmanager
 def hanging_umount(node: Node) -> Iterator[subprocess.Popen[str]]:
-    """Have written something, and be unmounting it while the daemon is stopped."""
+    """Write some data, stop the daemon, and start an unmount that blocks."""
     here = mount_point(node)
     (here / "written").write_bytes(os.urandom(1 << 20))
     command = [sys.executable, "-m", "repl.cli.main", "--socket", str(node.control)]
@@ -78,7 +78,7 @@ def test_hanging_umount_is_ended_by_force(interrupted: bool) -> None:
             done = alpha.ctl(*command, "--force")
             assert done.returncode == 0, done.stderr
             _, words = umount.communicate(timeout=30)
-            assert interrupted or "cut off" in words
+            assert interrupted or "force-detached" in words
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
 
 
@@ -105,7 +105,7 @@ def detach_command(node: Node) -> list[str]:
 
 def test_hanging_detach_is_ended_by_force() -> None:
     with attached_primary() as (alpha, device), stopped(alpha):
-        # It stays in the page cache, since the guardian has the device open too.
+        # It stays in the page cache, since the monitor has the device open too.
         Path(device).write_bytes(os.urandom(1 << 16))
         with subprocess.Popen(
             detach_command(alpha), stderr=subprocess.PIPE, text=True
@@ -114,7 +114,7 @@ def test_hanging_detach_is_ended_by_force() -> None:
             done = alpha.ctl("detach", "r0", "--force")
             assert done.returncode == 0, done.stderr
             _, words = detaching.communicate(timeout=30)
-        assert detaching.returncode == 1 and "an operator cut it off" in words, words
+        assert detaching.returncode == 1 and "an operator requested it" in words, words
 
 
 @pytest.mark.parametrize("dies", ["nbdfuse", "repld"])
@@ -139,7 +139,7 @@ def test_detach_of_a_device_that_cannot_be_written_out_is_an_error(dies: str) ->
 
 
 @pytest.mark.slow
-def test_device_that_is_open_while_it_is_detached_is_cut_off_with_its_daemon() -> None:
+def test_device_that_is_open_while_it_is_detached_is_force_detached_with_its_daemon() -> None:
     with (
         attached_primary() as (alpha, device),
         subprocess.Popen(

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from repl.attach.drivers.loop_device import binding_of
-from repl.attach.host.host import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Record, folders
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
@@ -33,7 +33,7 @@ from tests.support.pair import Pair
 
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
 WRITER = ROOT / "deploy/demo/writer.py"
-#: The way whose traces are known here, also on machines that have a better one.
+#: The driver whose leftovers these helpers know. Tests use it even if a better one exists.
 BY_NBDFUSE = ("--way", "nbdfuse")
 #: Within which nothing of a dead attachment may be left.
 GONE_DEADLINE_S = 10.0
@@ -49,7 +49,7 @@ class Traces:
     def left(self) -> list[str]:
         """Return what is still there of it."""
         # Everything is mounted below the node's folder; its device's number may be taken again.
-        points = [mount.point for mount in Machine().mounts()]
+        points = [mount.point for mount in Host().mounts()]
         left = [point for point in points if Path(point).is_relative_to(self.node_folder)]
         if self.record.mark and binding_of(self.record.device) == self.record.mark:
             left.append(self.record.device)
@@ -75,7 +75,7 @@ def loop_devices() -> set[str]:
 
 
 def dead_devices(others: set[str]) -> list[str]:
-    """Return the loop devices, `others` left out, that nobody serves any more."""
+    """Return the loop devices, except `others`, whose backing file is no longer served."""
     dead = []
     for device in sorted(loop_devices() - others):
         try:
@@ -86,21 +86,24 @@ def dead_devices(others: set[str]) -> list[str]:
     return dead
 
 
-def guardian_log(node: Node, volume: str = "r0") -> str:
+def monitor_log(node: Node, volume: str = "r0") -> str:
     path = Folder(node.folder, volume).log_path
     return path.read_text() if path.exists() else ""
 
 
 def frozen(node: Node, volume: str = "r0") -> str:
-    """Return why the requests of an attachment wait; "" while they flow."""
+    """Return why an attachment is frozen; "" if it is not."""
     record = Folder(node.folder, volume).load()
     return record.frozen if record is not None else ""
 
 
 @contextlib.contextmanager
 def own_mounts() -> Iterator[None]:
-    """Have a table of mounts of one's own: a namespace that another test makes meanwhile would
-    otherwise copy what is mounted here, and keep its device in use after it was unmounted."""
+    """Enter a private mount namespace.
+
+    Otherwise a namespace that another test creates would copy our mounts, and keep their devices in
+    use after they are unmounted.
+    """
     libc, folder = ctypes.CDLL(None, use_errno=True), os.getcwd()
     before = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -130,7 +133,7 @@ def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) ->
             yield pair
         except BaseException:
             for node in pair.nodes:
-                print(f"--- the guardian on {node.name} said:\n{guardian_log(node)}")
+                print(f"--- the guardian on {node.name} said:\n{monitor_log(node)}")
             raise
         finally:
             left = [entry for node in pair.nodes for entry in _clean_up(node)]
@@ -142,7 +145,7 @@ def mount_point(node: Node) -> Path:
 
 
 def _clean_up(node: Node) -> list[str]:
-    """Cut off what is attached on a node; return what is left of it."""
+    """Force-detach a node's attachments and return their leftovers."""
     left = []
     for folder in folders(node.folder):
         record = folder.load()
@@ -221,7 +224,7 @@ def broken_promises(folder: Path, promises: dict[str, str]) -> list[str]:
 
 @contextlib.contextmanager
 def stopped(node: Node) -> Iterator[None]:
-    """Let the daemon and its workers answer nothing."""
+    """Pause the daemon and its workers."""
     assert node.process is not None
     os.killpg(node.process.pid, signal.SIGSTOP)
     try:

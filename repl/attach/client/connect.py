@@ -15,7 +15,7 @@ from collections.abc import Generator
 from typing import Final, TypeVar
 
 from nbdserver.protocol import NBD_DEFAULT_PORT
-from repl.attach.client.handshake import Need, NotAgreed, Offer, Send, ask_for
+from repl.attach.client.handshake import HandshakeFailed, Need, Offer, Send, ask_for
 
 #: A silent server is noticed after IDLE + COUNT * INTERVAL seconds on an idle connection.
 KEEPALIVE_IDLE_S: Final = 5
@@ -103,7 +103,7 @@ def _negotiate(
                 step = next(steps)
             else:
                 step = steps.send(exactly(sock, step.count, ends))
-    except NotAgreed as refusal:
+    except HandshakeFailed as refusal:
         raise NoConnection(refusal.sentence) from refusal
     except StopIteration as end:
         agreed: Agreed = end.value

@@ -62,7 +62,7 @@ class ServerViolation(Exception):
     """The server sent something that requires dropping its connection."""
 
 
-class Relay:
+class ReplayBuffer:
     """One client's outstanding requests, and the partly received messages of both sides."""
 
     def __init__(self) -> None:
@@ -158,7 +158,7 @@ class Relay:
         _, _, command, _, _, length = REQUEST.unpack_from(request)
         return int(length) if command == NBD_CMD_READ and not error else 0
 
-    def server_lost(self) -> None:
+    def on_server_lost(self) -> None:
         """Discard the partial reply of a closed connection."""
         self._from_server.clear()
 
@@ -257,7 +257,7 @@ class _Side(asyncio.Protocol):
             self.transport.abort()
 
 
-class Carrier:
+class ReplayProxy:
     """Forwards between one client and the current server connection, if there is one.
 
     When one side cannot take more data, the proxy stops reading from the other, which bounds its
@@ -265,7 +265,7 @@ class Carrier:
     """
 
     def __init__(self) -> None:
-        self.relay = Relay()
+        self.replay = ReplayBuffer()
         self._client: _Side | None = None
         self._server: _Side | None = None
         #: Set when the client has disconnected; never before it has connected.
@@ -283,24 +283,28 @@ class Carrier:
         except BaseException:
             sock.close()
             raise
-        side = _Side(self._client_made, self._from_client, self._client_lost, self._balance)
+        side = _Side(
+            self._on_client_connected, self._from_client, self._on_client_lost, self._balance
+        )
         await loop.connect_accepted_socket(lambda: side, sock)
 
     async def take_server(self, sock: socket.socket) -> None:
         """Adopt a negotiated server connection. Outstanding requests are resent first."""
         assert self._server is None, "one connection to the server at a time"
-        side = _Side(self._server_made, self._from_server, self._server_lost, self._balance)
+        side = _Side(
+            self._on_server_connected, self._from_server, self._on_server_lost, self._balance
+        )
         self.server_gone.clear()
         await asyncio.get_running_loop().create_connection(lambda: side, sock=sock)
 
-    def _client_made(self, side: _Side) -> None:
+    def _on_client_connected(self, side: _Side) -> None:
         self._client = side
         self._balance()
 
-    def _server_made(self, side: _Side) -> None:
+    def _on_server_connected(self, side: _Side) -> None:
         # Switch to the connection and replay in one step, so that no request is duplicated or lost.
         self._server = side
-        side.send(self.relay.unanswered())
+        side.send(self.replay.unanswered())
         self._balance()
 
     def drop_server(self) -> None:
@@ -314,7 +318,7 @@ class Carrier:
 
     def _from_client(self, side: _Side, received: bytes) -> None:
         try:
-            requests = self.relay.requests_in(received)
+            requests = self.replay.requests_in(received)
         except ClientViolation as violation:
             _log.error("The program that serves the device broke the protocol: %s.", violation)
             side.drop()
@@ -326,7 +330,7 @@ class Carrier:
     def _from_server(self, side: _Side, received: bytes) -> None:
         assert side is self._server, "a lost connection delivers no more data"
         try:
-            replies = self.relay.replies_in(received)
+            replies = self.replay.replies_in(received)
         except ServerViolation as violation:
             _log.warning("Dropping the connection to the daemon: %s.", violation)
             side.drop()
@@ -335,14 +339,14 @@ class Carrier:
             self._client.send(replies)
         self._balance()
 
-    def _client_lost(self, side: _Side) -> None:
+    def _on_client_lost(self, side: _Side) -> None:
         self._client = None
         self.client_gone.set()
 
-    def _server_lost(self, side: _Side) -> None:
+    def _on_server_lost(self, side: _Side) -> None:
         assert side is self._server, "one connection to the server at a time"
         self._server = None
-        self.relay.server_lost()
+        self.replay.on_server_lost()
         self.server_gone.set()
         self._balance()
 
@@ -350,6 +354,6 @@ class Carrier:
         """Read from each side only while the other side and the replay buffer have space."""
         if self._client is not None:
             server_full = self._server is not None and self._server.paused
-            self._client.read(not (self.relay.full or server_full))
+            self._client.read(not (self.replay.full or server_full))
         if self._server is not None:
             self._server.read(not (self._client is not None and self._client.paused))

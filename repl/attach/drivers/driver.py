@@ -34,20 +34,20 @@ def permitted() -> str:
     return ""
 
 
-class Way(Protocol):
+class Driver(Protocol):
     """A driver for one volume. `attach`, `detach` and `force_detach` may block."""
 
     #: The driver's name in the record and in messages.
     name: str
     #: Whether the driver needs the replay proxy, because it never reconnects by itself.
-    relayed: bool
+    needs_proxy: bool
     #: A driver that reconnects by itself calls this before it uses a new connection. Returns the
     #: reason to reject the connection, or "". May block.
     permit: Callable[[], str]
     #: Lets `owns` recognize the device, also in a later process. Empty until it is attached.
     mark: str
     #: Whether the device keeps working for a while after its monitor is killed.
-    outlives_guardian: bool
+    outlives_monitor: bool
     #: The program that serves the device, once attached, if there is one.
     program: ProcessId | None
 
@@ -67,7 +67,7 @@ class Way(Protocol):
         """
         ...
 
-    def cut_off(self, device: Path | None) -> None:
+    def force_detach(self, device: Path | None) -> None:
         """Fail all requests and remove what can be removed. None cleans up a partial attach."""
         ...
 
@@ -76,18 +76,18 @@ class Way(Protocol):
         ...
 
 
-def choose(ways: Sequence[Way], wanted: str = "") -> Way:
+def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:
     """Return the wanted driver, or else the first available one.
 
     Raises Refused (ATTACH_IMPOSSIBLE).
     """
     lacks = []
-    for way in ways:
-        if wanted in ("", way.name):
-            found = way.available()
+    for driver in drivers:
+        if wanted in ("", driver.name):
+            found = driver.available()
             if found.ok:
-                return way
-            lacks.append(f"{way.name}: {found.why}")
+                return driver
+            lacks.append(f"{driver.name}: {found.why}")
     raise Refused(
         "This host has no usable driver to attach an NBD export as a block device.",
         "; ".join(lacks),

@@ -11,9 +11,9 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from repl.attach.drivers.driver import Way
+from repl.attach.drivers.driver import Driver
 from repl.attach.host import partitions, stack
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.sanitize import one_line
 
@@ -22,25 +22,25 @@ TOOL_TIMEOUT_S: Final = 5.0
 _log = logging.getLogger("repl.attach")
 
 
-def cut_off(way: Way, machine: Machine, device: Path) -> None:
+def force_detach(driver: Driver, host: Host, device: Path) -> None:
     """Fail all requests of a device, remove what is on it, and log who still holds it."""
-    table = machine.mounts()
+    table = host.mounts()
     layers = stack.layers(str(device), table)
     mounted = [mount for mount in table if any(layer.carries(mount) for layer in layers)]
-    holders = machine.holders([str(device), *(mount.point for mount in mounted)])
+    holders = host.holders([str(device), *(mount.point for mount in mounted)])
     # Listed first: once the device is gone, its number may be given to another one.
-    copies = machine.mounts_elsewhere(layers)
-    way.cut_off(device)
+    copies = host.mounts_elsewhere(layers)
+    driver.force_detach(device)
     # An unmount does not reach open files or other namespaces, which would read on from the cache.
     for root, mount in [*(("", mount) for mount in reversed(mounted)), *copies]:
-        machine.shut_down(mount, root)
+        host.shut_down(mount, root)
     # Loop and mapper devices are marked for removal while their names are still certain to be
     # theirs. A RAID has no deferred removal.
     raids = [layer for layer in layers if layer.removal[:1] == ("mdadm",)]
-    _remove(machine, [layer for layer in layers if layer not in raids])
+    _remove(host, [layer for layer in layers if layer not in raids])
     for mount in reversed(mounted):
-        _unmount(machine, mount)
-    _remove(machine, raids)
+        _unmount(host, mount)
+    _remove(host, raids)
     partitions.remove_stale(str(device))
     if holders:
         _log.warning(
@@ -48,26 +48,26 @@ def cut_off(way: Way, machine: Machine, device: Path) -> None:
         )
 
 
-def _unmount(machine: Machine, mount: Mount) -> None:
+def _unmount(host: Host, mount: Mount) -> None:
     """Unmount lazily, together with whatever is mounted over it on the same directory."""
     point = one_line(mount.point)
-    for _ in range(sum(other.point == mount.point for other in machine.mounts())):
-        if mount not in machine.mounts():
+    for _ in range(sum(other.point == mount.point for other in host.mounts())):
+        if mount not in host.mounts():
             break
-        ran = machine.run("umount", "--lazy", mount.point, timeout_s=TOOL_TIMEOUT_S)
+        ran = host.run("umount", "--lazy", mount.point, timeout_s=TOOL_TIMEOUT_S)
         if ran.status:
             _log.error("%s could not be unmounted: %s.", point, ran.last_line)
             return
     _log.warning("%s was unmounted; unflushed writes are lost.", point)
 
 
-def _remove(machine: Machine, layers: list[stack.Layer]) -> None:
+def _remove(host: Host, layers: list[stack.Layer]) -> None:
     for layer in reversed(layers):
         if not layer.removal:
             continue
         why = f"{layer.removal[0]} is not installed"
-        if machine.has(layer.removal[0]):
-            ran = machine.run(*layer.removal, timeout_s=TOOL_TIMEOUT_S)
+        if host.has(layer.removal[0]):
+            ran = host.run(*layer.removal, timeout_s=TOOL_TIMEOUT_S)
             why = ran.last_line if ran.status else ""
         if why:
             _log.error("%s could not be removed: %s.", one_line(layer.shown), why)

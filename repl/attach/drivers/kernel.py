@@ -26,8 +26,8 @@ from repl.attach.drivers.driver import Availability, permitted
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
-    Keeper,
     Plan,
+    Reconnector,
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
@@ -44,8 +44,8 @@ class KernelWay:
     """The kernel's nbd driver. `mark` identifies a device; tests fake `control` and `sysfs`."""
 
     name = "kernel-nbd"
-    relayed = False
-    outlives_guardian = True
+    needs_proxy = False
+    outlives_monitor = True
     program: ProcessId | None = None
 
     def __init__(
@@ -70,9 +70,9 @@ class KernelWay:
     def attach(self, address: str, export: str) -> Path:
         kernel = self._control()
         plan = Plan((address,), export, 1, REQUEST_TIMEOUT_S, DEAD_CONN_TIMEOUT_S)
-        keeper = Keeper(plan, kernel, self._dial)
+        reconnector = Reconnector(plan, kernel, self._dial)
         try:
-            index = keeper.attach()
+            index = reconnector.attach()
         except (NoConnection, OSError) as error:
             kernel.close()
             raise ReplError(
@@ -83,7 +83,7 @@ class KernelWay:
             ) from error
         device = Path(f"/dev/nbd{index}")
         self.mark, self._backend = self._owner(device), plan.backend
-        threading.Thread(target=_keep, args=(keeper, kernel), daemon=True).start()
+        threading.Thread(target=_keep, args=(reconnector, kernel), daemon=True).start()
         return device
 
     def detach(self, device: Path) -> None:
@@ -91,7 +91,7 @@ class KernelWay:
             self._leaving = device
             # The last close flushes and disconnects the device. That close is ours unless another
             # process has the device open.
-            with _written_out(device):
+            with _flushed(device):
                 self._disconnect_on_close(device)
         deadline_s = time.monotonic() + DETACH_TIMEOUT_S
         while self.owns(device):
@@ -105,7 +105,7 @@ class KernelWay:
             time.sleep(POLL_PAUSE_S)
         partitions.remove_stale(str(device))
 
-    def cut_off(self, device: Path | None) -> None:
+    def force_detach(self, device: Path | None) -> None:
         self._ending = True
         if device is not None and self.owns(device):
             self._disconnect(device)
@@ -157,7 +157,7 @@ class KernelWay:
 
 
 @contextlib.contextmanager
-def _written_out(device: Path) -> Iterator[None]:
+def _flushed(device: Path) -> Iterator[None]:
     """Flush a device and keep it open for the duration of the block."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -167,8 +167,8 @@ def _written_out(device: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _keep(keeper: Keeper, kernel: NbdControl) -> None:
+def _keep(reconnector: Reconnector, kernel: NbdControl) -> None:
     try:
-        keeper.keep()
+        reconnector.keep()
     finally:
         kernel.close()

@@ -42,7 +42,7 @@ DIAL_DEADLINE_S: Final = 5.0
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
 #: How long the server's host may take to acknowledge a dead connection's FIN before we reset it.
-BURIAL_S: Final = 2.0
+DRAIN_S: Final = 2.0
 POLL_S: Final = 0.05
 #: How long the kernel may take to notice that a connection is dead.
 ADOPTION_S: Final = 5.0
@@ -51,7 +51,7 @@ BLOCK_BYTES_MIN: Final = 512
 BLOCK_BYTES_MAX: Final = os.sysconf("SC_PAGESIZE")
 
 #: Features that the kernel relies on once a server has advertised them.
-_PROMISES: Final = {
+_FEATURES: Final = {
     NBD_FLAG_SEND_FLUSH: "flushes",
     NBD_FLAG_SEND_FUA: "FUA",
     NBD_FLAG_SEND_TRIM: "trimming",
@@ -117,7 +117,7 @@ class KernelSocket:
         return any(event & _GIVEN_UP for _, event in poll.poll(0))
 
     @property
-    def buried(self) -> bool:
+    def drained(self) -> bool:
         """Whether no request of this dead connection can still reach the server unnoticed."""
         if self.sock.family == socket.AF_UNIX:
             # On a Unix socket the data and the end of the stream reach the server at once.
@@ -175,7 +175,7 @@ class DeviceGone(Exception):
     """The device was disconnected, so the reconnector has no more work."""
 
 
-class Keeper:
+class Reconnector:
     """One device and its connections. Call `attach` or `resume`, then `keep`."""
 
     def __init__(self, plan: Plan, kernel: Kernel, dial: Dial) -> None:
@@ -195,7 +195,7 @@ class Keeper:
         #: Whether this kernel shows which sockets it has adopted.
         self._adoption_shows = True
         self._backoff_s = BACKOFF_S_MIN
-        self._said = ""
+        self._logged_reason = ""
 
     # Setup.
 
@@ -287,12 +287,12 @@ class Keeper:
             raise DeviceGone
         slot = next((at for at in range(len(self._links)) if self._needs_replacement(at)), None)
         if slot is None:
-            self._said = ""
+            self._logged_reason = ""
             self._pause(pause_s)
             return
         for link in self._links:
             if link is not None and link.dead:
-                self._bury(link)
+                self._drain(link)
         if self._replace(slot):
             self._backoff_s = BACKOFF_S_MIN
         else:
@@ -325,9 +325,9 @@ class Keeper:
         if self.index in self._kernel.dead_links():
             self._suspects = {at for at, link in enumerate(self._links) if link is None}
 
-    def _bury(self, link: KernelSocket) -> None:
-        ends = time.monotonic() + BURIAL_S
-        while not link.buried:
+    def _drain(self, link: KernelSocket) -> None:
+        ends = time.monotonic() + DRAIN_S
+        while not link.drained:
             if time.monotonic() >= ends:
                 # The host is unreachable, or the server is not reading. In both cases the reset is
                 # the last thing that it receives on this connection.
@@ -343,7 +343,7 @@ class Keeper:
             try:
                 self._replace_from(slot, address)
             except NoConnection as failure:
-                self._say(f"{address}: {failure}")
+                self._log_blocked(f"{address}: {failure}")
                 continue
             return True
         return False
@@ -372,10 +372,10 @@ class Keeper:
         self._suspects.discard(slot)
         if old is not None:
             old.close()
-        self._leads_to(address)
+        self._set_address(address)
         log.info("/dev/nbd%d has a new connection to %s", self.index, address)
 
-    def _leads_to(self, address: str) -> None:
+    def _set_address(self, address: str) -> None:
         if address != self.address:
             self.address = address
             self.on_move()
@@ -388,7 +388,7 @@ class Keeper:
             )
         if offer.flags & ~self.offer.flags & NBD_FLAG_READ_ONLY:
             raise NoConnection("it offers the export read-only, the device is writable")
-        for flag, words in _PROMISES.items():
+        for flag, words in _FEATURES.items():
             if self.offer.flags & ~offer.flags & flag:
                 raise NoConnection(f"it does not offer {words}, which the device relies on")
 
@@ -421,8 +421,8 @@ class Keeper:
                 raise NoConnection("the kernel does not take the new connection")
             time.sleep(POLL_S)
 
-    def _say(self, sentence: str) -> None:
+    def _log_blocked(self, sentence: str) -> None:
         """Log why the device is blocked, once per reason instead of once per attempt."""
-        if sentence != self._said:
-            self._said = sentence
+        if sentence != self._logged_reason:
+            self._logged_reason = sentence
             log.warning("/dev/nbd%d is blocked: %s", self.index, sentence)

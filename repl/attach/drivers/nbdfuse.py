@@ -26,7 +26,7 @@ from urllib.parse import quote
 from repl.attach.drivers.driver import Availability, permitted
 from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
 from repl.attach.host import mounts
-from repl.attach.host.host import SEARCH_PATH, Machine
+from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
 from repl.errors import ReplError
 
@@ -40,17 +40,17 @@ FUSE_DEVICE = "/dev/fuse"
 _PR_SET_PDEATHSIG = 1
 
 
-class NbdfuseWay:
+class NbdfuseDriver:
     """The nbdfuse driver. `folder` is the attachment's; `mark` identifies the loop binding."""
 
     name = "nbdfuse"
-    relayed = True
-    outlives_guardian = False
+    needs_proxy = True
+    outlives_monitor = False
 
     def __init__(
-        self, machine: Machine, folder: Path, mark: str = "", program: ProcessId | None = None
+        self, host: Host, folder: Path, mark: str = "", program: ProcessId | None = None
     ) -> None:
-        self._machine = machine
+        self._host = host
         self._mount_point = folder / "fuse"
         self._words = folder / "nbdfuse.log"
         self.mark = mark
@@ -64,7 +64,7 @@ class NbdfuseWay:
             if not Path(path).exists():
                 return Availability(False, f"the kernel has no {path}")
         for program in ("nbdfuse", "fusermount3"):
-            if not self._machine.has(program):
+            if not self._host.has(program):
                 return Availability(False, f"{program} is not installed")
         return Availability(True)
 
@@ -77,10 +77,10 @@ class NbdfuseWay:
             self._loop, device = open_loop(file)
             self.mark = binding_of(device)
         except OSError as error:
-            self.cut_off(None)
+            self.force_detach(None)
             raise _failed(export, f"no loop device: {error.strerror or error}") from error
         except BaseException:
-            self.cut_off(None)
+            self.force_detach(None)
             raise
         return Path(device)
 
@@ -111,7 +111,7 @@ class NbdfuseWay:
                 self._process.wait()
         self._mount_point.rmdir()
 
-    def cut_off(self, device: Path | None) -> None:
+    def force_detach(self, device: Path | None) -> None:
         # Once nbdfuse is dead, the kernel fails all requests to its file, even those in flight.
         if self._process is not None:
             self._process.kill()
@@ -121,8 +121,8 @@ class NbdfuseWay:
         if self._loop is not None:
             os.close(self._loop)
             self._loop = None
-        while mounts.at(self._machine.mounts(), str(self._mount_point)) is not None:
-            if self._machine.run(
+        while mounts.at(self._host.mounts(), str(self._mount_point)) is not None:
+            if self._host.run(
                 "umount", "--lazy", str(self._mount_point), timeout_s=TOOL_TIMEOUT_S
             ).status:
                 break
@@ -162,10 +162,10 @@ class NbdfuseWay:
             time.sleep(POLL_PAUSE_S)
 
     def _unmounted(self) -> bool:
-        if mounts.at(self._machine.mounts(), str(self._mount_point)) is None:
+        if mounts.at(self._host.mounts(), str(self._mount_point)) is None:
             return True
         # The loop device releases the file shortly after it is cleared. Until then this fails.
-        self._machine.run("fusermount3", "-u", str(self._mount_point), timeout_s=TOOL_TIMEOUT_S)
+        self._host.run("fusermount3", "-u", str(self._mount_point), timeout_s=TOOL_TIMEOUT_S)
         return False
 
 

@@ -26,7 +26,7 @@ from repl.sanitize import one_line
 
 SEARCH_PATH = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/sbin:/usr/sbin:/sbin"
 #: How much of a program's output is kept, counted from the end.
-SAID_CHARACTERS_MAX = 2000
+OUTPUT_CHARACTERS_MAX = 2000
 #: The signals that abort a command.
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: How long a killed program may take to exit. It cannot exit while it has I/O in flight.
@@ -54,16 +54,16 @@ PACKAGES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
+class RunResult:
     """A program's exit status and its combined stdout and stderr. A negative status is a signal."""
 
     status: int
-    said: str
+    output: str
 
     @property
     def lines(self) -> list[str]:
         """The lines that are not empty, without control characters."""
-        return [one_line(line) for line in self.said.splitlines() if line.strip()]
+        return [one_line(line) for line in self.output.splitlines() if line.strip()]
 
     @property
     def last_line(self) -> str:
@@ -86,7 +86,7 @@ class Ran:
         return " ".join(told) or self.last_line
 
 
-class Machine:
+class Host:
     """The host that this process runs on."""
 
     _writer: subprocess.Popen[str] | None = None
@@ -102,7 +102,7 @@ class Machine:
         *command: str,
         timeout_s: float | None = None,
         started: Callable[[int], None] | None = None,
-    ) -> Ran:
+    ) -> RunResult:
         """Run a program without a terminal and return its result. Raises Refused (TOOL_MISSING).
 
         After `timeout_s` the program is killed, and its status is -SIGKILL.
@@ -114,25 +114,25 @@ class Machine:
         else:
             process = _start_undisturbed(command, lambda process: started(process.pid))
         try:
-            said, _ = process.communicate(timeout=timeout_s)
+            output, _ = process.communicate(timeout=timeout_s)
         except subprocess.TimeoutExpired as late:
             _kill(process)
             words = late.output.decode(errors="replace") if late.output else ""
-            return Ran(-9, f"{words}\n{command[0]} did not end within {timeout_s:g} s")
+            return RunResult(-9, f"{words}\n{command[0]} did not end within {timeout_s:g} s")
         except BaseException:
             _kill(process)
             raise
-        return Ran(process.returncode, said[-SAID_CHARACTERS_MAX:])
+        return RunResult(process.returncode, output[-OUTPUT_CHARACTERS_MAX:])
 
-    def run_writing(self, *command: str) -> Ran:
+    def run_writing(self, *command: str) -> RunResult:
         """Run a program that writes to a device. `end_writing` can kill it."""
 
         def keep(process: subprocess.Popen[str]) -> None:
             self._writer = process
 
         process = _start_undisturbed(command, keep)
-        said, _ = process.communicate()
-        return Ran(process.returncode, said[-SAID_CHARACTERS_MAX:])
+        output, _ = process.communicate()
+        return RunResult(process.returncode, output[-OUTPUT_CHARACTERS_MAX:])
 
     def end_writing(self) -> None:
         """Kill the program of `run_writing` and wait for it. Raises ReplError on a timeout."""
@@ -218,9 +218,9 @@ class Machine:
         with open(device, "rb") as opened:
             return opened.read(count), opened.seek(0, os.SEEK_END)
 
-    def forget_cached(self, device: str) -> None:
+    def drop_cache(self, device: str) -> None:
         """Flush and drop the device's page cache. Raises OSError."""
-        zeroes.forget_cached(device)
+        zeroes.drop_cache(device)
 
     def first_data(self, device: str, extents: Extents, progress: Progress) -> int | None:
         """Return the offset of the first non-zero byte of a device, or None. Raises OSError."""

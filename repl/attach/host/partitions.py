@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Final
 from repl.attach.host import stack
 
 if TYPE_CHECKING:
-    from repl.attach.host.host import Machine
+    from repl.attach.host.host import Host
 
 SCAN_TIMEOUT_S: Final = 10.0
 #: linux/fs.h: drop a disk's partitions and read its table again.
 _BLKRRPART: Final = 0x125F
 
 
-def scan(machine: Machine, device: str) -> dict[int, str]:
+def scan(host: Host, device: str) -> dict[int, str]:
     """Make a device of each partition in the volume's table; return their paths by number.
 
     The nbd driver reads the table only when the device is first opened, and a kernel may be built
     without the parser for it. partx covers both cases.
     """
-    if machine.has("partx"):
+    if host.has("partx"):
         # It fails where there is no table, and for each partition that the kernel has already.
-        machine.run("partx", "--add", device, timeout_s=SCAN_TIMEOUT_S)
+        host.run("partx", "--add", device, timeout_s=SCAN_TIMEOUT_S)
     return stack.partitions(device)
 
 

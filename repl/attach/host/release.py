@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.attach.host import stack, systemd
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 
 #: How long the users of a device get to close it when the daemon is about to stop.
 BUSY_S: Final = 10.0
@@ -42,9 +42,9 @@ class Release:
     """
 
     def __init__(
-        self, machine: Machine, device: str, monitor_pid: int, is_forced: Callable[[], bool]
+        self, host: Host, device: str, monitor_pid: int, is_forced: Callable[[], bool]
     ) -> None:
-        self._machine = machine
+        self._host = host
         self._device = device
         self._monitor_pid = monitor_pid
         self._is_forced = is_forced
@@ -101,7 +101,7 @@ class Release:
         return waited_s < BUSY_AT_SHUTDOWN_S and systemd.is_shutting_down()
 
     def _points(self) -> list[str]:
-        found = stack.mounts_of(self._machine.mounts(), self._device)
+        found = stack.mounts_of(self._host.mounts(), self._device)
         return [mount.point for mount in reversed(found)]
 
     def _unmount(self) -> str:
@@ -109,38 +109,38 @@ class Release:
         for point in self._points():
             if self._abandoned.is_set():
                 break
-            if not self._machine.run("umount", "--recursive", "--", point).status:
+            if not self._host.run("umount", "--recursive", "--", point).status:
                 _log.info("%s was unmounted.", point)
         self._remove_unused_layers()
         points = self._points()
-        holders = self._machine.holders([self._device, *points])
+        holders = self._host.holders([self._device, *points])
         users = [each for each in holders if not each.startswith(f"{self._monitor_pid} (")]
         if users or points:
             return ", ".join(users[:8]) or f"the mount on {points[0]}"
-        if self._machine.is_claimed(self._device):
+        if self._host.is_claimed(self._device):
             return "a container, swap, a volume group or a RAID"
         return ""
 
     def _remove_unused_layers(self) -> None:
         """Take down the mapper, RAID and loop devices on the device, the top one first."""
-        table = self._machine.mounts()
+        table = self._host.mounts()
         for layer in reversed(stack.layers(self._device, table)):
             if self._abandoned.is_set() or any(map(layer.carries, table)):
                 return
             # A RAID refuses while it is open; the others go when they are closed.
-            if layer.removal and self._machine.has(layer.removal[0]) and self._is_forced():
-                self._machine.run(*layer.removal)
+            if layer.removal and self._host.has(layer.removal[0]) and self._is_forced():
+                self._host.run(*layer.removal)
 
     def _save_what_is_written(self) -> None:
         points = self._points()
-        if not points and self._machine.is_claimed(self._device):
+        if not points and self._host.is_claimed(self._device):
             # The filesystem is in another mount namespace, or on a device stacked on this one.
-            self._machine.run("sync")
+            self._host.run("sync")
         for point in points:
-            self._machine.run("sync", "--file-system", "--", point)
+            self._host.run("sync", "--file-system", "--", point)
             if not self._abandoned.is_set() and self._is_forced():
                 # It succeeds if no file is open for writing, and leaves a clean filesystem.
-                self._machine.run("mount", "-o", "remount,ro", "--", point)
+                self._host.run("mount", "-o", "remount,ro", "--", point)
         self._flush()
 
     def _flush(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.attach.host import mounts, shell, stack
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.errors import Refused
 from repl.sanitize import one_line
@@ -58,12 +58,12 @@ def listed(names: list[str]) -> str:
     return one_line(", ".join(names[:NAMED_MAX]))
 
 
-def usage_of(machine: Machine, device: str, below: str = "") -> Usage:
+def usage_of(host: Host, device: str, below: str = "") -> Usage:
     """Return what uses a device.
 
     below: a mount point of the device. Only what keeps that directory busy is returned then.
     """
-    table = machine.mounts()
+    table = host.mounts()
     layers = stack.layers(device, table)
     mounted = stack.mounts_of(table, device)
     if below:
@@ -72,7 +72,7 @@ def usage_of(machine: Machine, device: str, below: str = "") -> Usage:
         mounted = [mount for mount in mounted if any(layer.carries(mount) for layer in layers)]
         mounted += [mount for mount in table if mount.point.startswith(f"{below}/")]
     pending = mounts.with_submounts(table, mounted)
-    swaps = [area for area in machine.swap_areas() if _is_on(area, layers, pending, below)]
+    swaps = [area for area in host.swap_areas() if _is_on(area, layers, pending, below)]
     devices = [*swaps, *(layer.shown for layer in layers if layer.removal)]
     steps = [shell.command("swapoff", area) for area in swaps]
     while True:
@@ -82,9 +82,9 @@ def usage_of(machine: Machine, device: str, below: str = "") -> Usage:
         steps.append(shell.command("umount", pending.pop().point))
 
 
-def check_unused(machine: Machine, device: str, volume: str) -> None:
+def check_unused(host: Host, device: str, volume: str) -> None:
     """Raise Refused (DEVICE_IN_USE) if a mount, a swap area or a stacked device uses the device."""
-    usage = usage_of(machine, device)
+    usage = usage_of(host, device)
     if usage.steps:
         raise Refused(
             f"{volume} is {usage.words}.",

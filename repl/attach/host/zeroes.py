@@ -23,8 +23,8 @@ Extents = Callable[[int], Generator[tuple[int, int], None, None]]
 Progress = Callable[[int, int], None]
 
 PIECE_BYTES: Final = 4 << 20
-FIRST_WORD_S: Final = 3.0
-WORD_EVERY_S: Final = 10.0
+FIRST_PROGRESS_S: Final = 3.0
+PROGRESS_EVERY_S: Final = 10.0
 SECTOR_BYTES: Final = 512
 #: linux/fs.h; takes the start and the length of a range of whole sectors.
 _BLKZEROOUT: Final = 0x127F
@@ -33,7 +33,7 @@ _RANGE = struct.Struct("=QQ")
 _ZEROES: Final = bytes(PIECE_BYTES)
 
 
-def forget_cached(device: str) -> None:
+def drop_cache(device: str) -> None:
     """Flush and drop the device's page cache. Raises OSError.
 
     The cache stays as long as any process has the device open, and other clients of the volume may
@@ -49,11 +49,11 @@ def forget_cached(device: str) -> None:
 
 def first_data(device: str, extents: Extents, progress: Progress) -> int | None:
     """Return the offset of the first non-zero byte, or None. Raises OSError."""
-    word_due_s = time.monotonic() + FIRST_WORD_S
+    progress_due_s = time.monotonic() + FIRST_PROGRESS_S
     with _pieces_of(device, os.O_RDONLY, extents) as (descriptor, size_bytes, pieces):
         for offset, length in pieces:
-            if time.monotonic() > word_due_s:
-                word_due_s = time.monotonic() + WORD_EVERY_S
+            if time.monotonic() > progress_due_s:
+                progress_due_s = time.monotonic() + PROGRESS_EVERY_S
                 progress(offset, size_bytes)
             read = os.pread(descriptor, length, offset)
             # The data is not needed again and must not evict other pages from the cache.

@@ -31,7 +31,7 @@ _CREDENTIALS: Final = struct.Struct("3i")
 
 
 @dataclass(slots=True)
-class Lifeline:
+class DaemonLiveness:
     """The state of the connection to the daemon. Does no I/O; all times are monotonic."""
 
     dead_after_s: float
@@ -41,21 +41,21 @@ class Lifeline:
     _gone_since_s: float | None = None
     _final: bool = False
 
-    def up(self) -> None:
+    def on_connected(self) -> None:
         """Record that the daemon serves requests."""
         self.connected, self.reason, self._gone_since_s = True, "", None
 
-    def waits(self, reason: str) -> None:
+    def on_frozen(self, reason: str) -> None:
         """Record that the daemon is present but does not serve the volume now."""
         self.connected, self.reason, self._gone_since_s = False, reason, None
 
-    def gone(self, now_s: float, reason: str) -> None:
+    def on_gone(self, now_s: float, reason: str) -> None:
         """Record that the daemon is gone, or no longer has the volume."""
         self.connected, self.reason = False, reason
         if self._gone_since_s is None:
             self._gone_since_s = now_s
 
-    def served_elsewhere(self, reason: str) -> None:
+    def on_superseded(self, reason: str) -> None:
         """Record that another node has been primary since this device's last write."""
         self.connected, self.reason, self._final = False, reason, True
 

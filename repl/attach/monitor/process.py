@@ -26,23 +26,23 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from repl.attach.client.handshake import Cause, NotAgreed, Offer
-from repl.attach.client.replay_proxy import Carrier
-from repl.attach.drivers.driver import Way
-from repl.attach.drivers.force_detach import cut_off
+from repl.attach.client.handshake import Cause, HandshakeFailed, Offer
+from repl.attach.client.replay_proxy import ReplayProxy
+from repl.attach.drivers.driver import Driver
+from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import stack, systemd
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
 from repl.attach.host.release import Release
-from repl.attach.monitor.daemon_liveness import DaemonProcess, Lifeline
-from repl.attach.monitor.reconnect import Daemon, DaemonLine
+from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
+from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
 from repl.errors import Refused, ReplError
 
 #: How often a monitor that was asked to detach checks whether the device is still in use.
-IN_USE_LOOK_S: Final = 0.1
+IN_USE_POLL_S: Final = 0.1
 #: The exit status after a force-detach.
-CUT_OFF_EXIT_STATUS: Final = 1
+FORCE_DETACH_EXIT_STATUS: Final = 1
 OOM_SCORE_ADJUST: Final = "-900"
 _PR_SET_IO_FLUSHER: Final = 57
 
@@ -50,7 +50,7 @@ _log = logging.getLogger("repl.attach")
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class MonitorSettings:
     """The settings that a monitor is started with."""
 
     volume: str
@@ -59,43 +59,43 @@ class Order:
     dead_after_s: float
 
 
-class Guardian:
+class Monitor:
     """The monitor of one attachment."""
 
     def __init__(
         self,
-        order: Order,
+        settings: MonitorSettings,
         folder: Folder,
-        way: Way,
-        machine: Machine,
+        driver: Driver,
+        host: Host,
         daemon: Daemon,
         announce: Callable[[str], None],
         daemon_process: DaemonProcess | None = None,
     ) -> None:
-        self._order = order
+        self._settings = settings
         self._folder = folder
-        self._way = way
-        self._machine = machine
+        self._driver = driver
+        self._host = host
         self._announce = announce
-        self._carrier = Carrier()
-        self._lifeline = Lifeline(order.dead_after_s)
-        self._line = DaemonLine(
-            order.address,
-            order.volume,
+        self._proxy = ReplayProxy()
+        self._liveness = DaemonLiveness(settings.dead_after_s)
+        self._connection = DaemonConnection(
+            settings.address,
+            settings.volume,
             daemon,
-            self._carrier,
-            self._lifeline,
-            self._changed,
+            self._proxy,
+            self._liveness,
+            self._on_connection_change,
             daemon_process,
         )
         me = ProcessId.of(os.getpid())
-        self._record = Record(order.volume, way.name, me, order.made_by, Phase.ATTACHING)
-        self._asked_to_end = asyncio.Event()
-        self._asked_to_cut = asyncio.Event()
-        self._why_cut = "an operator requested it"
-        self._asked_to_release = asyncio.Event()
+        self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
+        self._detach_requested = asyncio.Event()
+        self._force_requested = asyncio.Event()
+        self._force_reason = "an operator requested it"
+        self._release_requested = asyncio.Event()
         self._has_lost_a_thread = False
-        self._is_cut_off = False
+        self._is_force_detached = False
 
     async def run(self) -> int:
         """Attach, report the device, and monitor it until it is detached. Return the exit status.
@@ -103,35 +103,35 @@ class Guardian:
         Raises ReplError if the volume could not be attached, leaving nothing behind.
         """
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self._asked_to_end.set)
-        loop.add_signal_handler(signal.SIGINT, self._asked_to_end.set)
-        loop.add_signal_handler(FORCE_SIGNAL, self._asked_to_cut.set)
-        loop.add_signal_handler(systemd.RELEASE_SIGNAL, self._asked_to_release.set)
+        loop.add_signal_handler(signal.SIGTERM, self._detach_requested.set)
+        loop.add_signal_handler(signal.SIGINT, self._detach_requested.set)
+        loop.add_signal_handler(FORCE_SIGNAL, self._force_requested.set)
+        loop.add_signal_handler(systemd.RELEASE_SIGNAL, self._release_requested.set)
         former_hook = threading.excepthook
         threading.excepthook = partial(self._on_thread_failure, loop)
         tasks: list[asyncio.Task[None]] = []
         try:
             self._save(self._record)
-            offer = await self._unless_asked_to_end(self._open_line())
-            keeping = asyncio.create_task(self._line.keep())
-            tasks.append(keeping)
-            self._way.permit = self._line.why_not
-            device = await self._attach(offer, keeping)
+            offer = await self._unless_interrupted(self._open_connection())
+            reconnecting = asyncio.create_task(self._connection.keep())
+            tasks.append(reconnecting)
+            self._driver.permit = self._connection.why_rejected
+            device = await self._attach(offer, reconnecting)
             try:
-                self._attached(device)
+                self._on_attached(device)
                 tasks.append(asyncio.create_task(self._release_on_request(device)))
-                return await self._guard(device, keeping)
+                return await self._watch(device, reconnecting)
             except BaseException:
                 # A bug, or the process is exiting. Do not leave a device without a monitor.
-                await self._cut_off(device, "its monitor failed")
+                await self._force_detach(device, "its monitor failed")
                 raise
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             threading.excepthook = former_hook
-            self._carrier.drop_server()
-            self._folder.remove(lost=self._is_cut_off)
+            self._proxy.drop_server()
+            self._folder.remove(lost=self._is_force_detached)
 
     def _on_thread_failure(
         self, loop: asyncio.AbstractEventLoop, failure: threading.ExceptHookArgs
@@ -139,18 +139,18 @@ class Guardian:
         """Unmount while the device still works: without its reconnector it would hang later."""
         _log.error("A thread of the monitor failed.", exc_info=failure.exc_value)
         self._has_lost_a_thread = True
-        loop.call_soon_threadsafe(self._asked_to_release.set)
+        loop.call_soon_threadsafe(self._release_requested.set)
 
     def _must_release(self) -> bool:
         """Return whether the device has to go even if it is in use. Blocks; for any thread."""
         return self._has_lost_a_thread or systemd.is_stopping_own_scope()
 
     async def _release_on_request(self, device: Path) -> None:
-        """Unmount the device whenever systemd asks for it, then have `_guard` detach it."""
+        """Unmount the device whenever systemd asks for it, then have `_watch` detach it."""
         while True:
-            await self._asked_to_release.wait()
-            self._asked_to_release.clear()
-            release = Release(self._machine, str(device), os.getpid(), self._must_release)
+            await self._release_requested.wait()
+            self._release_requested.clear()
+            release = Release(self._host, str(device), os.getpid(), self._must_release)
             try:
                 reason = await asyncio.to_thread(release.run)
             except Exception as error:  # a shutdown waits for this monitor, so it has to go on
@@ -159,27 +159,27 @@ class Guardian:
             finally:
                 release.abandon()
             if not reason:
-                self._asked_to_end.set()
+                self._detach_requested.set()
             elif await asyncio.to_thread(self._must_release):
-                self._why_cut = f"it had to be detached, and {reason}"
-                self._asked_to_cut.set()
+                self._force_reason = f"it had to be detached, and {reason}"
+                self._force_requested.set()
             else:
-                _log.warning("%s stays attached: %s.", self._order.volume, reason)
+                _log.warning("%s stays attached: %s.", self._settings.volume, reason)
 
-    def _attached(self, device: Path) -> None:
+    def _on_attached(self, device: Path) -> None:
         record = replace(self._record, phase=Phase.ATTACHED, device=str(device))
-        self._save(replace(record, mark=self._way.mark, program=self._way.program))
-        _log.info("%s is attached as %s by %s.", self._order.volume, device, self._way.name)
+        self._save(replace(record, mark=self._driver.mark, program=self._driver.program))
+        _log.info("%s is attached as %s by %s.", self._settings.volume, device, self._driver.name)
         try:
             self._announce(str(device))
         except OSError:
             # The calling command was killed, so it will never detach the device.
-            self._asked_to_end.set()
+            self._detach_requested.set()
 
-    async def _unless_asked_to_end(self, opening: Coroutine[None, None, Offer]) -> Offer:
+    async def _unless_interrupted(self, opening: Coroutine[None, None, Offer]) -> Offer:
         """Wait for the first connection, which the daemon may hold forever, or for a signal."""
         task = asyncio.create_task(opening)
-        events = (self._asked_to_end, self._asked_to_cut, self._asked_to_release)
+        events = (self._detach_requested, self._force_requested, self._release_requested)
         asked = [asyncio.create_task(event.wait()) for event in events]
         try:
             await asyncio.wait([task, *asked], return_when=asyncio.FIRST_COMPLETED)
@@ -193,25 +193,25 @@ class Guardian:
 
     def _interrupted(self) -> ReplError:
         return ReplError(
-            f"{self._order.volume} was not attached.",
+            f"{self._settings.volume} was not attached.",
             "the attach was interrupted",
-            f"replctl attach {self._order.volume}",
+            f"replctl attach {self._settings.volume}",
             code="ATTACH_FAILED",
         )
 
     def _failed(self, why: str) -> ReplError:
         return ReplError(
-            f"{self._order.volume} could not be attached.",
+            f"{self._settings.volume} could not be attached.",
             why,
             "check the daemon:  systemctl status repld",
             code="ATTACH_FAILED",
         )
 
-    async def _open_line(self) -> Offer:
-        volume = self._order.volume
+    async def _open_connection(self) -> Offer:
+        volume = self._settings.volume
         try:
-            offer = await self._line.open()
-        except NotAgreed as refusal:
+            offer = await self._connection.open()
+        except HandshakeFailed as refusal:
             unknown = refusal.cause is Cause.UNKNOWN
             raise Refused(
                 f"{volume} is not served here.",
@@ -220,7 +220,7 @@ class Guardian:
                 code="NOT_PRIMARY",
             ) from None
         except OSError as error:
-            raise self._failed(f"{self._order.address}: {error.strerror or error}") from None
+            raise self._failed(f"{self._settings.address}: {error.strerror or error}") from None
         if offer.read_only:
             raise Refused(
                 f"{volume} is not attached: its export is read-only.",
@@ -230,143 +230,145 @@ class Guardian:
             )
         return offer
 
-    async def _attach(self, offer: Offer, keeping: asyncio.Task[None]) -> Path:
+    async def _attach(self, offer: Offer, reconnecting: asyncio.Task[None]) -> Path:
         """Create the device, through the replay proxy if the driver needs it."""
-        if not self._way.relayed:
-            return await self._make_device(self._order.address, keeping)
-        relay_socket = self._folder.relay_socket
-        relay_socket.unlink(missing_ok=True)
+        if not self._driver.needs_proxy:
+            return await self._make_device(self._settings.address, reconnecting)
+        proxy_socket = self._folder.proxy_socket
+        proxy_socket.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as listener:
-            listener.bind(str(relay_socket))
+            listener.bind(str(proxy_socket))
             listener.listen(1)
             listener.setblocking(False)
-            accepting = asyncio.create_task(self._carrier.take_client(listener, offer))
+            accepting = asyncio.create_task(self._proxy.take_client(listener, offer))
             try:
-                return await self._make_device(str(relay_socket), keeping)
+                return await self._make_device(str(proxy_socket), reconnecting)
             finally:
                 accepting.cancel()
                 (outcome,) = await asyncio.gather(accepting, return_exceptions=True)
                 if isinstance(outcome, Exception):
-                    _log.error("%s could not connect.", self._way.name, exc_info=outcome)
-                relay_socket.unlink(missing_ok=True)
+                    _log.error("%s could not connect.", self._driver.name, exc_info=outcome)
+                proxy_socket.unlink(missing_ok=True)
 
-    async def _make_device(self, address: str, keeping: asyncio.Task[None]) -> Path:
+    async def _make_device(self, address: str, reconnecting: asyncio.Task[None]) -> Path:
         """Create the device. That reads from it, so give up if the attachment dies meanwhile."""
         making = asyncio.create_task(
-            asyncio.to_thread(self._way.attach, address, self._order.volume)
+            asyncio.to_thread(self._driver.attach, address, self._settings.volume)
         )
-        cut = asyncio.create_task(self._asked_to_cut.wait())
+        forced = asyncio.create_task(self._force_requested.wait())
         try:
-            await asyncio.wait([making, cut, keeping], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([making, forced, reconnecting], return_when=asyncio.FIRST_COMPLETED)
             if not making.done():
                 # A thread cannot be cancelled, so fail the I/O that it is blocked on.
-                await asyncio.to_thread(self._way.cut_off, None)
+                await asyncio.to_thread(self._driver.force_detach, None)
             return await making
         except ReplError as error:
-            if not keeping.done():
+            if not reconnecting.done():
                 raise
-            keeping.result()
-            raise self._failed(self._lifeline.reason) from error
+            reconnecting.result()
+            raise self._failed(self._liveness.reason) from error
         finally:
-            cut.cancel()
+            forced.cancel()
 
-    async def _guard(self, device: Path, keeping: asyncio.Task[None]) -> int:
+    async def _watch(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
         waits = {
-            "dead": keeping,
-            "end": asyncio.create_task(self._asked_to_end.wait()),
-            "cut": asyncio.create_task(self._asked_to_cut.wait()),
-            "client": asyncio.create_task(self._carrier.client_gone.wait()),
+            "dead": reconnecting,
+            "end": asyncio.create_task(self._detach_requested.wait()),
+            "cut": asyncio.create_task(self._force_requested.wait()),
+            "client": asyncio.create_task(self._proxy.client_gone.wait()),
         }
         try:
             while True:
                 await asyncio.wait(waits.values(), return_when=asyncio.FIRST_COMPLETED)
-                if keeping.done():
-                    keeping.result()
-                    return await self._cut_off(device, self._lifeline.reason)
-                if self._asked_to_cut.is_set():
-                    return await self._cut_off(device, self._why_cut)
-                if self._way.relayed and self._carrier.client_gone.is_set():
-                    return await self._cut_off(device, f"{self._way.name} ended")
+                if reconnecting.done():
+                    reconnecting.result()
+                    return await self._force_detach(device, self._liveness.reason)
+                if self._force_requested.is_set():
+                    return await self._force_detach(device, self._force_reason)
+                if self._driver.needs_proxy and self._proxy.client_gone.is_set():
+                    return await self._force_detach(device, f"{self._driver.name} ended")
                 if not self._in_use(device):
-                    return await self._give_back(device, keeping)
+                    return await self._detach(device, reconnecting)
                 # A detach was requested, but the device is in use. Check again shortly.
                 del waits["end"]
-                waits["end"] = asyncio.create_task(asyncio.sleep(IN_USE_LOOK_S, True))
+                waits["end"] = asyncio.create_task(asyncio.sleep(IN_USE_POLL_S, True))
         finally:
             for wait in waits.values():
                 wait.cancel()
             await asyncio.gather(*waits.values(), return_exceptions=True)
 
     def _in_use(self, device: Path) -> bool:
-        if stack.mounts_of(self._machine.mounts(), str(device)):
+        if stack.mounts_of(self._host.mounts(), str(device)):
             return True
-        return self._machine.is_claimed(str(device))
+        return self._host.is_claimed(str(device))
 
-    async def _give_back(self, device: Path, keeping: asyncio.Task[None]) -> int:
+    async def _detach(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
         """Detach the device cleanly, retrying as often as necessary.
 
         Monitoring continues meanwhile. If the daemon is gone, a process that has the device open
         would otherwise block forever.
         """
         self._note(replace(self._record, phase=Phase.ENDING))
-        cut = asyncio.create_task(self._asked_to_cut.wait())
+        forced = asyncio.create_task(self._force_requested.wait())
         try:
             while True:
-                giving = asyncio.create_task(asyncio.to_thread(self._way.detach, device))
-                await asyncio.wait([giving, cut, keeping], return_when=asyncio.FIRST_COMPLETED)
-                if not giving.done():
-                    return await self._cut_off_giving(device, giving, keeping)
+                detaching = asyncio.create_task(asyncio.to_thread(self._driver.detach, device))
+                await asyncio.wait(
+                    [detaching, forced, reconnecting], return_when=asyncio.FIRST_COMPLETED
+                )
+                if not detaching.done():
+                    return await self._force_detach_during_flush(device, detaching, reconnecting)
                 try:
-                    giving.result()
+                    detaching.result()
                     break
                 except OSError as error:
                     # The failed pages are no longer dirty, so a retry would not write them.
                     reason = f"it could not be flushed ({error.strerror or error})"
-                    return await self._cut_off(device, reason)
+                    return await self._force_detach(device, reason)
                 except ReplError as error:
                     # A process has opened the device in the meantime. Wait for it and retry.
                     _log.warning("%s %s.", error.what, error.why)
         finally:
-            cut.cancel()
-        _log.info("%s was detached from %s.", self._order.volume, device)
+            forced.cancel()
+        _log.info("%s was detached from %s.", self._settings.volume, device)
         return 0
 
-    async def _cut_off_giving(
-        self, device: Path, giving: asyncio.Task[None], keeping: asyncio.Task[None]
+    async def _force_detach_during_flush(
+        self, device: Path, detaching: asyncio.Task[None], reconnecting: asyncio.Task[None]
     ) -> int:
         """Force-detach a device whose clean detach is blocked in a flush.
 
         The flushing thread cannot be cancelled, but its I/O can be failed.
         """
-        reason = self._why_cut
-        if keeping.done():
-            keeping.result()
-            reason = self._lifeline.reason
-        status = await self._cut_off(device, reason)
+        reason = self._force_reason
+        if reconnecting.done():
+            reconnecting.result()
+            reason = self._liveness.reason
+        status = await self._force_detach(device, reason)
         try:
-            await giving
+            await detaching
         except (OSError, ReplError) as error:
             _log.warning("%s was not flushed: %s.", device, error)
         return status
 
-    async def _cut_off(self, device: Path, reason: str) -> int:
-        volume = self._order.volume
-        self._is_cut_off = True
+    async def _force_detach(self, device: Path, reason: str) -> int:
+        volume = self._settings.volume
+        self._is_force_detached = True
         self._note(replace(self._record, phase=Phase.ENDING, frozen=reason))
         _log.error("%s is force-detached from %s: %s.", volume, device, reason)
-        self._carrier.drop_client()
-        await asyncio.to_thread(cut_off, self._way, self._machine, device)
-        return CUT_OFF_EXIT_STATUS
+        self._proxy.drop_client()
+        await asyncio.to_thread(force_detach, self._driver, self._host, device)
+        return FORCE_DETACH_EXIT_STATUS
 
-    def _changed(self) -> None:
+    def _on_connection_change(self) -> None:
         """Save in the record whether I/O is frozen, and log each change once."""
-        if self._is_cut_off or self._lifeline.reason == self._record.frozen:
+        if self._is_force_detached or self._liveness.reason == self._record.frozen:
             return
-        if self._lifeline.connected:
-            _log.info("%s has resumed: the daemon serves it again.", self._order.volume)
+        if self._liveness.connected:
+            _log.info("%s has resumed: the daemon serves it again.", self._settings.volume)
         else:
-            _log.warning("%s is frozen: %s.", self._order.volume, self._lifeline.reason)
-        self._note(replace(self._record, frozen=self._lifeline.reason))
+            _log.warning("%s is frozen: %s.", self._settings.volume, self._liveness.reason)
+        self._note(replace(self._record, frozen=self._liveness.reason))
 
     def _note(self, record: Record) -> None:
         """Update the record of an attached device, and only log a failure.

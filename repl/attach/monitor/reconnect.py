@@ -16,9 +16,9 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from repl.attach.client.connect import host_and_port
-from repl.attach.client.handshake import Cause, NotAgreed, Offer, ask_for
-from repl.attach.client.replay_proxy import Carrier, negotiate
-from repl.attach.monitor.daemon_liveness import DaemonProcess, Lifeline
+from repl.attach.client.handshake import Cause, HandshakeFailed, Offer, ask_for
+from repl.attach.client.replay_proxy import ReplayProxy, negotiate
+from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.history import Lineage, taken_over
 from repl.errors import ReplError
 
@@ -26,14 +26,14 @@ from repl.errors import ReplError
 RETRY_PAUSE_S: Final = 0.2
 CONNECT_TIMEOUT_S: Final = 5.0
 #: How often the lineage is checked while the daemon holds the handshake.
-HELD_LOOK_S: Final = 1.0
+HELD_POLL_S: Final = 1.0
 #: A connection that ends sooner than this is followed by a pause, which doubles each time.
-YOUNG_S: Final = 2.0
-YOUNG_PAUSE_S_MAX: Final = 5.0
+SHORT_LIVED_S: Final = 2.0
+RETRY_PAUSE_S_MAX: Final = 5.0
 #: How often the current generation is read while connected. The lineage keeps only the last 64.
-GENERATION_LOOK_S: Final = 30.0
+GENERATION_POLL_S: Final = 30.0
 #: How often to ask whether an absent daemon is being restarted. Asking runs systemctl.
-ABSENCE_LOOK_S: Final = 1.0
+ABSENCE_POLL_S: Final = 1.0
 
 _log = logging.getLogger("repl.attach")
 
@@ -48,7 +48,7 @@ class Daemon(Protocol):
         ...
 
 
-class DaemonLine:
+class DaemonConnection:
     """One volume's connection to the daemon. Each validated socket is handed to the proxy."""
 
     def __init__(
@@ -56,16 +56,16 @@ class DaemonLine:
         address: str,
         volume: str,
         daemon: Daemon,
-        carrier: Carrier,
-        lifeline: Lifeline,
+        proxy: ReplayProxy,
+        liveness: DaemonLiveness,
         on_change: Callable[[], None],
         process: DaemonProcess | None = None,
     ) -> None:
         self._address = address
         self._volume = volume
         self._daemon = daemon
-        self._carrier = carrier
-        self.lifeline = lifeline
+        self._proxy = proxy
+        self.liveness = liveness
         self._on_change = on_change
         self._process = process
         self._why_absent = ""
@@ -74,7 +74,7 @@ class DaemonLine:
         self._offer: Offer | None = None
 
     async def open(self) -> Offer:
-        """Make the first connection. Raises OSError, NotAgreed, ReplError."""
+        """Make the first connection. Raises OSError, HandshakeFailed, ReplError."""
         sock, offer = await self._connect()
         try:
             lineage = await asyncio.to_thread(self._daemon.lineage, self._volume)
@@ -83,8 +83,8 @@ class DaemonLine:
         except BaseException:
             sock.close()
             raise
-        await self._carrier.take_server(sock)
-        self.lifeline.up()
+        await self._proxy.take_server(sock)
+        self.liveness.on_connected()
         return offer
 
     async def keep(self) -> None:
@@ -94,27 +94,27 @@ class DaemonLine:
             made_s = time.monotonic()
             await self._watch_generation()
             # A provisional reason: the next attempt finds the real one.
-            self.lifeline.waits("the connection to the daemon was lost")
+            self.liveness.on_frozen("the connection to the daemon was lost")
             self._on_change()
-            if time.monotonic() - made_s < YOUNG_S:
+            if time.monotonic() - made_s < SHORT_LIVED_S:
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, YOUNG_PAUSE_S_MAX)
+                pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
             else:
                 pause_s = RETRY_PAUSE_S
             while not await self._reconnected():
                 self._on_change()
-                if self.lifeline.is_dead(time.monotonic()):
+                if self.liveness.is_dead(time.monotonic()):
                     return
                 await asyncio.sleep(RETRY_PAUSE_S)
-            self.lifeline.up()
+            self.liveness.on_connected()
             self._on_change()
 
     async def _watch_generation(self) -> None:
         """Track the current generation until the connection is lost."""
-        gone = self._carrier.server_gone
+        gone = self._proxy.server_gone
         while not gone.is_set():
             try:
-                async with asyncio.timeout(GENERATION_LOOK_S):
+                async with asyncio.timeout(GENERATION_POLL_S):
                     await gone.wait()
             except TimeoutError:
                 await self._look_up_generation()
@@ -125,16 +125,16 @@ class DaemonLine:
         except ReplError:
             return  # The known generation is older but still valid.
         # The generation is known to be this node's only if the connection outlived the query.
-        if not self._carrier.server_gone.is_set():
+        if not self._proxy.server_gone.is_set():
             self._generation = generation or self._generation
 
     async def _reconnected(self) -> bool:
         """Try once to reconnect, and report a failure to `liveness`."""
         try:
             connected = await self._connect_watchfully()
-        except NotAgreed as refusal:
+        except HandshakeFailed as refusal:
             if refusal.cause is Cause.REFUSED:
-                self.lifeline.waits(refusal.sentence)
+                self.liveness.on_frozen(refusal.sentence)
                 await self._own_history()
             else:
                 await self._absent(refusal.sentence, listening=refusal.cause is Cause.UNKNOWN)
@@ -144,16 +144,16 @@ class DaemonLine:
             await self._absent(f"{reason} ({error.strerror or 'timed out'})", listening=False)
             return False
         except OSError as error:
-            self.lifeline.waits(f"the daemon hung up ({error.strerror or error})")
+            self.liveness.on_frozen(f"the daemon hung up ({error.strerror or error})")
             return False
         if connected is None:
             return False
         sock, offer = connected
-        if not await self._may_go_on(offer):
+        if not await self._may_resume(offer):
             sock.close()
             return False
         await self._identify_daemon()
-        await self._carrier.take_server(sock)
+        await self._proxy.take_server(sock)
         return True
 
     async def _identify_daemon(self) -> None:
@@ -166,20 +166,20 @@ class DaemonLine:
         if self._process is not None and time.monotonic() >= self._ask_again_s:
             ask = self._process.why_absent
             self._why_absent = await asyncio.to_thread(ask, listening=listening)
-            self._ask_again_s = time.monotonic() + ABSENCE_LOOK_S
+            self._ask_again_s = time.monotonic() + ABSENCE_POLL_S
         if self._why_absent:
-            self.lifeline.waits(self._why_absent)
+            self.liveness.on_frozen(self._why_absent)
         else:
-            self.lifeline.gone(time.monotonic(), reason)
+            self.liveness.on_gone(time.monotonic(), reason)
 
     async def _connect_watchfully(self) -> tuple[socket.socket, Offer] | None:
         """Connect. Return None if another node takes over while the handshake is held."""
         connecting = asyncio.create_task(self._connect())
         try:
-            while not (await asyncio.wait({connecting}, timeout=HELD_LOOK_S))[0]:
-                self.lifeline.waits("the daemon does not serve the volume yet")
+            while not (await asyncio.wait({connecting}, timeout=HELD_POLL_S))[0]:
+                self.liveness.on_frozen("the daemon does not serve the volume yet")
                 own = await self._own_history()
-                if not own and self.lifeline.is_dead(time.monotonic()):
+                if not own and self.liveness.is_dead(time.monotonic()):
                     return None
                 self._on_change()
             return connecting.result()
@@ -188,14 +188,14 @@ class DaemonLine:
                 connecting.cancel()
                 await asyncio.gather(connecting, return_exceptions=True)
 
-    async def _may_go_on(self, offer: Offer) -> bool:
+    async def _may_resume(self, offer: Offer) -> bool:
         assert self._offer is not None
         if offer.size_bytes < self._offer.size_bytes or offer.read_only:
-            self.lifeline.served_elsewhere("the export is smaller now, or read-only")
+            self.liveness.on_superseded("the export is smaller now, or read-only")
             return False
         return await self._own_history()
 
-    def why_not(self) -> str:
+    def why_rejected(self) -> str:
         """Return why a new connection must not be used, or "". Blocks; for any thread."""
         try:
             lineage = self._daemon.lineage(self._volume)
@@ -207,11 +207,11 @@ class DaemonLine:
         try:
             lineage = await asyncio.to_thread(self._daemon.lineage, self._volume)
         except ReplError as error:
-            self.lifeline.waits(error.what)
+            self.liveness.on_frozen(error.what)
             return False
         reason = taken_over(lineage, self._generation)
         if reason:
-            self.lifeline.served_elsewhere(reason)
+            self.liveness.on_superseded(reason)
             return False
         self._generation = lineage.current
         return True

@@ -12,7 +12,7 @@ from typing import Final
 
 from repl import units
 from repl.attach.host import partitions, shell
-from repl.attach.host.host import Machine, Ran
+from repl.attach.host.host import Host, RunResult
 from repl.attach.host.kernel_log import Message
 from repl.attach.host.usage import listed
 from repl.attach.mount import filesystems
@@ -49,10 +49,10 @@ _DAMAGED = re.compile(
 _XFS_LOG_DIRTY = re.compile(r"Starting recovery|log mount.* failed")
 
 
-def no_filesystem(machine: Machine, attempt: Attempt, content: Content) -> Refused:
+def no_filesystem(host: Host, attempt: Attempt, content: Content) -> Refused:
     """Explain a volume that is blank, or holds something other than a filesystem."""
-    volume, directory = attempt.wish.volume, attempt.wish.directory
-    options = ["-o", attempt.wish.options] if attempt.wish.options else []
+    volume, directory = attempt.request.volume, attempt.request.directory
+    options = ["-o", attempt.request.options] if attempt.request.options else []
 
     def mounting(device: str) -> str:
         return f"{shell.command('mount', *options)} {device} {shell.quoted(directory)}"
@@ -70,8 +70,8 @@ def no_filesystem(machine: Machine, attempt: Attempt, content: Content) -> Refus
         advice = attempt.with_device(group, "vgchange -ay $G", "lsblk $D")
     elif content.partitioned:
         found = {
-            number: filesystems.probe(machine, path) or Content()
-            for number, path in partitions.scan(machine, attempt.device).items()
+            number: filesystems.probe(host, path) or Content()
+            for number, path in partitions.scan(host, attempt.device).items()
         }
         kinds = [f"{at}: {it.filesystem or it.signature or 'unknown'}" for at, it in found.items()]
         why += f", with the partitions {listed(kinds)}" if kinds else ", without partitions"
@@ -84,29 +84,29 @@ def no_filesystem(machine: Machine, attempt: Attempt, content: Content) -> Refus
 
 def holds_data(attempt: Attempt, content: Content) -> Refused:
     """Explain why --mkfs does not overwrite the volume."""
-    wish, held = attempt.wish, content.filesystem or content.other
+    request, held = attempt.request, content.filesystem or content.other
     advice = f"if nothing on it is needed, fill it with zeroes:  {attempt.clearing()}"
     why = "it would be overwritten"
     if content.filesystem:
         why += "; it may be incomplete if mkfs was killed or the power failed"
         advice = f"mount what is there:  {attempt.again()}   or, {advice}"
-    what = f"No {wish.mkfs} is made on {wish.volume}: it holds {held}."
+    what = f"No {request.mkfs} is made on {request.volume}: it holds {held}."
     return Refused(what, why, advice, code="HOLDS_DATA")
 
 
-def mkfs_failed(attempt: Attempt, ran: Ran) -> ReplError:
+def mkfs_failed(attempt: Attempt, ran: RunResult) -> ReplError:
     """Explain a failed mkfs."""
-    kind = attempt.wish.mkfs
+    kind = attempt.request.mkfs
     other = next(name for name in filesystems.MAKERS if name != kind)
     return ReplError(
-        f"No {kind} could be made on {attempt.wish.volume}.",
+        f"No {kind} could be made on {attempt.request.volume}.",
         f"{filesystems.MAKERS[kind][0]}: {ran.refusal}",
         f"choose another kind:  {attempt.again(mkfs=other)}",
         code="MKFS_FAILED",
     )
 
 
-def check_failed(machine: Machine, attempt: Attempt, kind: str, ran: Ran) -> Refused:
+def check_failed(host: Host, attempt: Attempt, kind: str, ran: RunResult) -> Refused:
     """Explain an ext filesystem that `e2fsck -p` has rejected."""
     prefix = re.compile(rf"^({re.escape(attempt.device)}|e2fsck): *")
     lines = [prefix.sub("", line) for line in ran.lines if not _E2FSCK_NOISE.search(line)]
@@ -114,11 +114,11 @@ def check_failed(machine: Machine, attempt: Attempt, kind: str, ran: Ran) -> Ref
     unrepaired = [line for line in lines if line and not re.search(r"\b[A-Z]{5,}\.$", line)]
     shown = unrepaired[:LINES_MAX] if ran.status & 8 else unrepaired[-LINES_MAX:]
     found = f"e2fsck: {' '.join(shown).rstrip('.') or ran.last_line}"
-    subject = f"The {kind} on {attempt.wish.volume}"
-    if _TOO_LARGE.search(ran.said):
+    subject = f"The {kind} on {attempt.request.volume}"
+    if _TOO_LARGE.search(ran.output):
         what = f"{subject} is larger than the volume; it was not mounted."
-        why, advice = _too_large(machine, attempt, kind, found)
-    elif _TOO_NEW.search(ran.said):
+        why, advice = _too_large(host, attempt, kind, found)
+    elif _TOO_NEW.search(ran.output):
         what = f"{subject} is too new for this node's e2fsck; it was not mounted."
         why, advice = found, f"install a newer e2fsprogs, then:  {attempt.again()}"
     else:
@@ -128,35 +128,33 @@ def check_failed(machine: Machine, attempt: Attempt, kind: str, ran: Ran) -> Ref
 
 
 def mount_failed(
-    machine: Machine, attempt: Attempt, kind: str, ran: Ran, logged: Sequence[Message]
+    host: Host, attempt: Attempt, kind: str, ran: RunResult, logged: Sequence[Message]
 ) -> ReplError:
     """Explain a failed mount(8). logged: the kernel's messages while it ran."""
-    wish = attempt.wish
+    request = attempt.request
     # The kernel's option parser names the filesystem type, but no device.
     about = rf"\b{re.escape(attempt.device.rpartition('/')[2])}\b"
-    about += rf"|^{re.escape(kind)}(-fs)?: " if wish.options else ""
+    about += rf"|^{re.escape(kind)}(-fs)?: " if request.options else ""
     ours = [message for message in logged if re.search(about, message.text, re.I)]
     complaints = [
         one_line(message.text)
         for message in ours
         if message.is_complaint and not _KERNEL_NOISE.search(message.text)
     ]
-    evidence = "\n".join([*(message.text for message in ours), ran.said])
+    evidence = "\n".join([*(message.text for message in ours), ran.output])
     found = ran.complaint
     if complaints:
         found = f"the kernel says: {'; '.join(list(dict.fromkeys(complaints))[:LINES_MAX])}"
-    why, advice = _cause(machine, attempt, kind, evidence, found)
-    what = f"{wish.volume} could not be mounted on {wish.directory}."
+    why, advice = _cause(host, attempt, kind, evidence, found)
+    what = f"{request.volume} could not be mounted on {request.directory}."
     return ReplError(what, why, advice, code="MOUNT_FAILED")
 
 
-def _cause(
-    machine: Machine, attempt: Attempt, kind: str, evidence: str, found: str
-) -> tuple[str, str]:
+def _cause(host: Host, attempt: Attempt, kind: str, evidence: str, found: str) -> tuple[str, str]:
     """Return the reason and the advice for a failed mount(8)."""
-    options = _split_options(attempt.wish.options)
+    options = _split_options(attempt.request.options)
     # The directory's name is in mount's message, and may contain any of the words looked for.
-    evidence = evidence.replace(f"mount: {attempt.wish.directory}:", "")
+    evidence = evidence.replace(f"mount: {attempt.request.directory}:", "")
     rejected = set(_BAD_OPTION.findall(evidence))
     kept = [option for option in options if option.partition("=")[0] not in rejected]
     if kept != options:
@@ -172,7 +170,7 @@ def _cause(
             attempt.again(options=",".join([*options, "nouuid"])),
         )
     if _TOO_LARGE.search(evidence):
-        return _too_large(machine, attempt, kind, found)
+        return _too_large(host, attempt, kind, found)
     if _TOO_NEW.search(evidence):
         return (
             f"the {kind} has features that this node's kernel lacks; {found}",
@@ -203,9 +201,9 @@ def _repair(attempt: Attempt, kind: str, found: str, is_log_dirty: bool = False)
     return f"{found}. {warning}", attempt.repairing(checker)
 
 
-def _too_large(machine: Machine, attempt: Attempt, kind: str, found: str) -> tuple[str, str]:
+def _too_large(host: Host, attempt: Attempt, kind: str, found: str) -> tuple[str, str]:
     """No checker is advised: it would cut off the part that the source still has."""
-    needed_bytes, volume_bytes = filesystems.sizes(machine, attempt.device, kind)
+    needed_bytes, volume_bytes = filesystems.sizes(host, attempt.device, kind)
     why, size = f"the {kind} is larger than the volume", "that is large enough"
     if needed_bytes > volume_bytes:
         why += f" ({units.format_size(needed_bytes)} against {units.format_size(volume_bytes)})"

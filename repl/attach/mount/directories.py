@@ -11,7 +11,7 @@ import os
 import stat
 
 from repl.attach.host import mounts, shell
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.errors import Refused
 
 
@@ -20,17 +20,17 @@ def real_path(given: str) -> str:
     try:
         return os.path.realpath(given)
     except OSError as error:
-        raise _not_looked_at(f"{given!r} cannot be accessed.", given, error) from error
+        raise _inaccessible(f"{given!r} cannot be accessed.", given, error) from error
 
 
-def empty_directory(machine: Machine, given: str) -> str:
+def empty_directory(host: Host, given: str) -> str:
     """Return the real path of a directory to mount on. Raises Refused (MOUNT_DIRECTORY)."""
     quoted = shell.quoted(given)
     try:
         real, found = os.path.realpath(given), os.stat(given)
         if not stat.S_ISDIR(found.st_mode):
             raise _bad(given, "is not a directory", "choose another path")
-        if mounts.at(machine.mounts(), real) is not None:
+        if mounts.at(host.mounts(), real) is not None:
             raise _bad(given, "has something mounted on it", f"findmnt {quoted}")
         if os.listdir(given):
             raise _bad(given, "is not empty; what is in it would be hidden", f"ls -A {quoted}")
@@ -43,11 +43,11 @@ def empty_directory(machine: Machine, given: str) -> str:
         raise _bad(given, what, "choose another path") from None
     except OSError as error:
         what = f"Nothing can be mounted on {given!r}: it cannot be accessed."
-        raise _not_looked_at(what, given, error) from error
+        raise _inaccessible(what, given, error) from error
     return real
 
 
-def _not_looked_at(what: str, given: str, error: OSError) -> Refused:
+def _inaccessible(what: str, given: str, error: OSError) -> Refused:
     next_step = f"choose another one, or inspect it:  ls -lad {shell.quoted(given)}"
     if error.errno == errno.ENAMETOOLONG:
         next_step = "choose a shorter one"

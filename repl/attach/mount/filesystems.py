@@ -11,7 +11,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from repl.attach.host.host import Machine, Ran, tool_missing
+from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import ReplError
 
@@ -46,14 +46,14 @@ class Content:
         return not self.filesystem and not self.other
 
 
-def look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
+def read_content(host: Host, device: str, extents: Extents, progress: Progress) -> Content:
     """Return what a device holds. Raises ReplError if it cannot be read.
 
     extents: the ranges that may hold data. The zero check reads only these.
     """
     try:
-        machine.forget_cached(device)
-        return _look_at(machine, device, extents, progress)
+        host.drop_cache(device)
+        return _read_content(host, device, extents, progress)
     except OSError as error:
         raise ReplError(
             f"{device} cannot be read.",
@@ -63,9 +63,9 @@ def look_at(machine: Machine, device: str, extents: Extents, progress: Progress)
         ) from error
 
 
-def probe(machine: Machine, device: str) -> Content | None:
+def probe(host: Host, device: str) -> Content | None:
     """Return what the signatures on a device say; None if it has none."""
-    ran = machine.run("blkid", "--probe", "--output", "export", device)
+    ran = host.run("blkid", "--probe", "--output", "export", device)
     if ran.status == _BLKID_NOTHING:
         return None
     if ran.status:
@@ -80,45 +80,45 @@ def probe(machine: Machine, device: str) -> Content | None:
     return Content(other=kind or "a signature", signature=kind)
 
 
-def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
-    found = probe(machine, device)
+def _read_content(host: Host, device: str, extents: Extents, progress: Progress) -> Content:
+    found = probe(host, device)
     if found is not None:
         return found
-    first = machine.first_data(device, extents, progress)
+    first = host.first_data(device, extents, progress)
     if first is None:
         return Content()
     return Content(other=f"unrecognized data, starting at byte {first}")
 
 
-def check_maker(machine: Machine, kind: str) -> None:
+def check_maker(host: Host, kind: str) -> None:
     """Raise Refused (TOOL_MISSING) if filesystems of that kind cannot be made here."""
     program = MAKERS[kind][0]
-    if not machine.has(program):
+    if not host.has(program):
         raise tool_missing(program)
 
 
-def make(machine: Machine, device: str, kind: str) -> Ran | None:
+def make(host: Host, device: str, kind: str) -> RunResult | None:
     """Run mkfs on a device that was found blank. Return its result if it failed."""
-    ran = machine.run_writing(*MAKERS[kind], device)
+    ran = host.run_writing(*MAKERS[kind], device)
     return ran if ran.status else None
 
 
-def check(machine: Machine, device: str, kind: str) -> Ran | None:
+def check(host: Host, device: str, kind: str) -> RunResult | None:
     """Run the check that a filesystem needs after a crash. Return its result if it failed.
 
     For the ext family, `e2fsck -p` replays the journal and makes the safe repairs if the filesystem
     is marked as damaged. Other filesystems replay their log when they are mounted.
     """
-    if kind not in EXT or not machine.has("e2fsck"):
+    if kind not in EXT or not host.has("e2fsck"):
         return None
-    ran = machine.run("e2fsck", "-p", device)
+    ran = host.run("e2fsck", "-p", device)
     return None if ran.status in _E2FSCK_GOOD else ran
 
 
-def sizes(machine: Machine, device: str, kind: str) -> tuple[int, int]:
+def sizes(host: Host, device: str, kind: str) -> tuple[int, int]:
     """Return the bytes that the superblock claims and that the device has; 0 where unknown."""
     try:
-        start, device_bytes = machine.read_start(device, _SUPERBLOCKS_BYTES)
+        start, device_bytes = host.read_start(device, _SUPERBLOCKS_BYTES)
         if kind == "xfs":
             block_bytes, blocks = struct.unpack_from(">IQ", start, 4)
             return block_bytes * blocks, device_bytes

@@ -21,14 +21,14 @@ from repl import units
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal, not_primary
 from repl.attach.client.extents import data_extents
 from repl.attach.host import mounts, shell, stack
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.usage import listed, usage_of
 from repl.attach.host.zeroes import Extents
 from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import empty_directory, real_path
-from repl.attach.mount.request import Attempt, Wish
+from repl.attach.mount.request import Attempt, MountRequest
 from repl.errors import Refused, ReplError, UsageError
 
 #: Options with which mount(8) does not mount the device itself, or stacks another device on it that
@@ -66,53 +66,51 @@ class Mounting:
         self,
         attachments: Attachments,
         volumes: Volumes,
-        machine: Machine,
+        host: Host,
         shield: Shield = contextlib.nullcontext,
         tell: Callable[[str], None] = lambda sentence: None,
     ) -> None:
         self._attachments = attachments
         self._volumes = volumes
-        self._machine = machine
+        self._host = host
         self._shield = shield
-        self._tell = tell
+        self._report = tell
 
-    def mount(self, wish: Wish) -> Mounted:
+    def mount(self, request: MountRequest) -> Mounted:
         """Mount the volume. Raises ReplError after rolling back."""
         self._attachments.check_allowed()
-        check_options(wish.options)
-        if wish.mkfs:
-            filesystems.check_maker(self._machine, wish.mkfs)
+        check_options(request.options)
+        if request.mkfs:
+            filesystems.check_maker(self._host, request.mkfs)
         with (
-            self._attachments.locked(wish.volume),
-            self._directory_locked(wish.directory),
+            self._attachments.locked(request.volume),
+            self._directory_locked(request.directory),
             self._undoing() as undo,
         ):
-            self._attachments.await_settled(wish.volume)
-            self._attachments.clear_leftovers(wish.volume)
-            there = self._mounted_there(wish) if wish.if_needed else None
+            self._attachments.await_settled(request.volume)
+            self._attachments.clear_leftovers(request.volume)
+            there = self._mounted_there(request) if request.if_needed else None
             if there is not None:
                 return there
-            self._check_not_mounted(wish.volume)
-            directory = empty_directory(self._machine, wish.directory)
-            role = self._volumes.role(wish.volume)
-            if role != "primary" and not wish.promote:
-                raise not_primary(wish.volume, role, wish.command(promote=True))
-            promoted = self._promoted(wish, role, undo)
-            attachment = self._attached(wish, undo)
+            self._check_not_mounted(request.volume)
+            directory = empty_directory(self._host, request.directory)
+            role = self._volumes.role(request.volume)
+            if role != "primary" and not request.promote:
+                raise not_primary(request.volume, role, request.command(promote=True))
+            promoted = self._promote(request, role, undo)
+            attachment = self._attach(request, undo)
             attempt = Attempt(
-                replace(wish, directory=directory), attachment.device, promoted, attachment.new
+                replace(request, directory=directory), attachment.device, promoted, attachment.new
             )
             self._check_no_other_clients(attempt, attachment)
-            with self._guarded(wish.volume):
+            with self._failing_if_force_detached(request.volume):
                 kind, formatted = self._filesystem(attempt, undo)
-                failed = (
-                    None if formatted else filesystems.check(self._machine, attempt.device, kind)
-                )
+                failed = None if formatted else filesystems.check(self._host, attempt.device, kind)
                 if failed is not None:
-                    raise diagnosis.check_failed(self._machine, attempt, kind, failed)
-                self._mounted(attempt, kind, undo)
+                    raise diagnosis.check_failed(self._host, attempt, kind, failed)
+                self._mount(attempt, kind, undo)
         return Mounted(
-            volume=wish.volume,
+            volume=request.volume,
             directory=directory,
             device=attachment.device,
             filesystem=kind,
@@ -130,20 +128,20 @@ class Mounting:
                 locks.enter_context(self._attachments.locked_directory(directory))
             yield
 
-    def _mounted_there(self, wish: Wish) -> Mounted | None:
+    def _mounted_there(self, request: MountRequest) -> Mounted | None:
         """Return the result if the volume is already mounted on the requested directory."""
-        found = self._attachments.find(wish.volume)
-        there = mounts.at(self._machine.mounts(), real_path(wish.directory))
+        found = self._attachments.find(request.volume)
+        there = mounts.at(self._host.mounts(), real_path(request.directory))
         if found is None or there is None or not stack.mounts_of([there], found.device):
             return None
-        self._attachments.name_guardian(wish.volume)
-        return Mounted(wish.volume, there.point, found.device, there.kind, False, False, False)
+        self._attachments.write_pid_file(request.volume)
+        return Mounted(request.volume, there.point, found.device, there.kind, False, False, False)
 
     def _check_not_mounted(self, volume: str) -> None:
         found = self._attachments.find(volume)
         if found is None:
             return
-        usage = usage_of(self._machine, found.device)
+        usage = usage_of(self._host, found.device)
         if usage.mounted:
             raise Refused(
                 f"{volume} is mounted already, on {listed([it.point for it in usage.mounted])}.",
@@ -155,12 +153,12 @@ class Mounting:
         if found.frozen:
             raise frozen_refusal(volume, found.frozen, f"replctl detach {volume} --force")
 
-    def _promoted(self, wish: Wish, role: str, undo: Undo) -> bool:
+    def _promote(self, request: MountRequest, role: str, undo: Undo) -> bool:
         if role == "primary":
             return False
-        undo.append(lambda: self._undo_promotion(wish.volume))
+        undo.append(lambda: self._undo_promotion(request.volume))
         try:
-            self._volumes.promote(wish.volume, wish.peer_dead)
+            self._volumes.promote(request.volume, request.peer_dead)
         except Refused:
             # This command promoted nothing, and must not undo another command's promotion.
             undo.pop()
@@ -184,14 +182,16 @@ class Mounting:
                     ) from error
             time.sleep(POLL_PAUSE_S)
 
-    def _attached(self, wish: Wish, undo: Undo) -> Attachment:
-        before = self._attachments.find(wish.volume)
+    def _attach(self, request: MountRequest, undo: Undo) -> Attachment:
+        before = self._attachments.find(request.volume)
         if before is None:
-            undo.append(lambda: self._undo_attaching(wish.volume))
-        where = self._volumes.address(wish.volume)
-        return self._attachments.attach(wish.volume, where, "mount", wish.dead_after_s, wish.way)
+            undo.append(lambda: self._undo_attach(request.volume))
+        where = self._volumes.address(request.volume)
+        return self._attachments.attach(
+            request.volume, where, "mount", request.dead_after_s, request.driver
+        )
 
-    def _undo_attaching(self, volume: str) -> None:
+    def _undo_attach(self, volume: str) -> None:
         if self._attachments.find(volume) is not None:
             self._attachments.detach(volume)
 
@@ -200,14 +200,14 @@ class Mounting:
 
         Two hosts that mount the same filesystem overwrite each other's writes.
         """
-        pid, volume = attachment.guardian_pid, attempt.wish.volume
+        pid, volume = attachment.monitor_pid, attempt.request.volume
         clients = self._volumes.other_clients(volume, pid, attachment.clients)
         if not clients:
             return
         cutting = shell.chain(
             "" if attachment.new else f"replctl detach {volume}",
             "" if attempt.promoted else f"replctl demote {volume} --drop-clients",
-            attempt.again(promote=True, mkfs=attempt.wish.mkfs),
+            attempt.again(promote=True, mkfs=attempt.request.mkfs),
         )
         raise Refused(
             f"{volume} is not mounted: its export has other clients.",
@@ -217,7 +217,7 @@ class Mounting:
         )
 
     @contextlib.contextmanager
-    def _guarded(self, volume: str) -> Iterator[None]:
+    def _failing_if_force_detached(self, volume: str) -> Iterator[None]:
         """Fail if the device is force-detached during the block, whatever the tools reported.
 
         The monitor records a force-detach before it lists the mounts. A mount that is too late for
@@ -240,34 +240,34 @@ class Mounting:
 
     def _filesystem(self, attempt: Attempt, undo: Undo) -> tuple[str, bool]:
         """Return the filesystem type to mount, and whether this command created it."""
-        volume, device, mkfs = attempt.wish.volume, attempt.device, attempt.wish.mkfs
+        volume, device, mkfs = attempt.request.volume, attempt.device, attempt.request.mkfs
         extents = partial(data_extents, self._volumes.address(volume), volume)
-        progress = partial(self._looking, volume)
-        content = filesystems.look_at(self._machine, device, extents, progress)
+        progress = partial(self._report_zero_check, volume)
+        content = filesystems.read_content(self._host, device, extents, progress)
         if mkfs:
             if not content.blank:
                 raise diagnosis.holds_data(attempt, content)
-            undo.append(lambda: self._undo_making(attempt, extents))
-            failed = filesystems.make(self._machine, device, mkfs)
+            undo.append(lambda: self._undo_mkfs(attempt, extents))
+            failed = filesystems.make(self._host, device, mkfs)
             if failed is not None:
                 raise diagnosis.mkfs_failed(attempt, failed)
             # A completed filesystem is kept.
             undo.pop()
             return mkfs, True
         if not content.filesystem:
-            raise diagnosis.no_filesystem(self._machine, attempt, content)
+            raise diagnosis.no_filesystem(self._host, attempt, content)
         return content.filesystem, False
 
-    def _undo_making(self, attempt: Attempt, extents: Extents) -> None:
-        volume = attempt.wish.volume
+    def _undo_mkfs(self, attempt: Attempt, extents: Extents) -> None:
+        volume = attempt.request.volume
         # Even if the zeroing fails, mkfs must not keep writing after this command exits.
-        self._machine.end_writing()
+        self._host.end_writing()
         found = self._attachments.find(volume)
         if found is None or found.frozen:
             # The device accepts no writes, so the zeroing would fail or block forever.
             raise ReplError(f"{volume} may hold a partial filesystem.", code="MKFS_FAILED")
         try:
-            self._machine.zero_out(attempt.device, extents)
+            self._host.zero_out(attempt.device, extents)
         except OSError as error:
             raise ReplError(
                 f"{volume} holds a partial filesystem ({error.strerror or error}); "
@@ -275,43 +275,43 @@ class Mounting:
                 code="MKFS_FAILED",
             ) from error
 
-    def _looking(self, volume: str, looked_bytes: int, size_bytes: int) -> None:
+    def _report_zero_check(self, volume: str, looked_bytes: int, size_bytes: int) -> None:
         looked, size = units.format_size(looked_bytes), units.format_size(size_bytes)
-        self._tell(f"Checking that {volume} is blank: {looked} of {size}.")
+        self._report(f"Checking that {volume} is blank: {looked} of {size}.")
 
-    def _mounted(self, attempt: Attempt, kind: str, undo: Undo) -> None:
-        wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
+    def _mount(self, attempt: Attempt, kind: str, undo: Undo) -> None:
+        request, device, directory = attempt.request, attempt.device, attempt.request.directory
         undo.append(lambda: self._undo_mount(device, directory))
-        options = ["-o", wish.options] if wish.options else []
-        with self._machine.watch_kernel_log() as logged:
-            ran = self._machine.run("mount", "-t", kind, *options, "--", device, directory)
+        options = ["-o", request.options] if request.options else []
+        with self._host.watch_kernel_log() as logged:
+            ran = self._host.run("mount", "-t", kind, *options, "--", device, directory)
         if ran.status:
-            raise diagnosis.mount_failed(self._machine, attempt, kind, ran, logged)
-        found = mounts.at(self._machine.mounts(), directory)
+            raise diagnosis.mount_failed(self._host, attempt, kind, ran, logged)
+        found = mounts.at(self._host.mounts(), directory)
         if found is None or not stack.bottom(device).carries(found):
             self._refuse_other(attempt, found)
 
     def _refuse_other(self, attempt: Attempt, found: Mount | None) -> None:
         """Unmount what mount(8) mounted in place of the device, and raise ReplError."""
-        wish, device, directory = attempt.wish, attempt.device, attempt.wish.directory
+        request, device, directory = attempt.request, attempt.device, attempt.request.directory
         what = f"{found.source} ({found.kind})" if found is not None else "nothing"
         why = f"mount put {what} there instead of {device}"
         if found is not None:
-            ran = self._machine.run("umount", "--", directory, timeout_s=UNDO_TIMEOUT_S)
+            ran = self._host.run("umount", "--", directory, timeout_s=UNDO_TIMEOUT_S)
             why += f"; not undone: umount: {ran.last_line}" if ran.status else ""
         raise ReplError(
-            f"{wish.volume} could not be mounted on {directory}.",
+            f"{request.volume} could not be mounted on {directory}.",
             why,
-            f"leave out {wish.options!r}:  {attempt.again(options='')}"
-            if wish.options
+            f"leave out {request.options!r}:  {attempt.again(options='')}"
+            if request.options
             else "see what the kernel says:  dmesg | tail",
             code="MOUNT_FAILED",
         )
 
     def _undo_mount(self, device: str, directory: str) -> None:
-        found = mounts.at(self._machine.mounts(), directory)
+        found = mounts.at(self._host.mounts(), directory)
         if found is not None and found in stack.mounts_of([found], device):
-            ran = self._machine.run("umount", "--", directory, timeout_s=UNDO_TIMEOUT_S)
+            ran = self._host.run("umount", "--", directory, timeout_s=UNDO_TIMEOUT_S)
             if ran.status:
                 raise ReplError(f"umount: {ran.last_line}", code="MOUNT_FAILED")
 
@@ -332,7 +332,7 @@ class Mounting:
                     code=failure.code,
                 ) from failure
             for trouble in troubles:
-                self._tell(f"Not undone: {trouble}")
+                self._report(f"Not undone: {trouble}")
             raise
 
 

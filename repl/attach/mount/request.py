@@ -10,7 +10,7 @@ from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class MountRequest:
     """The arguments of `replctl mount`."""
 
     volume: str
@@ -20,25 +20,25 @@ class Wish:
     promote: bool = False
     peer_dead: str | None = None
     dead_after_s: float = DEAD_AFTER_S
-    way: str = ""
+    driver: str = ""
     #: Succeed if the volume is already mounted on this directory.
     if_needed: bool = False
 
     def command(self, **changes: Any) -> str:
         """Return this command line with some fields changed."""
-        wish = replace(self, **changes)
-        words = ["replctl", "mount", wish.volume, wish.directory]
-        words += ["--promote"] if wish.promote else []
-        words += ["--peer-dead", wish.peer_dead] if wish.peer_dead else []
-        words += ["--mkfs", wish.mkfs] if wish.mkfs else []
-        words += ["--options", wish.options] if wish.options else []
-        words += ["--if-needed"] if wish.if_needed else []
-        return shell.command(*words, *wish.attach_flags)
+        request = replace(self, **changes)
+        words = ["replctl", "mount", request.volume, request.directory]
+        words += ["--promote"] if request.promote else []
+        words += ["--peer-dead", request.peer_dead] if request.peer_dead else []
+        words += ["--mkfs", request.mkfs] if request.mkfs else []
+        words += ["--options", request.options] if request.options else []
+        words += ["--if-needed"] if request.if_needed else []
+        return shell.command(*words, *request.attach_flags)
 
     @property
     def attach_flags(self) -> list[str]:
         """The flags that `mount` shares with `attach`."""
-        flags = ["--way", self.way] if self.way else []
+        flags = ["--way", self.driver] if self.driver else []
         if self.dead_after_s != DEAD_AFTER_S:
             flags += ["--dead-after", str(self.dead_after_s)]
         return flags
@@ -51,7 +51,7 @@ class Attempt:
     If it fails, it undoes its own promotion and attachment. Its advice starts from that state.
     """
 
-    wish: Wish
+    request: MountRequest
     device: str
     promoted: bool
     attached: bool
@@ -62,19 +62,19 @@ class Attempt:
         It leaves out --mkfs, since a filesystem that was made stays. It leaves out --peer-dead,
         since the promotion has recorded that, and the peer may be back by now.
         """
-        return self.wish.command(**{"mkfs": "", "peer_dead": None, **changes})
+        return self.request.command(**{"mkfs": "", "peer_dead": None, **changes})
 
     def with_device(self, *commands: str) -> str:
         """Return a line that attaches the volume as $D, runs commands, and leaves it attached."""
-        volume = self.wish.volume
-        attach = shell.command("replctl", "attach", volume, *self.wish.attach_flags)
+        volume = self.request.volume
+        attach = shell.command("replctl", "attach", volume, *self.request.attach_flags)
         promote = f"replctl promote {volume}" if self.promoted else ""
         return shell.chain(promote, f"D=$({attach})", *commands)
 
     def repairing(self, checker: str) -> str:
         """Return a line that runs a checker on the device, and then mounts again."""
         # A checker that has repaired something exits non-zero, so let the next mount decide.
-        after = f"replctl detach {self.wish.volume}" if self.attached else "true"
+        after = f"replctl detach {self.request.volume}" if self.attached else "true"
         return self.with_device(f"{{ {checker} $D; {after}; }}", self.again())
 
     def clearing(self) -> str:
@@ -82,5 +82,5 @@ class Attempt:
 
         Signatures are cleared first, since blkdiscard asks about them.
         """
-        detach = f"replctl detach {self.wish.volume}" if self.attached else ""
+        detach = f"replctl detach {self.request.volume}" if self.attached else ""
         return self.with_device("wipefs -a $D", "blkdiscard -z $D", detach)

@@ -13,7 +13,7 @@ from functools import partial
 
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal
 from repl.attach.host import mounts, shell, stack
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
@@ -40,10 +40,10 @@ class Unmounted:
 class Unmounting:
     """`umount` on one node."""
 
-    def __init__(self, attachments: Attachments, volumes: Volumes, machine: Machine) -> None:
+    def __init__(self, attachments: Attachments, volumes: Volumes, host: Host) -> None:
         self._attachments = attachments
         self._volumes = volumes
-        self._machine = machine
+        self._host = host
 
     def umount(self, given: str, *, demote: bool = False, force: bool = False) -> Unmounted:
         """Unmount a volume's filesystem; detach what `mount` has attached. Raises ReplError."""
@@ -54,7 +54,7 @@ class Unmounting:
             return self._umount_leftover(given, directory, demote=demote, force=force)
         volume = attachment.volume
         with self._attachments.locked(volume, force=force):
-            usage = usage_of(self._machine, attachment.device)
+            usage = usage_of(self._host, attachment.device)
             is_shared = bool(usage.devices) or len(usage.mounted) > 1
             if demote:
                 # A forced unmount removes everything on the device along with it.
@@ -78,7 +78,7 @@ class Unmounting:
                     raise frozen_refusal(volume, attachment.frozen, command)
                 self._unmount(volume, directory, attachment.device, demote)
                 # A directory can have several mounts of the device on top of each other.
-                is_shared = bool(usage_of(self._machine, attachment.device).steps)
+                is_shared = bool(usage_of(self._host, attachment.device).steps)
                 if not is_shared:
                     self._await_unclaimed(attachment.device)
                 keep = not demote and (is_shared or attachment.made_by != "mount")
@@ -119,7 +119,7 @@ class Unmounting:
         self, given: str, directory: str, *, demote: bool, force: bool
     ) -> Unmounted:
         """Unmount a dead monitor's device. Raises Refused (NOT_MOUNTED) for any other mount."""
-        found = mounts.at(self._machine.mounts(), directory)
+        found = mounts.at(self._host.mounts(), directory)
         left = self._attachments.left_with(found) if found is not None else None
         if found is None or left is None:
             raise self._not_ours(given, directory, demote)
@@ -138,7 +138,7 @@ class Unmounting:
         return Unmounted(volume, directory, True, demote, lost)
 
     def _at(self, directory: str) -> Attachment | None:
-        table = self._machine.mounts()
+        table = self._host.mounts()
         found = mounts.at(table, directory)
         if found is None:
             return None
@@ -148,7 +148,7 @@ class Unmounting:
         return None
 
     def _not_ours(self, given: str, directory: str, demote: bool) -> Refused:
-        mounted = mounts.at(self._machine.mounts(), directory)
+        mounted = mounts.at(self._host.mounts(), directory)
         if mounted is None:
             return Refused(
                 f"Nothing is mounted on {given}.",
@@ -170,7 +170,7 @@ class Unmounting:
         for attachment in self._attachments.all():
             volume = attachment.volume
             attached.add(volume)
-            usage = usage_of(self._machine, attachment.device)
+            usage = usage_of(self._host, attachment.device)
             if demote:
                 commands.append(usage.demoting(volume))
             else:
@@ -189,7 +189,7 @@ class Unmounting:
         """Refuse before unmounting if the daemon would refuse the demotion afterwards."""
         volume = attachment.volume
         self._volumes.role(volume)
-        pid = attachment.guardian_pid
+        pid = attachment.monitor_pid
         clients = self._volumes.other_clients(volume, pid, attachment.clients)
         if clients:
             umount = _command(given, demote=False)
@@ -216,19 +216,19 @@ class Unmounting:
     def _await_unclaimed(self, device: str) -> None:
         """Wait a moment for a filesystem that was just unmounted to be gone in other namespaces."""
         deadline_s = time.monotonic() + UNCLAIMED_TIMEOUT_S
-        while self._machine.is_claimed(device) and time.monotonic() < deadline_s:
+        while self._host.is_claimed(device) and time.monotonic() < deadline_s:
             time.sleep(POLL_PAUSE_S)
 
     def _unmount(self, volume: str, directory: str, device: str, demote: bool) -> None:
         note = partial(self._attachments.note_unmount, volume, directory)
-        ran = self._machine.run("umount", "--", directory, started=note)
+        ran = self._host.run("umount", "--", directory, started=note)
         if not ran.status:
             return
-        usage = usage_of(self._machine, device, below=directory)
+        usage = usage_of(self._host, device, below=directory)
         points = [mount.point for mount in usage.mounted]
         below = [point for point in points if point.startswith(f"{directory}/")]
         images = [point for point in points if point not in below]
-        holders = self._machine.holders([directory])
+        holders = self._host.holders([directory])
         users = [*holders, *usage.devices]
         reasons = [f"mounted below it: {listed(below)}"] if below else []
         reasons += [f"a file in it is mounted on {listed(images)}"] if images else []

@@ -16,7 +16,7 @@ import click
 from repl.attach.attachments import Attachments, not_primary
 from repl.attach.drivers.driver import NAMES
 from repl.attach.host import partitions, systemd
-from repl.attach.host.host import Machine, logs_to_journal
+from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
 from repl.cli import names
 from repl.cli.commands.wait import Duration
@@ -40,7 +40,7 @@ dead_after_option = click.option(
 def attachments(session: Session) -> Attachments:
     """Return this node's attachments, whose records are beside the daemon's control socket."""
     control = Path(absolute(session.client.socket_path))
-    return Attachments(control.parent, Machine(), partial(_start_guardian, control))
+    return Attachments(control.parent, Host(), partial(_start_monitor, control))
 
 
 def absolute(path: str) -> str:
@@ -56,12 +56,14 @@ def absolute(path: str) -> str:
         ) from error
 
 
-def _start_guardian(control: Path, order: dict[str, Any]) -> subprocess.Popen[bytes]:
+def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
     command = own_program("repl.cli.guardian")
-    process = systemd.start_in_scope(_spawn, command, order["volume"], listener_pid(str(control)))
+    process = systemd.start_in_scope(
+        _spawn, command, settings["volume"], listener_pid(str(control))
+    )
     assert process.stdin is not None
-    process.stdin.write(json.dumps({**order, "control": str(control)}).encode() + b"\n")
+    process.stdin.write(json.dumps({**settings, "control": str(control)}).encode() + b"\n")
     process.stdin.close()
     return process
 
@@ -78,8 +80,9 @@ def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
     )
 
 
-way_option = click.option(
+driver_option = click.option(
     "--way",
+    "driver",
     type=click.Choice(NAMES),
     help="The driver to use; by default the best available one.",
 )
@@ -88,9 +91,9 @@ way_option = click.option(
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @dead_after_option
-@way_option
+@driver_option
 @pass_session
-def attach(session: Session, volume: str, dead_after_s: float, way: str | None) -> None:
+def attach(session: Session, volume: str, dead_after_s: float, driver: str | None) -> None:
     """Attach VOL as a block device of this node and print its path.
 
     If VOL is already attached, print the existing path. The volume must be primary on this node.
@@ -105,14 +108,16 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
             role = volumes.role(volume)
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
-            found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, way or "")
-            partitions.scan(Machine(), found.device)
+            found = here.attach(
+                volume, volumes.address(volume), "attach", dead_after_s, driver or ""
+            )
+            partitions.scan(Host(), found.device)
     if session.as_json:
         session.object(
             {
                 "volume": volume,
                 "device": found.device,
-                "way": found.way,
+                "way": found.driver,
                 "new": found.new,
                 "frozen": found.frozen or None,
             }

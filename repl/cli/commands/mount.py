@@ -11,14 +11,14 @@ from types import FrameType
 
 import click
 
-from repl.attach.host.host import ENDING_SIGNALS, Machine
+from repl.attach.host.host import ENDING_SIGNALS, Host
 from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
-from repl.attach.mount.request import Wish
+from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
 from repl.cli import names
-from repl.cli.commands.attach import absolute, attachments, dead_after_option, way_option
-from repl.cli.commands.role import vouching
+from repl.cli.commands.attach import absolute, attachments, dead_after_option, driver_option
+from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.errors import UsageError
@@ -61,7 +61,7 @@ class Directory(click.ParamType[str]):
 @click.option("--options", metavar="OPTIONS", default="", help="Options for mount(8).")
 @click.option("--if-needed", is_flag=True, help="Do nothing if VOL is mounted at DIR already.")
 @dead_after_option
-@way_option
+@driver_option
 @pass_session
 def mount(
     session: Session,
@@ -73,13 +73,13 @@ def mount(
     options: str,
     if_needed: bool,
     dead_after_s: float,
-    way: str | None,
+    driver: str | None,
 ) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
 
     If a step fails, what was done before it is undone.
     """
-    wish = Wish(
+    request = MountRequest(
         volume,
         directory,
         mkfs or "",
@@ -87,19 +87,19 @@ def mount(
         promote,
         peer_dead,
         dead_after_s,
-        way or "",
+        driver or "",
         if_needed,
     )
     if peer_dead is not None and not promote:
         raise UsageError(
             "--peer-dead needs --promote.",
             "it only affects a promotion",
-            wish.command(promote=True),
+            request.command(promote=True),
         )
     if peer_dead is not None:
-        write_words(vouching(session, volume, peer_dead))
+        write_words(peer_dead_statement(session, volume, peer_dead))
     with _ended_by_signals():
-        done = _mounting(session).mount(wish)
+        done = _mounting(session).mount(request)
     session.done(
         dataclasses.asdict(done),
         printable(
@@ -131,11 +131,11 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
 def _mounting(session: Session) -> Mounting:
     volumes = DaemonVolumes(session.client)
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
-    return Mounting(attachments(session), volumes, Machine(), _undisturbed, write_words)
+    return Mounting(attachments(session), volumes, Host(), _undisturbed, write_words)
 
 
 def _unmounting(session: Session) -> Unmounting:
-    return Unmounting(attachments(session), DaemonVolumes(session.client), Machine())
+    return Unmounting(attachments(session), DaemonVolumes(session.client), Host())
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ from repl.sanitize import one_line
 #: The values of RATE that remove the limit.
 NO_LIMIT = ("none", "off", "0")
 #: The handshake refusals which mean that the replicas have no known common history.
-STRANGERS = frozenset({"no-common-contact", "unrelated", "not-a-member"})
+UNRELATED_RULES = frozenset({"no-common-contact", "unrelated", "not-a-member"})
 
 
 @click.command()
@@ -102,17 +102,17 @@ def _compare(
             f"replctl resync {volume} --full --from NODE",
         )
     found = read_volume(session.client.volume(volume))
-    if _are_strangers(found, source):
+    if _is_unrelated(found, source):
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
         confirm_by_name(volume, confirm, command, lambda: _stake(found, source))
     reply = session.client.act(volume, "resync-full", {"source": source})
     session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")
 
 
-def _are_strangers(volume: Volume, source: str) -> bool:
+def _is_unrelated(volume: Volume, source: str) -> bool:
     """Return whether this replica may hold writes that `source` lacks, which needs confirming."""
     return any(
-        peer.name == source and peer.connection_state == "refused" and peer.rule in STRANGERS
+        peer.name == source and peer.connection_state == "refused" and peer.rule in UNRELATED_RULES
         for peer in volume.peers
     )
 

@@ -19,7 +19,7 @@ from repl.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.sanitize import one_line
 
 #: How long to wait for a worker's first status before a warning is worded without it.
-WORKER_SPEAKS_S = 10.0
+WORKER_STATUS_TIMEOUT_S = 10.0
 POLL_PAUSE_S = 0.1
 
 
@@ -67,7 +67,7 @@ def promote(
             write_words(_stake(session, volume))
     if peer_dead is not None:
         # Printed in every output format, because it is what the operator confirms.
-        write_words(vouching(session, volume, peer_dead))
+        write_words(peer_dead_statement(session, volume, peer_dead))
     reply = session.client.act(
         volume,
         "promote",
@@ -94,7 +94,7 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
     if drop_clients:
         # The demotion has succeeded, so a failure to describe its effects is not an error.
         with contextlib.suppress(ReplError):
-            _tell_of_what_waits(session, volume)
+            _report_frozen_device(session, volume)
 
 
 @click.command("continue")
@@ -110,7 +110,7 @@ def continue_(session: Session, volume: str) -> None:
     session.done(reply, f"{volume} continues without its peer.")
 
 
-def _tell_of_what_waits(session: Session, volume: str) -> None:
+def _report_frozen_device(session: Session, volume: str) -> None:
     if device := _device(session, volume):
         session.say(
             f"I/O on its local device is frozen ({device}). It resumes when {volume} is promoted "
@@ -141,14 +141,14 @@ class _Device:
 
 def _device(session: Session, volume: str) -> _Device | None:
     """Return the volume's local block device, if it is attached."""
-    from repl.attach.host.host import Machine
+    from repl.attach.host.host import Host
     from repl.attach.host.usage import usage_of
     from repl.cli.commands.attach import attachments
 
     found = attachments(session).find(volume)
     if found is None:
         return None
-    usage = usage_of(Machine(), found.device)
+    usage = usage_of(Host(), found.device)
     return _Device(found.device, usage.words, usage.demoting(volume))
 
 
@@ -168,7 +168,7 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
     )
 
 
-def vouching(session: Session, volume: str, peer_name: str) -> str:
+def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     """Return the statement that `--peer-dead` confirms. Raises NoSuchThing for an unknown node."""
     found = _known_volume(session, volume)
     peers = {peer.name: peer for peer in (*found.peers, *found.removed_members)}
@@ -190,12 +190,12 @@ def vouching(session: Session, volume: str, peer_name: str) -> str:
 
 
 def _known_volume(session: Session, volume: str) -> Volume:
-    """Return the volume's status, waiting up to `WORKER_SPEAKS_S` for its worker.
+    """Return the volume's status, waiting up to `WORKER_STATUS_TIMEOUT_S` for its worker.
 
     Right after the daemon starts, the worker has not reported yet. The operator would then confirm
     a statement that lacks the facts.
     """
-    deadline_s = time.monotonic() + WORKER_SPEAKS_S
+    deadline_s = time.monotonic() + WORKER_STATUS_TIMEOUT_S
     while (found := read_volume(session.client.volume(volume))).worker_silent:
         if time.monotonic() > deadline_s:
             break

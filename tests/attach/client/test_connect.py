@@ -1,4 +1,4 @@
-"""The kernel's half of the handshake: step by step, against our own server, and against liars."""
+"""The blocking client handshake: step by step, against our server, and against broken servers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from nbdserver import protocol as nbd
 from repl.attach.client import connect
 from repl.attach.client.connect import NoConnection, dial
-from repl.attach.client.handshake import REPLIES_MAX, Need, NotAgreed, Offer, Send, ask_for
+from repl.attach.client.handshake import REPLIES_MAX, HandshakeFailed, Need, Offer, Send, ask_for
 from tests.nbdserver.serving import ServerProcess
 
 DEADLINE_S = 10.0
@@ -69,19 +69,19 @@ def test_server_that_says_nothing_of_blocks_is_taken_at_one_byte() -> None:
 @pytest.mark.parametrize(
     ("answers", "words"),
     [
-        (b"SSH-2.0-OpenSSH_9.2p1", "no NBD server"),
-        (b"NBDMAGICIHAVEOPT\0\0", "no fixed newstyle"),
+        (b"SSH-2.0-OpenSSH_9.2p1", "not an NBD server"),
+        (b"NBDMAGICIHAVEOPT\0\0", "fixed newstyle"),
         (GREETING + option_reply((1 << 31) + 2, b"r0 is secondary"), "r0 is secondary"),
         (GREETING + option_reply((1 << 31) + 6), "refused with 0x80000006"),
-        (GREETING + ACK, "how large"),
-        (GREETING + option_reply(3, b"\0") + ACK, "how large"),
-        (GREETING + option_reply(1, option=6), "another question"),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), "another question"),
-        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, "how large"),
+        (GREETING + ACK, "size"),
+        (GREETING + option_reply(3, b"\0") + ACK, "size"),
+        (GREETING + option_reply(1, option=6), "invalid option reply"),
+        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), "invalid option reply"),
+        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, "size"),
     ],
 )
 def test_answer_that_is_no_agreement_is_told_in_words(answers: bytes, words: str) -> None:
-    with pytest.raises(NotAgreed, match=words):
+    with pytest.raises(HandshakeFailed, match=words):
         conversation(answers)
 
 
@@ -103,7 +103,7 @@ def test_dialled_socket_is_in_transmission_and_blocking(tmp_path: Path) -> None:
 
 @contextmanager
 def server_that(behaves: Callable[[socket.socket], object]) -> Iterator[str]:
-    """Yield the address of a server with one client in its life."""
+    """Yield the address of a server that accepts one client."""
 
     def serve() -> None:
         client, _ = listener.accept()
@@ -146,7 +146,7 @@ def test_nobody_at_the_address_is_told_in_words(tmp_path: Path) -> None:
         port = listener.getsockname()[1]
     with pytest.raises(NoConnection, match="refused"):
         dial(f"127.0.0.1:{port}", "r0", DEADLINE_S)
-    with pytest.raises(NoConnection, match="no HOST:PORT"):
+    with pytest.raises(NoConnection, match="HOST:PORT"):
         dial("alpha:port", "r0", DEADLINE_S)
 
 

@@ -1,4 +1,4 @@
-"""Where a volume has data: told by our NBD server, and all of it where nothing is told."""
+"""Data ranges come from the server's block status. Without it, everything counts as data."""
 
 from __future__ import annotations
 

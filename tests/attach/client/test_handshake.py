@@ -1,4 +1,4 @@
-"""The two negotiations against each other, our server, and what breaks the rules."""
+"""The client and server handshakes against each other, our server, and protocol violations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,16 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import ExportAsked, Handshake
-from repl.attach.client.handshake import Cause, Need, NotAgreed, Offer, Send, Steps, ask_for, serve
+from repl.attach.client.handshake import (
+    Cause,
+    HandshakeFailed,
+    Need,
+    Offer,
+    Send,
+    Steps,
+    ask_for,
+    serve,
+)
 from tests.nbdserver.raw_client import go, option
 
 GREETING = struct.pack(">8s8sH", b"NBDMAGIC", b"IHAVEOPT", 3)
@@ -79,12 +88,12 @@ def test_our_server_and_our_client_agree() -> None:
     [(nbd.Reply.ERR_POLICY, Cause.REFUSED), (nbd.Reply.ERR_UNKNOWN, Cause.UNKNOWN)],
 )
 def test_refusal_keeps_the_servers_words(error: nbd.Reply, cause: Cause) -> None:
-    with pytest.raises(NotAgreed, match="its primary is beta") as refused:
+    with pytest.raises(HandshakeFailed, match="its primary is beta") as refused:
         with_our_server(Refusal(error, "r0 is secondary on alpha; its primary is beta"))
     assert refused.value.cause is cause
 
 
-def test_client_and_relay_agree_without_what_the_relay_lacks() -> None:
+def test_client_and_proxy_agree_without_what_the_proxy_lacks() -> None:
     flags = 0x1 | 0x4 | nbd.NBD_FLAG_SEND_DF | nbd.NBD_FLAG_CAN_MULTI_CONN
     server, client = Driven(serve(Offer(4096, flags))), Driven(ask_for("any"))
     for _ in range(4):
@@ -93,7 +102,7 @@ def test_client_and_relay_agree_without_what_the_relay_lacks() -> None:
     assert client.agreed == server.agreed == Offer(4096, 0x1 | 0x4)
 
 
-def test_relay_refuses_other_options_and_goes_on() -> None:
+def test_proxy_refuses_other_options_and_goes_on() -> None:
     server = Driven(serve(Offer(4096, 1)))
     assert server.taken() == GREETING
     server.feed(struct.pack(">I", 3) + option(nbd.Option.STRUCTURED_REPLY))
@@ -106,7 +115,7 @@ def test_relay_refuses_other_options_and_goes_on() -> None:
     assert server.agreed == Offer(4096, 1)
 
 
-def test_relay_answers_the_old_way_of_asking() -> None:
+def test_proxy_answers_the_old_way_of_asking() -> None:
     server = Driven(serve(Offer(4096, 1)))
     server.taken()
     server.feed(struct.pack(">I", 1) + option(nbd.Option.EXPORT_NAME, b"r0"))
@@ -122,9 +131,9 @@ def test_relay_answers_the_old_way_of_asking() -> None:
         option(nbd.Option.ABORT),
     ],
 )
-def test_relay_gives_up_on_a_client_that_breaks_the_rules(sent: bytes) -> None:
+def test_proxy_gives_up_on_a_client_that_breaks_the_rules(sent: bytes) -> None:
     server = Driven(serve(Offer(4096, 1)))
-    with pytest.raises(NotAgreed):
+    with pytest.raises(HandshakeFailed):
         server.feed(struct.pack(">I", 3) + sent)
 
 
@@ -142,13 +151,13 @@ def test_relay_gives_up_on_a_client_that_breaks_the_rules(sent: bytes) -> None:
     ],
 )
 def test_server_that_breaks_the_rules_is_not_believed(sent: bytes) -> None:
-    with pytest.raises(NotAgreed) as refused:
+    with pytest.raises(HandshakeFailed) as refused:
         Driven(ask_for("r0")).feed(sent + bytes(20))
     assert refused.value.cause is Cause.NOT_NBD
 
 
 def test_refusal_without_words_names_its_number() -> None:
-    with pytest.raises(NotAgreed, match="0x80000006"):
+    with pytest.raises(HandshakeFailed, match="0x80000006"):
         Driven(ask_for("r0")).feed(GREETING + reply(nbd.Reply.ERR_UNKNOWN))
 
 

@@ -1,4 +1,4 @@
-"""Requests outlive connections: each is answered once, wholly, whatever is cut where."""
+"""Each request gets exactly one complete reply, wherever the connection is broken."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nbdserver import protocol as nbd
 from repl.attach.client.replay_proxy import (
     PENDING_BYTES_MAX,
     ClientViolation,
-    Relay,
+    ReplayBuffer,
     ServerViolation,
 )
 from tests.nbdserver.raw_client import disc, read, request, write
@@ -24,12 +24,12 @@ def reply(cookie: int, error: int = 0, payload: bytes = b"") -> bytes:
 
 
 def test_requests_and_replies_pass_unchanged() -> None:
-    relay = Relay()
+    replay = ReplayBuffer()
     asked = [read(4096, 512, cookie=1), write(0, b"x" * 512, cookie=2)]
-    assert relay.requests_in(b"".join(asked)) == asked
+    assert replay.requests_in(b"".join(asked)) == asked
     answers = [reply(2), reply(1, payload=b"y" * 512)]
-    assert relay.replies_in(b"".join(answers)) == answers
-    assert relay.idle
+    assert replay.replies_in(b"".join(answers)) == answers
+    assert replay.idle
 
 
 def test_trim_is_sent_as_a_zeroing_that_may_free_space() -> None:
@@ -38,64 +38,64 @@ def test_trim_is_sent_as_a_zeroing_that_may_free_space() -> None:
             nbd.NBD_REQUEST_MAGIC, nbd.NBD_CMD_FLAG_FUA, command, b"cookie_1", 512, 2**32 - 512
         )
 
-    relay = Relay()
-    assert relay.requests_in(packed(nbd.NBD_CMD_TRIM)) == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
-    assert relay.unanswered() == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
+    replay = ReplayBuffer()
+    assert replay.requests_in(packed(nbd.NBD_CMD_TRIM)) == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
+    assert replay.unanswered() == [packed(nbd.NBD_CMD_WRITE_ZEROES)]
 
 
 def test_unanswered_requests_are_sent_again_in_their_order() -> None:
-    relay = Relay()
+    replay = ReplayBuffer()
     asked = [write(n * 512, bytes([n]) * 512, cookie=n) for n in range(5)]
-    relay.requests_in(b"".join(asked))
-    relay.replies_in(reply(3) + reply(0))
-    relay.server_lost()
-    assert relay.unanswered() == [asked[1], asked[2], asked[4]]
+    replay.requests_in(b"".join(asked))
+    replay.replies_in(reply(3) + reply(0))
+    replay.on_server_lost()
+    assert replay.unanswered() == [asked[1], asked[2], asked[4]]
 
 
 def test_reply_cut_by_a_lost_connection_is_forgotten() -> None:
-    relay = Relay()
-    (asked,) = relay.requests_in(read(0, 1000, cookie=7))
-    assert relay.replies_in(reply(7, payload=b"a" * 999)) == []
-    relay.server_lost()
-    assert relay.unanswered() == [asked]
+    replay = ReplayBuffer()
+    (asked,) = replay.requests_in(read(0, 1000, cookie=7))
+    assert replay.replies_in(reply(7, payload=b"a" * 999)) == []
+    replay.on_server_lost()
+    assert replay.unanswered() == [asked]
     whole = reply(7, payload=b"b" * 1000)
-    assert relay.replies_in(whole) == [whole]
+    assert replay.replies_in(whole) == [whole]
 
 
 def test_error_for_the_medium_is_passed_on_without_payload() -> None:
-    relay = Relay()
-    relay.requests_in(read(0, 4096, cookie=1))
-    assert relay.replies_in(reply(1, nbd.NBD_EIO)) == [reply(1, nbd.NBD_EIO)]
-    assert relay.idle
+    replay = ReplayBuffer()
+    replay.requests_in(read(0, 4096, cookie=1))
+    assert replay.replies_in(reply(1, nbd.NBD_EIO)) == [reply(1, nbd.NBD_EIO)]
+    assert replay.idle
 
 
 def test_shutdown_of_the_server_is_no_answer() -> None:
-    relay = Relay()
-    (asked,) = relay.requests_in(write(0, b"x", cookie=1))
+    replay = ReplayBuffer()
+    (asked,) = replay.requests_in(write(0, b"x", cookie=1))
     with pytest.raises(ServerViolation, match="shutting down"):
-        relay.replies_in(reply(1, nbd.NBD_ESHUTDOWN))
-    relay.server_lost()
-    assert relay.unanswered() == [asked]
+        replay.replies_in(reply(1, nbd.NBD_ESHUTDOWN))
+    replay.on_server_lost()
+    assert replay.unanswered() == [asked]
 
 
 @pytest.mark.parametrize("answer", [reply(9), b"\0" * 16, reply(1)[:4] + b"\0" * 12])
 def test_reply_that_answers_nothing_drops_the_server(answer: bytes) -> None:
-    relay = Relay()
-    relay.requests_in(read(0, 16, cookie=1))
+    replay = ReplayBuffer()
+    replay.requests_in(read(0, 16, cookie=1))
     with pytest.raises(ServerViolation):
-        relay.replies_in(answer)
-    assert not relay.idle
+        replay.replies_in(answer)
+    assert not replay.idle
 
 
 @pytest.mark.parametrize("second", [5, 1])
 def test_reply_before_a_violation_is_asked_for_again(second: int) -> None:
-    relay = Relay()
-    (first,) = relay.requests_in(write(0, b"x", cookie=1))
+    replay = ReplayBuffer()
+    (first,) = replay.requests_in(write(0, b"x", cookie=1))
     with pytest.raises(ServerViolation):
-        relay.replies_in(reply(1) + reply(second))
-    relay.server_lost()
+        replay.replies_in(reply(1) + reply(second))
+    replay.on_server_lost()
     # The client never saw the first reply, so its request must still be unanswered.
-    assert relay.unanswered() == [first]
+    assert replay.unanswered() == [first]
 
 
 @pytest.mark.parametrize(
@@ -108,26 +108,26 @@ def test_reply_before_a_violation_is_asked_for_again(second: int) -> None:
 )
 def test_what_is_no_request_is_the_clients_violation(sent: bytes) -> None:
     with pytest.raises(ClientViolation):
-        Relay().requests_in(sent)
+        ReplayBuffer().requests_in(sent)
 
 
 def test_nothing_is_taken_after_the_goodbye() -> None:
-    relay = Relay()
+    replay = ReplayBuffer()
     first = write(0, b"x", cookie=1)
-    assert relay.requests_in(first + disc() + read(0, 1, cookie=2)) == [first]
-    assert relay.left
-    assert relay.requests_in(read(0, 1, cookie=3)) == []
+    assert replay.requests_in(first + disc() + read(0, 1, cookie=2)) == [first]
+    assert replay.left
+    assert replay.requests_in(read(0, 1, cookie=3)) == []
 
 
 def test_reader_of_much_is_full_until_it_is_answered() -> None:
-    relay = Relay()
+    replay = ReplayBuffer()
     count = PENDING_BYTES_MAX // nbd.PAYLOAD_BYTES_MAX
     for cookie in range(count):
-        assert not relay.full
-        relay.requests_in(read(0, nbd.PAYLOAD_BYTES_MAX, cookie=cookie))
-    assert relay.full
-    relay.replies_in(reply(0, nbd.NBD_EIO))
-    assert not relay.full
+        assert not replay.full
+        replay.requests_in(read(0, nbd.PAYLOAD_BYTES_MAX, cookie=cookie))
+    assert replay.full
+    replay.replies_in(reply(0, nbd.NBD_EIO))
+    assert not replay.full
 
 
 def _cut(data: bytes, generator: random.Random) -> list[bytes]:
@@ -140,7 +140,7 @@ def _cut(data: bytes, generator: random.Random) -> list[bytes]:
 
 
 class _Server:
-    """Answers in any order, and forgets everything whenever its connection is cut."""
+    """A server that replies in any order and forgets its requests when the connection breaks."""
 
     def __init__(self, generator: random.Random) -> None:
         self._generator = generator
@@ -164,7 +164,7 @@ class _Server:
 @given(seed=st.integers(0, 2**32), count=st.integers(1, 30))
 def test_every_request_is_answered_once_whatever_is_cut(seed: int, count: int) -> None:
     generator = random.Random(seed)
-    relay, server = Relay(), _Server(generator)
+    replay, server = ReplayBuffer(), _Server(generator)
     asked = b""
     for cookie in range(count):
         length = generator.randint(0, 900)
@@ -174,15 +174,15 @@ def test_every_request_is_answered_once_whatever_is_cut(seed: int, count: int) -
             asked += write(0, b"w" * length, cookie=cookie)
     answered: list[int] = []
     pieces = _cut(asked, generator)
-    while pieces or not relay.idle:
+    while pieces or not replay.idle:
         if pieces:
-            for whole in relay.requests_in(pieces.pop(0)):
+            for whole in replay.requests_in(pieces.pop(0)):
                 server.received += whole
         for piece in _cut(server.answers(), generator):
             if generator.random() < 0.1:
-                relay.server_lost()
+                replay.on_server_lost()
                 server = _Server(generator)
-                server.received += b"".join(relay.unanswered())
+                server.received += b"".join(replay.unanswered())
                 break
-            answered += [int.from_bytes(whole[8:16]) for whole in relay.replies_in(piece)]
+            answered += [int.from_bytes(whole[8:16]) for whole in replay.replies_in(piece)]
     assert sorted(answered) == list(range(count))

@@ -1,4 +1,4 @@
-"""The kernel's driver as a way to attach: what is added to a keeper. The kernel is a fake."""
+"""The kernel driver's attach, detach and connection check, against a fake kernel."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from repl.attach.drivers import kernel, nbd_control
 from repl.attach.drivers.kernel import KernelWay
 from repl.attach.drivers.nbd_netlink import DeviceSettings
 from repl.errors import ReplError
+from tests.attach.errors import raises_code
 from tests.attach.fake_kernel import OwnedKernel
 from tests.nbdserver.serving import ServerProcess
 from tests.support.daemon import MIB, wait_for
@@ -24,7 +25,7 @@ class Scene:
     def __init__(self, folder: Path, server: ServerProcess) -> None:
         self.kernel = OwnedKernel(folder)
         self.address = str(server.socket)
-        self.way = KernelWay("", self.kernel.control, folder)
+        self.driver = KernelWay("", self.kernel.control, folder)
 
     def is_supplied(self) -> bool:
         return not self.kernel.dead
@@ -37,52 +38,52 @@ def scene(tmp_path: Path) -> Iterator[Scene]:
         before = set(threading.enumerate())
         scene = Scene(tmp_path, server)
         yield scene
-        scene.way.cut_off(DEVICE)
-        # The keeper ends with its device, so that nothing of it touches what is closed next.
-        wait_for(lambda: not set(threading.enumerate()) - before, what="the keeper has ended")
+        scene.driver.force_detach(DEVICE)
+        # Wait for the reconnector to exit, so that it does not use what is closed next.
+        wait_for(lambda: not set(threading.enumerate()) - before, what="the reconnector has ended")
         scene.kernel.close()
 
 
 def test_device_is_the_kernels_and_known_by_its_owner(scene: Scene) -> None:
-    assert scene.way.attach(scene.address, "") == DEVICE
+    assert scene.driver.attach(scene.address, "") == DEVICE
     assert scene.kernel.size_bytes == MIB and len(scene.kernel.slots) == 1
-    assert scene.way.owns(DEVICE) and not scene.way.owns(Path("/dev/nbd5"))
-    assert KernelWay(scene.way.mark, sysfs=scene.way._sysfs).owns(DEVICE)
+    assert scene.driver.owns(DEVICE) and not scene.driver.owns(Path("/dev/nbd5"))
+    assert KernelWay(scene.driver.mark, sysfs=scene.driver._sysfs).owns(DEVICE)
     scene.kernel._pid.write_text("7\n")
-    assert not scene.way.owns(DEVICE)
+    assert not scene.driver.owns(DEVICE)
     scene.kernel._pid.write_text(f"{scene.kernel.owner}\n")
 
 
 def test_dead_connection_is_replaced_only_as_permitted(scene: Scene) -> None:
-    scene.way.attach(scene.address, "")
+    scene.driver.attach(scene.address, "")
     asked = threading.Event()
 
     def forbid() -> str:
         asked.set()
         return "another node has been primary of the volume meanwhile"
 
-    scene.way.permit = forbid
+    scene.driver.permit = forbid
     scene.kernel.lose(0)
     assert asked.wait(20)
     asked.clear()
     assert asked.wait(20)
     assert scene.kernel.offered == 0 and not scene.is_supplied()
-    scene.way.permit = lambda: ""
+    scene.driver.permit = lambda: ""
     wait_for(scene.is_supplied, what="the connection is replaced")
 
 
-def test_device_that_is_cut_off_gets_no_connection_any_more(scene: Scene) -> None:
-    scene.way.attach(scene.address, "")
-    scene.way.cut_off(None)
+def test_device_that_is_force_detached_gets_no_connection_any_more(scene: Scene) -> None:
+    scene.driver.attach(scene.address, "")
+    scene.driver.force_detach(None)
     assert scene.kernel.connected
-    scene.way.cut_off(DEVICE)
-    assert not scene.kernel.connected and not scene.way.owns(DEVICE)
-    scene.way.cut_off(DEVICE)
+    scene.driver.force_detach(DEVICE)
+    assert not scene.kernel.connected and not scene.driver.owns(DEVICE)
+    scene.driver.force_detach(DEVICE)
 
 
 @pytest.fixture
 def flushed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """Return what is written out: the fake's device cannot be opened."""
+    """Record flushes instead of doing them: the fake device cannot be opened."""
     devices: list[Path] = []
 
     def written_out(device: Path) -> contextlib.AbstractContextManager[None]:
@@ -90,35 +91,35 @@ def flushed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
         devices.append(device)
         return scene.kernel.opened()
 
-    monkeypatch.setattr(kernel, "_written_out", written_out)
+    monkeypatch.setattr(kernel, "_flushed", written_out)
     return devices
 
 
 def test_detached_device_was_flushed_and_is_gone(scene: Scene, flushed: list[Path]) -> None:
-    scene.way.attach(scene.address, "")
-    scene.way.detach(DEVICE)
+    scene.driver.attach(scene.address, "")
+    scene.driver.detach(DEVICE)
     assert flushed == [DEVICE]
-    assert not scene.way.owns(DEVICE)
+    assert not scene.driver.owns(DEVICE)
 
 
-def test_device_that_is_open_is_given_back_when_it_is_closed(
+def test_device_that_is_open_is_detached_when_it_is_closed(
     scene: Scene, flushed: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kernel, "DETACH_TIMEOUT_S", 0.1)
     monkeypatch.setattr(kernel, "GOING_S", 0.1)
-    scene.way.attach(scene.address, "")
+    scene.driver.attach(scene.address, "")
     with scene.kernel.opened():
         for _ in range(2):
-            with pytest.raises(ReplError, match="could not be given back") as held:
-                scene.way.detach(DEVICE)
-            assert held.value.why == f"{DEVICE} is still open somewhere"
-        # Until then it is supplied with connections as ever.
+            with raises_code("ATTACH_FAILED") as held:
+                scene.driver.detach(DEVICE)
+            assert str(DEVICE) in held.value.why
+        # Until then its connections are still replaced.
         scene.kernel.lose(0)
         wait_for(scene.is_supplied, what="the connection is replaced")
         assert scene.kernel.connected
-    assert not scene.way.owns(DEVICE)
-    # What has its number now is not touched.
-    scene.way.detach(DEVICE)
+    assert not scene.driver.owns(DEVICE)
+    # Another device that reuses the index is not touched.
+    scene.driver.detach(DEVICE)
     assert flushed == [DEVICE, DEVICE]
 
 
@@ -132,13 +133,13 @@ def test_failed_attaching_is_told_in_its_words(scene: Scene, refused: bool) -> N
         scene.kernel.connect = refuse  # type: ignore[method-assign]
     where = scene.address if refused else f"{scene.address}.not"
     with pytest.raises(ReplError) as failed:
-        scene.way.attach(where, "")
+        scene.driver.attach(where, "")
     assert failed.value.code == "ATTACH_FAILED"
     assert ("Invalid argument" if refused else "No such file") in failed.value.why
 
 
 def test_availability_is_the_drivers(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nbd_control, "available", lambda: (False, "the kernel has no module nbd"))
-    assert scene.way.available().why == "the kernel has no module nbd"
+    assert scene.driver.available().why == "the kernel has no module nbd"
     monkeypatch.setattr(nbd_control, "available", lambda: (True, ""))
-    assert scene.way.available().ok
+    assert scene.driver.available().ok

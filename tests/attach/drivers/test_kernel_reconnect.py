@@ -1,4 +1,4 @@
-"""When a keeper dials, whom, and what it refuses; the kernel is a fake, the sockets are real."""
+"""When and where a reconnector connects, and what it rejects. Fake kernel, real sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from nbdserver.protocol import (
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import kernel_reconnect
-from repl.attach.drivers.kernel_reconnect import DeviceGone, Keeper, KernelSocket, Plan
+from repl.attach.drivers.kernel_reconnect import DeviceGone, KernelSocket, Plan, Reconnector
 from tests.attach.fake_kernel import FakeKernel, fill
 
 FLAGS = NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA | NBD_FLAG_SEND_TRIM
@@ -30,7 +30,7 @@ WAIT_S = 0.01
 
 
 class Servers:
-    """Servers by port, of which each serves or refuses; `dial` is what a keeper uses."""
+    """Servers by port, of which each serves or refuses; `dial` is what a reconnector uses."""
 
     def __init__(self, stack: ExitStack, count: int) -> None:
         self._listeners = {
@@ -65,19 +65,19 @@ class Servers:
 
 
 class Bench:
-    """A keeper between a fake kernel and servers."""
+    """A reconnector between a fake kernel and servers."""
 
     def __init__(self, stack: ExitStack, servers: int, connections: int) -> None:
         self.kernel = FakeKernel()
         stack.callback(self.kernel.close)
         self.servers = Servers(stack, servers)
         self.plan = Plan(self.servers.addresses, "r0", connections, 10, 600)
-        self.keeper = Keeper(self.plan, self.kernel, self.servers.dial)
-        stack.callback(lambda: self.keeper.close())
+        self.reconnector = Reconnector(self.plan, self.kernel, self.servers.dial)
+        stack.callback(lambda: self.reconnector.close())
 
     def steps(self, count: int) -> None:
         for _ in range(count):
-            self.keeper.step(WAIT_S)
+            self.reconnector.step(WAIT_S)
 
 
 @pytest.fixture
@@ -88,11 +88,11 @@ def stack() -> Iterator[ExitStack]:
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Waits that only a real kernel or network needs are short."""
+    """Shorten the waits that only a real kernel or network needs."""
     monkeypatch.setattr(kernel_reconnect, "BACKOFF_S_MIN", 0.001)
     monkeypatch.setattr(kernel_reconnect, "BACKOFF_S_MAX", 0.002)
     monkeypatch.setattr(kernel_reconnect, "ADOPTION_S", 0.1)
-    monkeypatch.setattr(kernel_reconnect, "BURIAL_S", 0.2)
+    monkeypatch.setattr(kernel_reconnect, "DRAIN_S", 0.2)
     monkeypatch.setattr(kernel_reconnect, "POLL_S", 0.001)
 
 
@@ -100,7 +100,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 def bench(stack: ExitStack) -> Bench:
     """Two servers, two connections to the first of them."""
     bench = Bench(stack, servers=2, connections=2)
-    assert bench.keeper.attach() == 4
+    assert bench.reconnector.attach() == 4
     return bench
 
 
@@ -117,7 +117,7 @@ def test_device_is_made_with_what_the_server_offers(bench: Bench) -> None:
 def test_server_without_multi_conn_gets_one_connection(stack: ExitStack) -> None:
     bench = Bench(stack, servers=1, connections=2)
     bench.servers.offer = Offer(SIZE_BYTES, FLAGS)
-    bench.keeper.attach()
+    bench.reconnector.attach()
     assert len(bench.kernel.slots) == 1
 
 
@@ -125,7 +125,7 @@ def test_attach_takes_the_server_that_serves(stack: ExitStack) -> None:
     bench = Bench(stack, servers=2, connections=1)
     first, second = bench.servers.ports
     bench.servers.serving[first] = False
-    bench.keeper.attach()
+    bench.reconnector.attach()
     assert bench.kernel.addresses() == [second]
 
 
@@ -133,19 +133,19 @@ def test_attach_without_a_server_tells_every_reason(stack: ExitStack) -> None:
     bench = Bench(stack, servers=2, connections=1)
     bench.servers.serving = dict.fromkeys(bench.servers.ports, False)
     with pytest.raises(NoConnection) as failure:
-        bench.keeper.attach()
+        bench.reconnector.attach()
     assert str(failure.value).count("r0 is secondary here") == 2
 
 
 def test_large_blocks_of_a_server_are_kept_or_refused(stack: ExitStack) -> None:
     bench = Bench(stack, servers=1, connections=1)
     bench.servers.offer = Offer(SIZE_BYTES, FLAGS, 4096)
-    bench.keeper.attach()
+    bench.reconnector.attach()
     assert bench.kernel.settings is not None
     assert bench.kernel.settings.block_bytes == 4096
     bench.servers.offer = Offer(SIZE_BYTES, FLAGS, 65536)
     with pytest.raises(NoConnection, match="65536"):
-        Keeper(bench.plan, bench.kernel, bench.servers.dial).attach()
+        Reconnector(bench.plan, bench.kernel, bench.servers.dial).attach()
 
 
 def test_healthy_device_is_left_alone(bench: Bench) -> None:
@@ -170,7 +170,7 @@ def test_dead_connection_is_replaced_from_where_the_living_lead(bench: Bench) ->
 def test_device_moves_as_a_whole_when_all_connections_are_dead(bench: Bench) -> None:
     first, second = bench.servers.ports
     moves = []
-    bench.keeper.on_move = lambda: moves.append(bench.keeper.address)
+    bench.reconnector.on_move = lambda: moves.append(bench.reconnector.address)
     bench.servers.serving[first] = False
     for slot in (0, 1):
         bench.kernel.lose(slot)
@@ -185,7 +185,7 @@ def test_device_moves_as_a_whole_when_all_connections_are_dead(bench: Bench) -> 
     assert bench.kernel.addresses() == [second, second]
 
 
-def test_keeper_dials_until_somebody_serves(bench: Bench) -> None:
+def test_reconnector_dials_until_somebody_serves(bench: Bench) -> None:
     bench.servers.serving = dict.fromkeys(bench.servers.ports, False)
     for slot in (0, 1):
         bench.kernel.lose(slot)
@@ -197,7 +197,7 @@ def test_keeper_dials_until_somebody_serves(bench: Bench) -> None:
     assert len(bench.kernel.addresses()) == 2
 
 
-def test_no_connection_is_given_before_the_dead_one_is_buried(bench: Bench) -> None:
+def test_no_connection_is_given_before_the_dead_one_is_drained(bench: Bench) -> None:
     """A server that does not read gets the end of the old connection first, as a reset."""
     end = bench.servers.ends[bench.servers.ports[0]][1]
     fill(bench.kernel.slots[1])
@@ -210,7 +210,7 @@ def test_no_connection_is_given_before_the_dead_one_is_buried(bench: Bench) -> N
         seen.append(error != 0)
         return dial(address, export, deadline_s)
 
-    bench.keeper._dial = dial_and_look
+    bench.reconnector._dial = dial_and_look
     bench.steps(2)
     assert seen == [True]
     assert len(bench.kernel.addresses()) == 2
@@ -239,7 +239,7 @@ def test_socket_that_the_kernel_never_takes_is_closed_and_dialled_anew(bench: Be
 def test_kernel_that_does_not_show_adoption_is_trusted(stack: ExitStack) -> None:
     bench = Bench(stack, servers=1, connections=1)
     bench.kernel.shows_adoption = False
-    bench.keeper.attach()
+    bench.reconnector.attach()
     bench.kernel.lose(0)
     bench.steps(2)
     assert len(bench.kernel.addresses()) == 1
@@ -253,11 +253,11 @@ def test_refusal_of_the_kernel_is_tried_again(bench: Bench) -> None:
     assert len(bench.kernel.addresses()) == 2
 
 
-def test_keeper_ends_with_its_device(bench: Bench) -> None:
+def test_reconnector_ends_with_its_device(bench: Bench) -> None:
     bench.kernel.disconnect(4)
     with pytest.raises(DeviceGone):
-        bench.keeper.step(WAIT_S)
-    bench.keeper.keep()
+        bench.reconnector.step(WAIT_S)
+    bench.reconnector.keep()
     assert len(bench.servers.dialled) == 2
 
 
@@ -265,7 +265,7 @@ def test_connection_that_dies_just_after_it_was_looked_at_is_not_overlooked(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench = Bench(stack, servers=1, connections=1)
-    bench.keeper.attach()
+    bench.reconnector.attach()
     shows_death = vars(KernelSocket)["dead"].fget
     looks: list[bool] = []
 
@@ -278,13 +278,13 @@ def test_connection_that_dies_just_after_it_was_looked_at_is_not_overlooked(
         return found
 
     monkeypatch.setattr(KernelSocket, "dead", property(dead))
-    keeping_thread = threading.Thread(target=bench.keeper.keep, daemon=True)
+    keeping_thread = threading.Thread(target=bench.reconnector.keep, daemon=True)
     keeping_thread.start()
     keeping_thread.join(20)
     assert not keeping_thread.is_alive() and looks[0] is False
 
 
-def test_device_that_goes_while_it_is_offered_a_socket_ends_the_keeper(bench: Bench) -> None:
+def test_device_that_goes_while_it_is_offered_a_socket_ends_the_reconnector(bench: Bench) -> None:
     bench.kernel.lose(0)
     dial = bench.servers.dial
 
@@ -293,9 +293,9 @@ def test_device_that_goes_while_it_is_offered_a_socket_ends_the_keeper(bench: Be
         bench.kernel.refusals = [OSError(22, "Invalid argument")]
         return dial(address, export, deadline_s)
 
-    bench.keeper._dial = dial_too_late
+    bench.reconnector._dial = dial_too_late
     with pytest.raises(DeviceGone):
-        bench.keeper.step(WAIT_S)
+        bench.reconnector.step(WAIT_S)
 
 
 @pytest.mark.parametrize(
@@ -322,7 +322,7 @@ def test_device_grows_with_the_volume(bench: Bench) -> None:
     bench.kernel.lose(0)
     bench.steps(1)
     assert bench.kernel.size_bytes == 2 * SIZE_BYTES
-    # What it has grown to, it keeps.
+    # The device does not shrink back.
     bench.servers.offer = Offer(SIZE_BYTES, MULTI)
     bench.kernel.lose(0)
     bench.steps(3)
@@ -332,15 +332,15 @@ def test_device_grows_with_the_volume(bench: Bench) -> None:
 
 @pytest.fixture
 def resumed(bench: Bench) -> Bench:
-    """A second keeper, which never saw the connections that the first one made."""
-    offer, address = bench.keeper.offer, bench.keeper.address
-    bench.keeper.close()
-    bench.keeper = Keeper(bench.plan, bench.kernel, bench.servers.dial)
-    bench.keeper.resume(4, 2, offer, address)
+    """A second reconnector, which never saw the connections that the first one made."""
+    offer, address = bench.reconnector.offer, bench.reconnector.address
+    bench.reconnector.close()
+    bench.reconnector = Reconnector(bench.plan, bench.kernel, bench.servers.dial)
+    bench.reconnector.resume(4, 2, offer, address)
     return bench
 
 
-def test_resumed_keeper_replaces_nothing_that_lives(resumed: Bench) -> None:
+def test_resumed_reconnector_replaces_nothing_that_lives(resumed: Bench) -> None:
     before = [slot.getsockname() for slot in resumed.kernel.slots]
     resumed.steps(5)
     assert [slot.getsockname() for slot in resumed.kernel.slots] == before
@@ -348,17 +348,17 @@ def test_resumed_keeper_replaces_nothing_that_lives(resumed: Bench) -> None:
     assert len(resumed.servers.dialled) == 3
 
 
-def test_resumed_keeper_replaces_what_had_died_before(bench: Bench) -> None:
-    bench.keeper.close()
+def test_resumed_reconnector_replaces_what_had_died_before(bench: Bench) -> None:
+    bench.reconnector.close()
     bench.kernel.lose(1)
-    again = Keeper(bench.plan, bench.kernel, bench.servers.dial)
-    again.resume(4, 2, bench.keeper.offer, bench.keeper.address)
-    bench.keeper = again
+    again = Reconnector(bench.plan, bench.kernel, bench.servers.dial)
+    again.resume(4, 2, bench.reconnector.offer, bench.reconnector.address)
+    bench.reconnector = again
     bench.steps(5)
     assert len(bench.kernel.addresses()) == 2
 
 
-def test_resumed_keeper_hears_of_a_later_death(resumed: Bench) -> None:
+def test_resumed_reconnector_hears_of_a_later_death(resumed: Bench) -> None:
     resumed.steps(3)
     resumed.kernel.lose(0)
     resumed.steps(3)

@@ -1,4 +1,4 @@
-"""What a socket shows of what the kernel does with it, on real connections over loopback."""
+"""`KernelSocket`'s states (adopted, dead, drained), on real loopback connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_fresh_connection_is_neither_adopted_nor_dead(
     link, _ = ends
     assert not link.adopted
     assert not link.dead
-    assert not link.buried
+    assert not link.drained
 
 
 def test_send_timeout_of_the_dialling_is_not_taken_for_the_drivers() -> None:
@@ -44,13 +44,13 @@ def test_send_timeout_of_the_dialling_is_not_taken_for_the_drivers() -> None:
         assert link.adopted
 
 
-def test_shut_down_connection_is_dead_and_soon_buried(
+def test_shut_down_connection_is_dead_and_soon_drained(
     ends: tuple[KernelSocket, socket.socket],
 ) -> None:
     link, _ = ends
     link.sock.shutdown(socket.SHUT_RDWR)
     assert link.dead
-    wait_for(lambda: link.buried, what="the end of the stream is acknowledged")
+    wait_for(lambda: link.drained, what="the end of the stream is acknowledged")
 
 
 def test_connection_whose_server_closed_waits_for_the_driver(
@@ -61,31 +61,31 @@ def test_connection_whose_server_closed_waits_for_the_driver(
     # Only one direction is closed: the driver will see that and shut down the other.
     assert not link.dead
     link.sock.shutdown(socket.SHUT_RDWR)
-    wait_for(lambda: link.dead and link.buried, what="both directions are closed")
+    wait_for(lambda: link.dead and link.drained, what="both directions are closed")
 
 
-def test_connection_with_unread_requests_is_not_buried_until_it_is_reset(
+def test_connection_with_unread_requests_is_not_drained_until_it_is_reset(
     ends: tuple[KernelSocket, socket.socket],
 ) -> None:
     link, far = ends
     fill(link.sock)
     link.sock.shutdown(socket.SHUT_RDWR)
     assert link.dead
-    # The end of the stream stands behind what a frozen server does not read.
-    assert not link.buried
+    # The FIN is queued behind data that a paused server does not read.
+    assert not link.drained
     link.reset()
-    assert link.buried
+    assert link.drained
     wait_for(
         lambda: far.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET,
         what="the server's machine is told",
     )
 
 
-def test_unix_socket_is_buried_with_its_shutdown() -> None:
+def test_unix_socket_is_drained_with_its_shutdown() -> None:
     near, far = socket.socketpair()
     with near, far:
         link = KernelSocket(near, "/there")
         assert not link.dead
         near.shutdown(socket.SHUT_RDWR)
         assert link.dead
-        assert link.buried
+        assert link.drained

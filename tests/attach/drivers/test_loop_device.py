@@ -1,4 +1,4 @@
-"""Loop devices that nothing can leave behind. Real ones: the kernel is what is tested here."""
+"""Real loop devices disappear when their last user closes them."""
 
 from __future__ import annotations
 

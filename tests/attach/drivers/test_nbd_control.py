@@ -20,7 +20,7 @@ SETTINGS = DeviceSettings(1 << 20, 512, 0x1, 10, 600, "r0")
 
 
 class Driver:
-    """Answers each request with the next of the prepared datagrams, numbered as it was asked."""
+    """A fake kernel that sends the next prepared datagram, with the request's sequence number."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -52,7 +52,7 @@ def command(number: int, *attributes: bytes) -> bytes:
 
 @pytest.fixture
 def driver() -> Iterator[tuple[NbdControl, Driver, socket.socket]]:
-    """The control, who answers it, and the end into which events are put."""
+    """Yield the control, the fake kernel, and the socket into which a test writes events."""
     with ExitStack() as stack:
         pairs = [socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(2)]
         ends = [near for near, _ in pairs]
@@ -126,7 +126,7 @@ def test_events_name_the_devices_whose_links_died(
 
 
 def test_kernel_without_the_driver_is_file_not_found() -> None:
-    """The family of families is everywhere; asked for a family that nobody has, it says ENOENT."""
+    """The netlink controller always exists, and returns ENOENT for an unknown family."""
 
     class Renaming(socket.socket):
         def send(self, data: bytes, flags: int = 0) -> int:  # type: ignore[override]

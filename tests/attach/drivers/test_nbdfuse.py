@@ -1,4 +1,4 @@
-"""nbdfuse and a loop device for real, against a server that says what reached it."""
+"""Real nbdfuse and loop devices, against a server that records its requests."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from nbdserver import protocol as nbd
-from repl.attach.drivers.nbdfuse import NbdfuseWay
-from repl.attach.host.host import Machine
+from repl.attach.drivers.nbdfuse import NbdfuseDriver
+from repl.attach.host.host import Host
 from tests.attach.fake_nbd import SIZE_BYTES, FakeNbd
 from tests.support.daemon import wait_for
 
@@ -23,31 +23,31 @@ DEADLINE_S = 60.0
 BLKDISCARD = 0x1277
 
 
-def with_device(use: Callable[[FakeNbd, NbdfuseWay, Path, Path], None]) -> None:
-    """Attach, call `use(server, way, device, folder)` in a thread, and see that nothing is left."""
+def with_device(use: Callable[[FakeNbd, NbdfuseDriver, Path, Path], None]) -> None:
+    """Attach, call `use(server, driver, device, folder)` in a thread, and check the cleanup."""
 
     async def run() -> None:
         # Short, for the sake of the socket's path.
         with tempfile.TemporaryDirectory(prefix="repl-") as name:
             folder = Path(name)
-            server, way = FakeNbd(folder / "nbd"), NbdfuseWay(Machine(), folder)
+            server, driver = FakeNbd(folder / "nbd"), NbdfuseDriver(Host(), folder)
             await server.start()
-            device = await asyncio.to_thread(way.attach, str(server.path), "r0")
+            device = await asyncio.to_thread(driver.attach, str(server.path), "r0")
             try:
-                await asyncio.to_thread(use, server, way, device, folder)
+                await asyncio.to_thread(use, server, driver, device, folder)
             finally:
-                if way.owns(device):
-                    await asyncio.to_thread(way.cut_off, device)
+                if driver.owns(device):
+                    await asyncio.to_thread(driver.force_detach, device)
                 await server.stop()
-            wait_for(lambda: not way.owns(device), what="the device is cleared")
+            wait_for(lambda: not driver.owns(device), what="the device is cleared")
             assert not (folder / "fuse").exists()
-            assert way.program is not None and not way.program.alive
+            assert driver.program is not None and not driver.program.alive
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
 
 
 def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
-    def use(server: FakeNbd, way: NbdfuseWay, device: Path, folder: Path) -> None:
+    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
         descriptor = os.open(device, os.O_RDWR)
         try:
             assert os.lseek(descriptor, 0, os.SEEK_END) == SIZE_BYTES
@@ -61,16 +61,16 @@ def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
             assert server.commands[-1] in (nbd.NBD_CMD_TRIM, nbd.NBD_CMD_WRITE_ZEROES)
         finally:
             os.close(descriptor)
-        way.detach(device)
+        driver.detach(device)
 
     with_device(use)
 
 
-def test_cut_off_device_fails_its_users_at_once() -> None:
-    def use(server: FakeNbd, way: NbdfuseWay, device: Path, folder: Path) -> None:
+def test_force_detached_device_fails_its_users_at_once() -> None:
+    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0) as opened:
             server.mute = True
-            way.cut_off(device)
+            driver.force_detach(device)
             failed = False
             try:
                 os.pread(opened.fileno(), 4096, 0)
@@ -78,7 +78,7 @@ def test_cut_off_device_fails_its_users_at_once() -> None:
                 failed = True
             assert failed
             # The kernel keeps the device until its last user is gone, and no longer.
-            assert way.owns(device)
+            assert driver.owns(device)
 
     with_device(use)
 
@@ -86,15 +86,15 @@ def test_cut_off_device_fails_its_users_at_once() -> None:
 def test_nbdfuse_that_ends_under_an_open_device_fails_its_detaching() -> None:
     """What is written to the device after it was synced is written out when it is closed."""
 
-    def use(server: FakeNbd, way: NbdfuseWay, device: Path, folder: Path) -> None:
+    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0):
-            # As the first try leaves it, which has synced the device and waited for its user.
-            assert way._loop is not None and way.program is not None
-            os.close(way._loop)
-            way._loop = None
-            way.program.signal(signal.SIGKILL)
+            # The state after a first detach, which has synced the device and waited for its user.
+            assert driver._loop is not None and driver.program is not None
+            os.close(driver._loop)
+            driver._loop = None
+            driver.program.signal(signal.SIGKILL)
             with pytest.raises(OSError, match="nbdfuse ended"):
-                way.detach(device)
-        way.cut_off(device)
+                driver.detach(device)
+        driver.force_detach(device)
 
     with_device(use)

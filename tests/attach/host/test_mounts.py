@@ -1,4 +1,4 @@
-"""The kernel's table of mounts, with the names that people give."""
+"""Parsing the kernel's mount table, including unusual path names."""
 
 from __future__ import annotations
 

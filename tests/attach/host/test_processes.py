@@ -1,4 +1,4 @@
-"""A process is recognised by more than its number."""
+"""A process is identified by more than its pid."""
 
 from __future__ import annotations
 

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from repl.attach.drivers.force_detach import cut_off
+from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import bounded, stack
 from repl.attach.host.mounts import Mount
 from repl.attach.host.usage import usage_of
-from tests.attach.fakes import DEVICE, FakeMachine, FakeWay
+from tests.attach.fakes import DEVICE, FakeDriver, FakeHost
 
 
 @pytest.fixture
-def machine(tmp_path, monkeypatch):
+def host(tmp_path, monkeypatch):
     """LUKS on partition 1 with a striped volume over it and partition 2; partition 3 is one half
     of a RAID 1 whose other half is a local disk."""
     monkeypatch.setattr(stack, "SYSFS", tmp_path)
@@ -33,26 +33,26 @@ def machine(tmp_path, monkeypatch):
     add("dm-0", 10, ["fake0p1"], dm_name="secret")
     add("dm-1", 11, ["dm-0", "fake0p2"], dm_name="vg-data")
     add("md0", 12, ["fake0p3", "sda1"])
-    machine = FakeMachine()
-    machine.table = [
+    host = FakeHost()
+    host.table = [
         Mount("/raid", "ext4", "/dev/md0", "999:12"),
         Mount("/data", "btrfs", "/dev/mapper/vg-data", "0:77"),
     ]
-    return machine
+    return host
 
 
-def test_stack_is_freed_from_the_top(machine):
-    assert usage_of(machine, DEVICE).steps == (
+def test_stack_is_freed_from_the_top(host):
+    assert usage_of(host, DEVICE).steps == (
         "umount /data",
         "dmsetup remove --deferred vg-data",
         "dmsetup remove --deferred secret",
     )
 
 
-def test_cutting_off_spares_what_has_members_elsewhere(machine):
-    cut_off(FakeWay(machine.diary), machine, Path(DEVICE))
-    assert [mount.point for mount in machine.table] == ["/raid"]
-    assert [command[-1] for command in machine.commands] == ["vg-data", "secret", "/data"]
+def test_cutting_off_spares_what_has_members_elsewhere(host):
+    force_detach(FakeDriver(host.diary), host, Path(DEVICE))
+    assert [mount.point for mount in host.table] == ["/raid"]
+    assert [command[-1] for command in host.commands] == ["vg-data", "secret", "/data"]
 
 
 def test_call_that_hangs_is_given_up_and_not_repeated(monkeypatch):

@@ -1,4 +1,4 @@
-"""A device is blank only if every byte of it is zero, wherever the others are."""
+"""A device is blank only if every byte is zero."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.host import zeroes
-from repl.attach.host.zeroes import PIECE_BYTES, first_data, forget_cached
+from repl.attach.host.zeroes import PIECE_BYTES, drop_cache, first_data
 from tests.support.small_disk import loop_device_on, needs_loop
 
 MIB = 1 << 20
@@ -63,7 +63,7 @@ def test_only_what_may_hold_data_is_read_and_the_map_is_closed(tmp_path: Path) -
 
 
 def test_long_looking_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zeroes, "FIRST_WORD_S", -1.0)
+    monkeypatch.setattr(zeroes, "FIRST_PROGRESS_S", -1.0)
     told: list[tuple[int, int]] = []
     first_data(device(tmp_path), everything, lambda *progress: told.append(progress))
     assert told == [(0, SIZE_BYTES)]
@@ -79,8 +79,7 @@ def test_device_that_became_shorter_is_an_error(tmp_path: Path) -> None:
 
 @needs_loop
 def test_what_others_wrote_is_seen_through_a_device_that_is_held_open(tmp_path: Path) -> None:
-    """Else a volume that was looked at while it was blank stays blank to whoever makes a
-    filesystem."""
+    """With a stale cache, a volume that was once blank would still look blank to mkfs."""
     path = device(tmp_path)
     with loop_device_on(Path(path)) as loop, open(loop, "rb", buffering=0) as held:
         assert held.read(4096) == bytes(4096)
@@ -90,5 +89,5 @@ def test_what_others_wrote_is_seen_through_a_device_that_is_held_open(tmp_path: 
             os.fsync(file.fileno())
         held.seek(0)
         assert held.read(4096) == bytes(4096), "nothing is cached, so that nothing is tested"
-        forget_cached(loop)
+        drop_cache(loop)
         assert first_data(loop, everything, unheard) == 0

@@ -1,47 +1,47 @@
-"""When a device waits and when it is taken away, and what its volume's history says of that."""
+"""When an attachment is frozen or dead, and how the lineage decides that."""
 
 from __future__ import annotations
 
 import pytest
 
-from repl.attach.monitor.daemon_liveness import Lifeline
+from repl.attach.monitor.daemon_liveness import DaemonLiveness
 from repl.attach.monitor.history import Generation, Lineage, taken_over
 
 ME, OTHER = 11, 22
 
 
 def test_gone_daemon_is_dead_only_after_its_time() -> None:
-    line = Lifeline(5.0)
-    line.up()
-    line.gone(100.0, "nothing answers")
+    line = DaemonLiveness(5.0)
+    line.on_connected()
+    line.on_gone(100.0, "nothing answers")
     assert (line.connected, line.reason) == (False, "nothing answers")
-    line.gone(104.9, "nothing answers")
+    line.on_gone(104.9, "nothing answers")
     assert not line.is_dead(104.9)
     assert line.is_dead(105.0)
 
 
 def test_daemon_that_is_back_ends_the_count() -> None:
-    line = Lifeline(5.0)
-    line.gone(100.0, "nothing answers")
-    line.waits("r0 is about to resume")
+    line = DaemonLiveness(5.0)
+    line.on_gone(100.0, "nothing answers")
+    line.on_frozen("r0 is about to resume")
     assert not line.is_dead(200.0)
-    line.gone(200.0, "nothing answers")
+    line.on_gone(200.0, "nothing answers")
     assert not line.is_dead(204.0)
-    line.up()
+    line.on_connected()
     assert line.connected and not line.reason and not line.is_dead(1000.0)
 
 
 def test_waiting_has_no_end_of_its_own() -> None:
-    line = Lifeline(0.0)
-    line.waits("r0 is secondary here")
+    line = DaemonLiveness(0.0)
+    line.on_frozen("r0 is secondary here")
     assert not line.is_dead(1e9)
 
 
 def test_volume_served_elsewhere_is_dead_at_once_and_for_good() -> None:
-    line = Lifeline(5.0)
-    line.served_elsewhere("another node had it")
+    line = DaemonLiveness(5.0)
+    line.on_superseded("another node had it")
     assert line.is_dead(0.0)
-    line.up()
+    line.on_connected()
     assert line.is_dead(0.0)
 
 

@@ -1,4 +1,4 @@
-"""A guardian's life: from its order to the end of its device, and what it leaves at each end."""
+"""A monitor's life cycle, and what is left after each kind of exit."""
 
 from __future__ import annotations
 
@@ -16,29 +16,30 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from repl.attach.host import release, systemd
-from repl.attach.host.host import Ran
+from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.monitor.history import Generation
-from repl.attach.monitor.process import CUT_OFF_EXIT_STATUS, Guardian, Order
+from repl.attach.monitor.process import FORCE_DETACH_EXIT_STATUS, Monitor, MonitorSettings
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase
 from repl.errors import ReplError
+from tests.attach.errors import raises_code
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
-from tests.attach.fakes import DEVICE, Diary, FakeMachine, FakeWay, failure
+from tests.attach.fakes import DEVICE, Diary, FakeDriver, FakeHost, failure
 
 DEADLINE_S = 20.0
 
 
 @dataclass
 class Guarded:
-    """One guardian in this process, its surroundings, and what it announced."""
+    """One monitor in this process, its surroundings, and what it announced."""
 
     folder: Folder
     server: FakeNbd
     daemon: FakeDaemon
     diary: Diary
-    machine: FakeMachine
-    way: FakeWay
+    host: FakeHost
+    driver: FakeDriver
     announced: list[str] = field(default_factory=list)
     announce_fails: bool = False
 
@@ -47,13 +48,13 @@ class Guarded:
             raise BrokenPipeError
         self.announced.append(device)
 
-    def guardian(self, dead_after_s: float = 0.3) -> Guardian:
+    def monitor(self, dead_after_s: float = 0.3) -> Monitor:
         address = str(self.server.path)
-        order = Order("r0", address, "mount", dead_after_s)
-        return Guardian(order, self.folder, self.way, self.machine, self.daemon, self.announce)
+        order = MonitorSettings("r0", address, "mount", dead_after_s)
+        return Monitor(order, self.folder, self.driver, self.host, self.daemon, self.announce)
 
     def why_lost(self) -> str:
-        """Return what the command that ended the guardian is told."""
+        """Return the force-detach reason that the detaching command would see."""
         return self.folder.why_lost(ProcessId.of(os.getpid()))
 
     async def until(self, phase: Phase) -> None:
@@ -68,7 +69,7 @@ def guarded(tmp_path: Path) -> Iterator[Guarded]:
     folder.make()
     diary = Diary()
     yield Guarded(
-        folder, FakeNbd(tmp_path / "nbd"), FakeDaemon(), diary, FakeMachine(diary), FakeWay(diary)
+        folder, FakeNbd(tmp_path / "nbd"), FakeDaemon(), diary, FakeHost(diary), FakeDriver(diary)
     )
     assert not folder.path.exists()
 
@@ -82,12 +83,12 @@ def full(path: Path, *_: object) -> None:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-async def run(guarded: Guarded, guardian: Guardian, *story: Awaitable[None]) -> int:
-    """Run the guardian beside the story's coroutines; return its exit status."""
+async def run(guarded: Guarded, monitor: Monitor, *story: Awaitable[None]) -> int:
+    """Run the monitor beside the story's coroutines; return its exit status."""
     await guarded.server.start()
     try:
         async with asyncio.timeout(DEADLINE_S):
-            status, *_ = await asyncio.gather(guardian.run(), *story)
+            status, *_ = await asyncio.gather(monitor.run(), *story)
             assert isinstance(status, int)
             return status
     finally:
@@ -105,22 +106,22 @@ def test_attached_device_is_announced_and_recorded(guarded: Guarded) -> None:
         assert guarded.announced == [DEVICE]
         send(signal.SIGTERM)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
     assert guarded.diary == ["attach", "detach"]
     assert guarded.why_lost() == ""
 
 
-def test_used_device_is_given_back_when_its_user_is_done(guarded: Guarded) -> None:
-    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+def test_used_device_is_detached_when_its_user_is_done(guarded: Guarded) -> None:
+    guarded.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(signal.SIGTERM)
         await asyncio.sleep(0.5)
         assert guarded.diary == ["attach"]
-        guarded.machine.table = []
+        guarded.host.table = []
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
     assert guarded.diary == ["attach", "detach"]
 
 
@@ -129,8 +130,8 @@ def test_used_device_is_given_back_when_its_user_is_done(guarded: Guarded) -> No
 def test_release_unmounts_or_else_syncs_before_it_uses_force(guarded, monkeypatch, cause, busy):
     monkeypatch.setattr(release, "BUSY_S", 0.0)
     monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: cause == "systemd")
-    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
-    guarded.machine.says = {"umount": Ran(32 if busy else 0, ""), "mount": Ran(32, "")}
+    guarded.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    guarded.host.says = {"umount": RunResult(32 if busy else 0, ""), "mount": RunResult(32, "")}
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
@@ -139,9 +140,9 @@ def test_release_unmounts_or_else_syncs_before_it_uses_force(guarded, monkeypatc
         else:
             threading.Thread(target=lambda: 1 / 0).start()
 
-    status = asyncio.run(run(guarded, guarded.guardian(), story()))
+    status = asyncio.run(run(guarded, guarded.monitor(), story()))
     if busy:
-        assert status == CUT_OFF_EXIT_STATUS
+        assert status == FORCE_DETACH_EXIT_STATUS
         assert guarded.diary[:5] == ["attach", "umount", "sync", "mount", "cut off"]
     else:
         assert (status, guarded.diary) == (0, ["attach", "umount", "detach"])
@@ -152,8 +153,8 @@ def test_stop_of_the_mount_unit_alone_leaves_a_busy_filesystem_writable(
 ):
     monkeypatch.setattr(release, "BUSY_S", 0.0)
     monkeypatch.setattr(release, "BUSY_UNFORCED_S", 0.0)
-    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
-    guarded.machine.says = {"umount": Ran(32, "")}
+    guarded.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    guarded.host.says = {"umount": RunResult(32, "")}
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
@@ -161,30 +162,30 @@ def test_stop_of_the_mount_unit_alone_leaves_a_busy_filesystem_writable(
         while not any(record.levelname == "WARNING" for record in caplog.records):
             await asyncio.sleep(0.01)
         assert guarded.diary == ["attach", "umount", "sync"]
-        guarded.machine.says = {}
+        guarded.host.says = {}
         send(systemd.RELEASE_SIGNAL)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
 
 
 def test_release_of_a_device_that_answers_nothing_ends_by_force(guarded, monkeypatch):
     monkeypatch.setattr(release, "STALL_S", 0.0)
     monkeypatch.setattr(systemd, "is_stopping_own_scope", lambda: True)
-    guarded.machine.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
+    guarded.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     failed = threading.Event()
-    guarded.machine.after = lambda program: failed.wait(DEADLINE_S)
-    monkeypatch.setattr(guarded.way, "cut_off", lambda device: failed.set())
+    guarded.host.after = lambda program: failed.wait(DEADLINE_S)
+    monkeypatch.setattr(guarded.driver, "force_detach", lambda device: failed.set())
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(systemd.RELEASE_SIGNAL)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == CUT_OFF_EXIT_STATUS
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == FORCE_DETACH_EXIT_STATUS
     assert failed.is_set()
 
 
 def test_dead_daemon_takes_the_device_from_its_users(guarded: Guarded) -> None:
-    guarded.machine.table = [
+    guarded.host.table = [
         Mount("/mnt", "ext4", DEVICE, "7:99"),
         Mount("/mnt/again", "ext4", DEVICE, "7:99"),
     ]
@@ -193,20 +194,20 @@ def test_dead_daemon_takes_the_device_from_its_users(guarded: Guarded) -> None:
         await guarded.until(Phase.ATTACHED)
         await guarded.server.stop()
 
-    status = asyncio.run(run(guarded, guarded.guardian(), story()))
-    assert status == CUT_OFF_EXIT_STATUS
+    status = asyncio.run(run(guarded, guarded.monitor(), story()))
+    assert status == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "cut off", "umount", "umount"]
-    unmounted = [command for command in guarded.machine.commands if command[0] == "umount"]
+    unmounted = [command for command in guarded.host.commands if command[0] == "umount"]
     assert unmounted == [("umount", "--lazy", "/mnt/again"), ("umount", "--lazy", "/mnt")]
 
 
-def test_volume_taken_over_elsewhere_is_cut_off_at_once(guarded: Guarded) -> None:
+def test_volume_taken_over_elsewhere_is_force_detached_at_once(guarded: Guarded) -> None:
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         guarded.daemon.entries = [Generation(2, OTHER), *guarded.daemon.entries]
         guarded.server.drop()
 
-    assert asyncio.run(run(guarded, guarded.guardian(60.0), story())) == CUT_OFF_EXIT_STATUS
+    assert asyncio.run(run(guarded, guarded.monitor(60.0), story())) == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "cut off"]
 
 
@@ -226,7 +227,7 @@ def test_frozen_device_says_so_in_its_record(guarded: Guarded) -> None:
             await asyncio.sleep(0.01)
         send(signal.SIGTERM)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
 
 
 def test_full_filesystem_below_the_record_takes_no_device_away(
@@ -236,12 +237,12 @@ def test_full_filesystem_below_the_record_takes_no_device_away(
         await guarded.until(Phase.ATTACHED)
         monkeypatch.setattr(Path, "write_text", full)
         guarded.server.drop()
-        while "goes on" not in caplog.text:
+        while "resumed" not in caplog.text:
             await asyncio.sleep(0.01)
         send(signal.SIGTERM)
 
     with caplog.at_level("INFO"):
-        assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+        assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
     assert guarded.diary == ["attach", "detach"]
     assert "No space left" in caplog.text
 
@@ -250,20 +251,20 @@ def test_device_that_cannot_be_recorded_is_not_made(
     guarded: Guarded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Path, "write_text", full)
-    with pytest.raises(ReplError, match="cannot be written") as failed:
-        asyncio.run(run(guarded, guarded.guardian()))
+    with raises_code("ATTACH_FAILED") as failed:
+        asyncio.run(run(guarded, guarded.monitor()))
     assert "No space left" in failed.value.why
     assert guarded.diary == []
 
 
-def test_operator_may_cut_off_a_device_that_is_used(guarded: Guarded) -> None:
-    guarded.machine.claimed = {DEVICE}
+def test_operator_may_force_detached_a_device_that_is_used(guarded: Guarded) -> None:
+    guarded.host.claimed = {DEVICE}
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(FORCE_SIGNAL)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == CUT_OFF_EXIT_STATUS
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "cut off"]
 
 
@@ -279,7 +280,7 @@ def test_volume_that_is_not_served_is_not_attached(
 ) -> None:
     guarded.server.answer = refusal
     with pytest.raises(ReplError) as refused:
-        asyncio.run(run(guarded, guarded.guardian()))
+        asyncio.run(run(guarded, guarded.monitor()))
     assert (refused.value.code, refused.value.why) == ("NOT_PRIMARY", refusal.message)
     assert refused.value.next_step == next_step
     assert guarded.diary == []
@@ -288,15 +289,15 @@ def test_volume_that_is_not_served_is_not_attached(
 def test_read_only_export_is_not_attached(guarded: Guarded) -> None:
     guarded.server.answer = ExportInfo("r0", SIZE_BYTES, read_only=True)
     with pytest.raises(ReplError) as refused:
-        asyncio.run(run(guarded, guarded.guardian()))
+        asyncio.run(run(guarded, guarded.monitor()))
     assert refused.value.code == "ATTACH_IMPOSSIBLE"
 
 
 def test_absent_daemon_is_told_from_a_refusal(guarded: Guarded) -> None:
     async def alone() -> int:
-        return await guarded.guardian().run()
+        return await guarded.monitor().run()
 
-    with pytest.raises(ReplError, match="could not be attached") as failed:
+    with raises_code("ATTACH_FAILED") as failed:
         asyncio.run(alone())
     assert failed.value.code == "ATTACH_FAILED"
 
@@ -311,18 +312,18 @@ def test_held_attaching_ends_when_it_is_asked_to(guarded: Guarded) -> None:
         send(FORCE_SIGNAL)
 
     with pytest.raises(ReplError, match="not attached"):
-        asyncio.run(run(guarded, guarded.guardian(), story()))
+        asyncio.run(run(guarded, guarded.monitor(), story()))
     assert guarded.diary == []
 
 
 def test_failed_way_is_told_in_its_words(guarded: Guarded) -> None:
-    guarded.diary.trouble["attach"] = failure("The way is blocked.")
-    with pytest.raises(ReplError, match="The way is blocked"):
-        asyncio.run(run(guarded, guarded.guardian()))
+    guarded.diary.trouble["attach"] = failure("The driver failed.")
+    with pytest.raises(ReplError, match="The driver failed"):
+        asyncio.run(run(guarded, guarded.monitor()))
 
 
 def make_slow(guarded: Guarded) -> None:
-    """Let the making of the device wait until it is cut off."""
+    """Make the driver's attach block until the device is force-detached."""
     released = threading.Event()
 
     def attach(address: str, export: str) -> Path:
@@ -330,15 +331,15 @@ def make_slow(guarded: Guarded) -> None:
         assert released.wait(DEADLINE_S)
         raise failure("It was cut off.")
 
-    def cut_off(device: Path | None) -> None:
+    def force_detach(device: Path | None) -> None:
         assert device is None
         released.set()
 
-    guarded.way.attach = attach  # type: ignore[method-assign]
-    guarded.way.cut_off = cut_off  # type: ignore[method-assign]
+    guarded.driver.attach = attach  # type: ignore[method-assign]
+    guarded.driver.force_detach = force_detach  # type: ignore[method-assign]
 
 
-def test_slow_way_is_cut_off_when_asked_to(guarded: Guarded) -> None:
+def test_slow_way_is_force_detached_when_asked_to(guarded: Guarded) -> None:
     make_slow(guarded)
 
     async def story() -> None:
@@ -347,10 +348,10 @@ def test_slow_way_is_cut_off_when_asked_to(guarded: Guarded) -> None:
         send(FORCE_SIGNAL)
 
     with pytest.raises(ReplError, match="It was cut off"):
-        asyncio.run(run(guarded, guarded.guardian(), story()))
+        asyncio.run(run(guarded, guarded.monitor(), story()))
 
 
-def test_device_that_is_dead_before_it_is_made_is_cut_off(guarded: Guarded) -> None:
+def test_device_that_is_dead_before_it_is_made_is_force_detached(guarded: Guarded) -> None:
     """The kernel reads from a new device, and would wait for ever."""
     make_slow(guarded)
 
@@ -359,14 +360,14 @@ def test_device_that_is_dead_before_it_is_made_is_cut_off(guarded: Guarded) -> N
             await asyncio.sleep(0.01)
         await guarded.server.stop()
 
-    with pytest.raises(ReplError, match="could not be attached") as failed:
-        asyncio.run(run(guarded, guarded.guardian(), story()))
+    with raises_code("ATTACH_FAILED") as failed:
+        asyncio.run(run(guarded, guarded.monitor(), story()))
     assert "nothing answers" in failed.value.why
 
 
-def test_device_that_nobody_waits_for_is_given_back(guarded: Guarded) -> None:
+def test_device_that_nobody_waits_for_is_detached(guarded: Guarded) -> None:
     guarded.announce_fails = True
-    assert asyncio.run(run(guarded, guarded.guardian())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor())) == 0
     assert guarded.diary == ["attach", "detach"]
 
 
@@ -379,48 +380,48 @@ def test_giving_back_is_tried_until_it_succeeds(guarded: Guarded) -> None:
         if trouble is not None:
             raise trouble
 
-    guarded.way.detach = detach  # type: ignore[method-assign]
+    guarded.driver.detach = detach  # type: ignore[method-assign]
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(signal.SIGTERM)
 
-    assert asyncio.run(run(guarded, guarded.guardian(), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
     assert guarded.diary == ["attach", "detach", "detach", "detach"]
 
 
-def test_device_that_cannot_be_written_out_is_cut_off(guarded: Guarded) -> None:
+def test_device_that_cannot_be_written_out_is_force_detached(guarded: Guarded) -> None:
     guarded.diary.trouble["detach"] = OSError(errno.EIO, "Input/output error")
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(signal.SIGTERM)
 
-    status = asyncio.run(run(guarded, guarded.guardian(), story()))
-    assert status == CUT_OFF_EXIT_STATUS
+    status = asyncio.run(run(guarded, guarded.monitor(), story()))
+    assert status == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "detach", "cut off"]
-    assert guarded.why_lost() == "it could not be written out (Input/output error)"
+    assert "Input/output error" in guarded.why_lost()
 
 
-def test_bug_in_the_guardian_leaves_no_device_unguarded(guarded: Guarded) -> None:
+def test_bug_in_the_monitor_leaves_no_device_unguarded(guarded: Guarded) -> None:
     def broken() -> list[Mount]:
         if threading.current_thread() is threading.main_thread():
             raise RuntimeError("a bug")
         return []
 
-    guarded.machine.mounts = broken  # type: ignore[method-assign]
+    guarded.host.mounts = broken  # type: ignore[method-assign]
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
         send(signal.SIGTERM)
 
     with pytest.raises(RuntimeError, match="a bug"):
-        asyncio.run(run(guarded, guarded.guardian(), story()))
+        asyncio.run(run(guarded, guarded.monitor(), story()))
     assert guarded.diary == ["attach", "cut off"]
 
 
-def waits_until_cut_off(guarded: Guarded) -> threading.Event:
-    """Let the giving back wait until the device is cut off; return what tells that it has begun."""
+def waits_until_force_detached(guarded: Guarded) -> threading.Event:
+    """Make the detach block until a force-detach. Return an event that is set when it starts."""
     answered, begun = threading.Event(), threading.Event()
 
     def detach(device: Path) -> None:
@@ -429,16 +430,16 @@ def waits_until_cut_off(guarded: Guarded) -> threading.Event:
         assert answered.wait(DEADLINE_S)
         raise OSError(errno.EIO, "its requests have failed")
 
-    def cut_off(device: Path | None) -> None:
+    def force_detach(device: Path | None) -> None:
         guarded.diary.note("cut off")
         answered.set()
 
-    guarded.way.detach, guarded.way.cut_off = detach, cut_off  # type: ignore[method-assign]
+    guarded.driver.detach, guarded.driver.force_detach = detach, force_detach  # type: ignore[method-assign]
     return begun
 
 
-def test_device_that_waits_to_be_written_out_can_be_cut_off(guarded: Guarded) -> None:
-    begun = waits_until_cut_off(guarded)
+def test_device_that_waits_to_be_written_out_can_be_force_detached(guarded: Guarded) -> None:
+    begun = waits_until_force_detached(guarded)
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
@@ -446,17 +447,17 @@ def test_device_that_waits_to_be_written_out_can_be_cut_off(guarded: Guarded) ->
         await asyncio.to_thread(begun.wait, DEADLINE_S)
         send(FORCE_SIGNAL)
 
-    status = asyncio.run(run(guarded, guarded.guardian(), story()))
-    assert status == CUT_OFF_EXIT_STATUS
+    status = asyncio.run(run(guarded, guarded.monitor(), story()))
+    assert status == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "detach", "cut off"]
 
 
 @pytest.mark.parametrize("cause", ["gone", "taken over"])
-def test_device_that_is_being_given_back_is_cut_off_when_it_is_dead(
+def test_device_that_is_being_detached_is_force_detached_when_it_is_dead(
     guarded: Guarded, caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
     """A process still has it open, and its requests would wait for ever."""
-    begun = waits_until_cut_off(guarded)
+    begun = waits_until_force_detached(guarded)
 
     async def story() -> None:
         await guarded.until(Phase.ATTACHED)
@@ -468,14 +469,14 @@ def test_device_that_is_being_given_back_is_cut_off_when_it_is_dead(
             guarded.daemon.entries = [Generation(2, OTHER), *guarded.daemon.entries]
             guarded.server.drop()
 
-    status = asyncio.run(run(guarded, guarded.guardian(), story()))
-    assert status == CUT_OFF_EXIT_STATUS
+    status = asyncio.run(run(guarded, guarded.monitor(), story()))
+    assert status == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "detach", "cut off"]
     reason = "nothing answers" if cause == "gone" else "another node has been primary"
     assert reason in caplog.text and reason in guarded.why_lost()
 
 
-def test_device_that_is_being_given_back_waits_for_a_daemon_that_comes_back(
+def test_device_that_is_being_detached_waits_for_a_daemon_that_comes_back(
     guarded: Guarded,
 ) -> None:
     answered, begun = threading.Event(), threading.Event()
@@ -485,7 +486,7 @@ def test_device_that_is_being_given_back_waits_for_a_daemon_that_comes_back(
         begun.set()
         assert answered.wait(DEADLINE_S)
 
-    guarded.way.detach = detach  # type: ignore[method-assign]
+    guarded.driver.detach = detach  # type: ignore[method-assign]
 
     def frozen() -> str:
         record = guarded.folder.load()
@@ -504,5 +505,5 @@ def test_device_that_is_being_given_back_waits_for_a_daemon_that_comes_back(
             await asyncio.sleep(0.01)
         answered.set()
 
-    assert asyncio.run(run(guarded, guarded.guardian(5.0), story())) == 0
+    assert asyncio.run(run(guarded, guarded.monitor(5.0), story())) == 0
     assert guarded.diary == ["attach", "detach"]

@@ -1,4 +1,4 @@
-"""The guardian's connection: lost, refused, held, gone, taken over; and its requests meanwhile."""
+"""The monitor's connection when it is lost, refused, held, or the volume is taken over."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
-from repl.attach.client.handshake import Cause, NotAgreed, ask_for
-from repl.attach.client.replay_proxy import Carrier, negotiate
+from repl.attach.client.handshake import Cause, HandshakeFailed, ask_for
+from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor import reconnect
-from repl.attach.monitor.daemon_liveness import Lifeline
+from repl.attach.monitor.daemon_liveness import DaemonLiveness
 from repl.attach.monitor.history import Generation
-from repl.attach.monitor.reconnect import DaemonLine
+from repl.attach.monitor.reconnect import DaemonConnection
 from repl.errors import ReplError
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.nbdserver.raw_client import read, write
@@ -33,13 +33,13 @@ SECONDARY = Refusal(nbd.Reply.ERR_POLICY, "r0 is secondary on alpha")
 
 @dataclass
 class Scene:
-    """A line that is open, the client of its relay, and whom it talks to."""
+    """An open daemon connection, the client of its proxy, and the fake server."""
 
     server: FakeNbd
     daemon: FakeDaemon
-    carrier: Carrier
-    line: DaemonLine
-    lifeline: Lifeline
+    proxy: ReplayProxy
+    line: DaemonConnection
+    liveness: DaemonLiveness
     client: socket.socket
 
     async def ask(self, request: bytes) -> None:
@@ -51,7 +51,7 @@ class Scene:
         received = b""
         while len(received) < wanted:
             more = await loop.sock_recv(self.client, wanted - len(received))
-            assert more, "the relay hung up"
+            assert more, "the proxy hung up"
             received += more
         _, error, _ = nbd.SIMPLE_REPLY.unpack_from(received)
         assert error == 0
@@ -67,10 +67,10 @@ async def until(seen: Callable[[], object]) -> None:
 @asynccontextmanager
 async def scene(process=None) -> AsyncIterator[Scene]:
     with tempfile.TemporaryDirectory() as folder:
-        server, daemon, carrier = FakeNbd(Path(folder) / "nbd"), FakeDaemon(), Carrier()
-        lifeline = Lifeline(DEAD_AFTER_S)
+        server, daemon, proxy = FakeNbd(Path(folder) / "nbd"), FakeDaemon(), ReplayProxy()
+        liveness = DaemonLiveness(DEAD_AFTER_S)
         address = str(server.path)
-        line = DaemonLine(address, "r0", daemon, carrier, lifeline, lambda: None, process)
+        line = DaemonConnection(address, "r0", daemon, proxy, liveness, lambda: None, process)
         await server.start()
         export = await line.open()
         listener = socket.socket(socket.AF_UNIX)
@@ -81,14 +81,14 @@ async def scene(process=None) -> AsyncIterator[Scene]:
             listener.setblocking(False)
             client.setblocking(False)
             client.connect(str(Path(folder) / "relay"))
-            taking = asyncio.create_task(carrier.take_client(listener, export))
+            taking = asyncio.create_task(proxy.take_client(listener, export))
             agreed = await negotiate(client, ask_for("any"))
             await taking
             assert agreed.size_bytes == SIZE_BYTES
-            yield Scene(server, daemon, carrier, line, lifeline, client)
+            yield Scene(server, daemon, proxy, line, liveness, client)
         finally:
-            carrier.drop_server()
-            carrier.drop_client()
+            proxy.drop_server()
+            proxy.drop_client()
             listener.close()
             client.close()
             server.drop()
@@ -96,7 +96,7 @@ async def scene(process=None) -> AsyncIterator[Scene]:
 
 
 def play(story: Callable[[Scene], Coroutine[Any, Any, None]], process=None) -> None:
-    """Run one test's story, with the line being kept; a line that fails fails the test."""
+    """Run a test's coroutine while the connection is maintained. Its failure fails the test."""
 
     async def run() -> None:
         async with scene(process) as on:
@@ -127,7 +127,7 @@ def test_request_of_a_lost_connection_is_answered_by_the_next() -> None:
         await on.answer()
         assert await on.answer(6) == b"during"
         assert on.server.connections == 2
-        await until(lambda: on.lifeline.connected)
+        await until(lambda: on.liveness.connected)
 
     play(story)
 
@@ -146,8 +146,8 @@ def test_reply_that_was_broken_off_is_given_once_and_whole() -> None:
 def test_daemon_that_is_gone_for_long_ends_the_line() -> None:
     async def story(on: Scene) -> None:
         await on.server.stop()
-        await until(lambda: on.lifeline.is_dead(asyncio.get_running_loop().time()))
-        assert "nothing answers on" in on.lifeline.reason
+        await until(lambda: on.liveness.is_dead(asyncio.get_running_loop().time()))
+        assert "nothing answers on" in on.liveness.reason
 
     play(story)
 
@@ -166,11 +166,11 @@ def test_time_does_not_count_while_the_daemon_is_being_restarted(monkeypatch) ->
     async def story(on: Scene) -> None:
         await on.server.stop()
         await until(lambda: process.asked * reconnect.RETRY_PAUSE_S > 2 * DEAD_AFTER_S)
-        assert on.lifeline.reason == process.why
+        assert on.liveness.reason == process.why
         process.why = ""
-        await until(lambda: on.lifeline.is_dead(asyncio.get_running_loop().time()))
+        await until(lambda: on.liveness.is_dead(asyncio.get_running_loop().time()))
 
-    monkeypatch.setattr(reconnect, "ABSENCE_LOOK_S", 0.0)
+    monkeypatch.setattr(reconnect, "ABSENCE_POLL_S", 0.0)
     process = Restarting()
     play(story, process)
 
@@ -178,7 +178,7 @@ def test_time_does_not_count_while_the_daemon_is_being_restarted(monkeypatch) ->
 def test_daemon_that_comes_back_in_time_is_only_a_pause() -> None:
     async def story(on: Scene) -> None:
         await on.server.stop()
-        await until(lambda: on.lifeline.reason.startswith("nothing answers"))
+        await until(lambda: on.liveness.reason.startswith("nothing answers"))
         await on.ask(read(0, 4, cookie=1))
         await on.server.start()
         assert await on.answer(4) == bytes(4)
@@ -191,9 +191,9 @@ def test_refused_line_waits_for_as_long_as_it_is_refused() -> None:
         on.server.answer = SECONDARY
         on.server.drop()
         await on.ask(read(0, 4, cookie=1))
-        await until(lambda: on.lifeline.reason == SECONDARY.message)
+        await until(lambda: on.liveness.reason == SECONDARY.message)
         await asyncio.sleep(2 * DEAD_AFTER_S)
-        assert on.lifeline.reason == SECONDARY.message
+        assert on.liveness.reason == SECONDARY.message
         on.server.answer = ExportInfo("r0", SIZE_BYTES)
         assert await on.answer(4) == bytes(4)
 
@@ -206,15 +206,15 @@ def test_held_line_waits_without_an_end() -> None:
         on.server.drop()
         await until(lambda: on.server.connections == 2)
         await asyncio.sleep(2 * DEAD_AFTER_S)
-        assert not on.lifeline.is_dead(asyncio.get_running_loop().time())
+        assert not on.liveness.is_dead(asyncio.get_running_loop().time())
         on.server.answer = ExportInfo("r0", SIZE_BYTES)
-        await until(lambda: on.lifeline.connected)
+        await until(lambda: on.liveness.connected)
 
     play(story)
 
 
 def dies_of(change: Callable[[Scene], Awaitable[None] | None], reason: str) -> None:
-    """Check that after `change` the line ends, and that nothing was sent over a new connection."""
+    """Check that after `change` the attachment dies, and no request uses a new connection."""
 
     async def run() -> None:
         async with scene() as on:
@@ -227,7 +227,7 @@ def dies_of(change: Callable[[Scene], Awaitable[None] | None], reason: str) -> N
                 await changing
             on.server.drop()
             await on.line.keep()
-            assert reason in on.lifeline.reason
+            assert reason in on.liveness.reason
             assert len(on.server.commands) == 1 and not any(on.server.content)
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
@@ -276,7 +276,7 @@ def test_own_generations_made_meanwhile_do_not_matter() -> None:
         on.server.drop()
         await on.ask(read(0, 4, cookie=1))
         await on.answer(4)
-        # What was seen once need not be kept for ever: the lineage forgets old entries.
+        # The monitor must track the current generation, because the lineage drops old entries.
         on.daemon.entries = [Generation(4, ME), Generation(3, ME)]
         on.server.drop()
         await on.ask(read(0, 4, cookie=2))
@@ -290,7 +290,7 @@ def test_line_waits_while_the_history_cannot_be_read() -> None:
         on.daemon.reachable = False
         on.server.drop()
         await on.ask(read(0, 4, cookie=1))
-        await until(lambda: on.lifeline.reason == "No repld answers.")
+        await until(lambda: on.liveness.reason == "No repld answers.")
         on.daemon.reachable = True
         await on.answer(4)
 
@@ -298,7 +298,7 @@ def test_line_waits_while_the_history_cannot_be_read() -> None:
 
 
 def test_long_lived_line_keeps_up_with_the_generations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconnect, "GENERATION_LOOK_S", 0.01)
+    monkeypatch.setattr(reconnect, "GENERATION_POLL_S", 0.01)
 
     async def story(on: Scene) -> None:
         on.daemon.entries = [Generation(2, ME), Generation(1, ME)]
@@ -317,14 +317,14 @@ def test_first_connection_says_why_it_was_refused() -> None:
     async def run() -> None:
         with tempfile.TemporaryDirectory() as folder:
             server, daemon = FakeNbd(Path(folder) / "nbd"), FakeDaemon()
-            line = DaemonLine(
-                str(server.path), "r0", daemon, Carrier(), Lifeline(1.0), lambda: None
+            line = DaemonConnection(
+                str(server.path), "r0", daemon, ReplayProxy(), DaemonLiveness(1.0), lambda: None
             )
             with pytest.raises(FileNotFoundError):
                 await line.open()
             await server.start()
             server.answer = SECONDARY
-            with pytest.raises(NotAgreed, match="secondary on alpha") as refused:
+            with pytest.raises(HandshakeFailed, match="secondary on alpha") as refused:
                 await line.open()
             assert refused.value.cause is Cause.REFUSED
             server.answer = ExportInfo("r0", SIZE_BYTES)
@@ -342,7 +342,7 @@ def test_client_that_does_not_read_stops_the_server_from_being_read() -> None:
         on.client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         asked = b"".join(read(0, SIZE_BYTES, cookie=n) for n in range(count))
         await on.ask(asked)
-        await until(lambda: on.carrier._server is not None and not on.carrier._server.reading)
+        await until(lambda: on.proxy._server is not None and not on.proxy._server.reading)
         seen = set()
         for _ in range(count):
             loop, wanted = asyncio.get_running_loop(), nbd.SIMPLE_REPLY_BYTES + SIZE_BYTES
@@ -359,7 +359,7 @@ def test_client_that_breaks_the_rules_is_dropped_and_the_line_stays() -> None:
     async def story(on: Scene) -> None:
         await on.ask(b"\0" * 28)
         assert await asyncio.get_running_loop().sock_recv(on.client, 1) == b""
-        await until(on.carrier.client_gone.is_set)
-        assert on.lifeline.connected
+        await until(on.proxy.client_gone.is_set)
+        assert on.liveness.connected
 
     play(story)

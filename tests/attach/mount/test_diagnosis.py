@@ -2,14 +2,14 @@
 
 import pytest
 
-from repl.attach.host.host import Ran
+from repl.attach.host.host import RunResult
 from repl.attach.host.kernel_log import Message
 
 GENERIC = "mount: /x: wrong fs type, bad option, bad superblock"
 
 
 @pytest.mark.parametrize(
-    ("said", "logged", "why", "advice"),
+    ("output", "logged", "why", "advice"),
     [
         # util-linux 2.39 and newer get the message from the kernel themselves.
         ("mount: /x: fsconfig() failed: ext4: Unknown parameter 'odd'.", "", "'odd'", "noatime"),
@@ -20,9 +20,9 @@ GENERIC = "mount: /x: wrong fs type, bad option, bad superblock"
         ("mount: \x1b[2Jno\rNext  rm", "", "\\x1b[2Jno Next", "--promote"),
     ],
 )
-def test_failed_mount_is_explained(stage, said, logged, why, advice):
-    stage.machine.says["mount"] = Ran(32, said)
-    stage.machine.logged = [Message(3, logged)]
+def test_failed_mount_is_explained(stage, output, logged, why, advice):
+    stage.host.says["mount"] = RunResult(32, output)
+    stage.host.logged = [Message(3, logged)]
     error = stage.refused("MOUNT_FAILED", promote=True, options="noatime,odd=1")
     assert why in error.why and error.next_step.endswith(advice)
 
@@ -30,19 +30,19 @@ def test_failed_mount_is_explained(stage, said, logged, why, advice):
 def test_words_in_the_directory_are_no_evidence(stage):
     directory = stage.run / "corrupt"
     directory.mkdir()
-    stage.machine.says["mount"] = Ran(32, f"mount: {directory}: permission denied.")
+    stage.host.says["mount"] = RunResult(32, f"mount: {directory}: permission denied.")
     error = stage.refused("MOUNT_FAILED", promote=True, directory=str(directory))
     assert "e2fsck" not in error.next_step
 
 
 def test_filesystem_that_is_too_new_for_the_checker_is_not_called_damaged(stage):
-    stage.machine.says["e2fsck"] = Ran(12, "/dev/fake0 has unsupported feature(s): FEATURE_C12")
+    stage.host.says["e2fsck"] = RunResult(12, "/dev/fake0 has unsupported feature(s): FEATURE_C12")
     error = stage.refused("FSCK_FAILED", promote=True)
     assert "FEATURE_C12" in error.why and "damaged" not in error.what
 
 
 def test_physical_volume_is_named(stage):
-    stage.machine.says["blkid"] = Ran(0, "TYPE=LVM2_member\nUSAGE=raid\n")
-    error = stage.refused("UNFORMATTED", promote=True, way="nbdfuse")
+    stage.host.says["blkid"] = RunResult(0, "TYPE=LVM2_member\nUSAGE=raid\n")
+    error = stage.refused("UNFORMATTED", promote=True, driver="nbdfuse")
     assert error.next_step.startswith("replctl promote r0 && D=$(replctl attach r0 --way nbdfuse)")
     assert "LVM" in error.why and "vgchange" in error.next_step

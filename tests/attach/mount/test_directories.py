@@ -1,4 +1,4 @@
-"""Directories that cannot be looked at are refused in words, before anything is done."""
+"""An inaccessible directory is refused with a clear error, before anything is changed."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import pytest
 
 from repl.errors import Refused
+from tests.attach.errors import raises_code
 from tests.attach.stage import Stage
 
 
@@ -56,7 +57,7 @@ def test_directory_that_cannot_be_looked_at_is_not_unmounted(
 
     stage.mounted()
     monkeypatch.setattr(os.path, "realpath", fail)
-    with pytest.raises(Refused, match="cannot be looked at") as refused:
+    with raises_code("MOUNT_DIRECTORY", Refused) as refused:
         stage.unmounting.umount("mnt")
     assert refused.value.code == "MOUNT_DIRECTORY"
     assert refused.value.why == os.strerror(errno.ESTALE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.attachments import Attachment, Leftover
-from repl.attach.host.host import Ran
+from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import mount as mounting
 from repl.attach.mount.mount import Mounting, check_options
@@ -26,41 +26,41 @@ from tests.attach.stage import Stage
 
 
 def test_secondary_is_promoted_attached_checked_and_mounted(stage: Stage) -> None:
-    done = stage.mounting.mount(stage.wish(promote=True, peer_dead="alpha", options="noatime"))
+    done = stage.mounting.mount(stage.request(promote=True, peer_dead="alpha", options="noatime"))
     assert stage.diary == ["promote", "attach", "e2fsck", "mount"]
     assert stage.volumes.vouched == ["alpha"]
     assert (done.promoted, done.attached, done.formatted) == (True, True, False)
     assert (done.device, done.filesystem) == (DEVICE, "ext4")
-    mount = stage.machine.commands[-1]
+    mount = stage.host.commands[-1]
     assert mount[:6] == ("mount", "-t", "ext4", "-o", "noatime", "--")
     assert mount[6:] == (DEVICE, str(stage.directory))
 
 
 def test_blank_volume_is_formatted_and_not_checked(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
-    done = stage.mounting.mount(stage.wish(promote=True, mkfs="xfs"))
+    stage.host.says["blkid"] = NOTHING_FOUND
+    done = stage.mounting.mount(stage.request(promote=True, mkfs="xfs"))
     assert stage.diary == ["promote", "attach", "mkfs.xfs", "mount"]
     assert done.formatted and done.filesystem == "xfs"
-    assert stage.machine.commands[-2][-1] == DEVICE
+    assert stage.host.commands[-2][-1] == DEVICE
 
 
 def test_primary_with_a_device_is_only_mounted(stage: Stage) -> None:
     stage.volumes.current = "primary"
     stage.attachments.current = Attachment("r0", DEVICE, "fake", "attach")
-    done = stage.mounting.mount(stage.wish(promote=True))
+    done = stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == ["e2fsck", "mount"]
     assert not done.promoted and not done.attached
 
 
 def test_xfs_replays_its_log_when_it_is_mounted(stage: Stage) -> None:
-    stage.machine.says["blkid"] = Ran(0, "TYPE=xfs\nUSAGE=filesystem\n")
-    stage.mounting.mount(stage.wish(promote=True))
+    stage.host.says["blkid"] = RunResult(0, "TYPE=xfs\nUSAGE=filesystem\n")
+    stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == ["promote", "attach", "mount"]
 
 
 def test_what_a_crash_left_is_cleared_first(stage: Stage) -> None:
     stage.attachments.left = Leftover("r0", works=False)
-    stage.mounting.mount(stage.wish(promote=True))
+    stage.mounting.mount(stage.request(promote=True))
     assert stage.diary[0] == "clear"
 
 
@@ -68,7 +68,7 @@ def test_what_a_crash_left_is_cleared_first(stage: Stage) -> None:
 
 
 def test_only_root_may_mount(stage: Stage) -> None:
-    stage.machine.root = False
+    stage.host.root = False
     stage.refused("PERMISSION")
     assert stage.diary == []
 
@@ -91,7 +91,7 @@ def test_directory_must_be_an_empty_one_of_its_own(stage: Stage, tmp_path: Path)
         error = stage.refused("MOUNT_DIRECTORY", directory=str(directory), promote=True)
         assert str(directory) in error.what
         assert ("mkdir" in error.next_step) == (directory.name == "absent")
-    stage.machine.table = [Mount(str(stage.directory), "tmpfs", "tmpfs", "0:5")]
+    stage.host.table = [Mount(str(stage.directory), "tmpfs", "tmpfs", "0:5")]
     stage.refused("MOUNT_DIRECTORY", promote=True)
     assert stage.diary == []
 
@@ -99,14 +99,14 @@ def test_directory_must_be_an_empty_one_of_its_own(stage: Stage, tmp_path: Path)
 def test_directory_behind_a_symbolic_link_is_meant(stage: Stage, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(stage.directory)
-    assert stage.mounting.mount(stage.wish(directory=str(link), promote=True)).directory == str(
+    assert stage.mounting.mount(stage.request(directory=str(link), promote=True)).directory == str(
         stage.directory
     )
     stage.refused("ALREADY_MOUNTED", directory=str(link))
 
 
 def test_missing_maker_is_named_before_anything_is_done(stage: Stage) -> None:
-    stage.machine.lacks = {"mkfs.xfs"}
+    stage.host.lacks = {"mkfs.xfs"}
     assert "xfsprogs" in stage.refused("TOOL_MISSING", mkfs="xfs", promote=True).next_step
     assert stage.diary == []
 
@@ -160,7 +160,7 @@ def test_unknown_address_is_followed_by_the_demotion(stage: Stage) -> None:
 
 
 def test_blank_volume_without_mkfs_is_refused(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
+    stage.host.says["blkid"] = NOTHING_FOUND
     assert "--mkfs" in stage.refused("UNFORMATTED", promote=True).next_step
     assert stage.diary == ATTACHED
 
@@ -169,17 +169,17 @@ def test_blank_volume_without_mkfs_is_refused(stage: Stage) -> None:
     ("found", "first", "held"),
     [
         (EXT4, None, "ext4"),
-        (Ran(0, "TYPE=crypto_LUKS\nUSAGE=crypto\n"), None, "crypto_LUKS"),
-        (Ran(0, "PTTYPE=gpt\n"), None, "a gpt partition table"),
-        (Ran(0, "LABEL=x\n"), None, "a signature"),
-        (Ran(8, "blkid: ambivalent result"), None, "contradict each other"),
-        (NOTHING_FOUND, 4711, "data of no known kind, the first of it at byte 4711"),
+        (RunResult(0, "TYPE=crypto_LUKS\nUSAGE=crypto\n"), None, "crypto_LUKS"),
+        (RunResult(0, "PTTYPE=gpt\n"), None, "a gpt partition table"),
+        (RunResult(0, "LABEL=x\n"), None, "a signature"),
+        (RunResult(8, "blkid: ambivalent result"), None, "ambivalent result"),
+        (NOTHING_FOUND, 4711, "byte 4711"),
     ],
 )
 def test_no_filesystem_is_made_over_data(
-    stage: Stage, found: Ran, first: int | None, held: str
+    stage: Stage, found: RunResult, first: int | None, held: str
 ) -> None:
-    stage.machine.says["blkid"], stage.machine.first = found, first
+    stage.host.says["blkid"], stage.host.first = found, first
     error = stage.refused("HOLDS_DATA", promote=True, mkfs="ext4")
     assert held in error.what and "DIR" not in error.next_step
     assert stage.diary == ATTACHED
@@ -190,8 +190,8 @@ def test_no_filesystem_is_made_over_data(
 
 
 def test_failed_mkfs_is_told_in_its_words(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
-    stage.machine.says["mkfs.ext4"] = Ran(1, "mke2fs 1.47\nthe device is too small\n")
+    stage.host.says["blkid"] = NOTHING_FOUND
+    stage.host.says["mkfs.ext4"] = RunResult(1, "mke2fs 1.47\nthe device is too small\n")
     error = stage.refused("MKFS_FAILED", promote=True, mkfs="ext4")
     assert error.why == "mkfs.ext4: the device is too small"
     assert error.next_step.endswith(f"  replctl mount r0 '{stage.directory}' --promote --mkfs xfs")
@@ -199,45 +199,45 @@ def test_failed_mkfs_is_told_in_its_words(stage: Stage) -> None:
 
 
 def test_failed_mkfs_is_told_without_its_usage(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
+    stage.host.says["blkid"] = NOTHING_FOUND
     said = "Filesystem must be larger than 300MB.\nUsage: mkfs.xfs\n\t\t\tdevicename\n"
     said += "<name> is required unless -d name=xxx is given.\n<num> is xxx (bytes), xxxs.\n"
-    stage.machine.says["mkfs.xfs"] = Ran(1, said)
+    stage.host.says["mkfs.xfs"] = RunResult(1, said)
     error = stage.refused("MKFS_FAILED", promote=True, mkfs="xfs")
     assert error.why == "mkfs.xfs: Filesystem must be larger than 300MB."
     assert error.next_step.endswith("--promote --mkfs ext4")
 
 
 def test_half_made_filesystem_is_unmade(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
+    stage.host.says["blkid"] = NOTHING_FOUND
     stage.diary.trouble["mkfs.xfs"] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
-        stage.mounting.mount(stage.wish(promote=True, mkfs="xfs"))
+        stage.mounting.mount(stage.request(promote=True, mkfs="xfs"))
     undone = ["end writing", "zero out", "detach", "demote"]
     assert stage.diary == ["promote", "attach", "mkfs.xfs", *undone]
 
 
 def test_whole_filesystem_that_cannot_be_mounted_stays(stage: Stage) -> None:
-    stage.machine.says["blkid"] = NOTHING_FOUND
-    stage.machine.says["mount"] = Ran(32, "mount: no\n")
+    stage.host.says["blkid"] = NOTHING_FOUND
+    stage.host.says["mount"] = RunResult(32, "mount: no\n")
     stage.refused("MOUNT_FAILED", promote=True, mkfs="xfs")
     assert stage.diary == ["promote", "attach", "mkfs.xfs", "mount", "detach", "demote"]
 
 
 def test_half_made_filesystem_on_a_frozen_device_is_told(stage: Stage) -> None:
     told: list[str] = []
-    stage.machine.says["blkid"] = NOTHING_FOUND
-    mounting = Mounting(stage.attachments, stage.volumes, stage.machine, tell=told.append)
+    stage.host.says["blkid"] = NOTHING_FOUND
+    mounting = Mounting(stage.attachments, stage.volumes, stage.host, tell=told.append)
 
     def freeze_and_interrupt(program: str) -> None:
         stage.attachments.current = Attachment("r0", DEVICE, "fake", "mount", "it is secondary")
         raise KeyboardInterrupt
 
-    stage.machine.after = freeze_and_interrupt
+    stage.host.after = freeze_and_interrupt
     with pytest.raises(KeyboardInterrupt):
-        mounting.mount(stage.wish(promote=True, mkfs="xfs"))
+        mounting.mount(stage.request(promote=True, mkfs="xfs"))
     assert "end writing" in stage.diary and "zero out" not in stage.diary
-    assert told == ["Not undone: r0 may hold a part of a filesystem."]
+    assert len(told) == 1 and "partial filesystem" in told[0]
 
 
 def test_what_holds_data_is_cleared_in_the_state_that_the_undoing_leaves(stage: Stage) -> None:
@@ -245,14 +245,14 @@ def test_what_holds_data_is_cleared_in_the_state_that_the_undoing_leaves(stage: 
     clear = "D=$(replctl attach r0) && wipefs -a $D && blkdiscard -z $D"
     assert error.next_step.endswith(f"  replctl promote r0 && {clear} && replctl detach r0")
     assert f"mount r0 '{stage.directory}' --promote   or" in error.next_step
-    assert "half made" in error.why
+    assert "incomplete" in error.why
     stage.volumes.current = "primary"
     stage.attachments.current = Attachment("r0", DEVICE, "fake", "attach")
     assert stage.refused("HOLDS_DATA", mkfs="xfs").next_step.endswith(f"  {clear}")
 
 
 def test_damaged_filesystem_is_not_mounted(stage: Stage) -> None:
-    stage.machine.says["e2fsck"] = Ran(
+    stage.host.says["e2fsck"] = RunResult(
         4,
         f"{DEVICE}: Deleted inode 13 has zero dtime.  FIXED.\n{DEVICE}: Unattached inode 12\n\n"
         f"{DEVICE}: UNEXPECTED INCONSISTENCY; RUN fsck MANUALLY.\n"
@@ -265,33 +265,33 @@ def test_damaged_filesystem_is_not_mounted(stage: Stage) -> None:
 
 
 def test_corrected_filesystem_is_mounted(stage: Stage) -> None:
-    stage.machine.says["e2fsck"] = Ran(1, "recovering journal")
-    assert stage.mounting.mount(stage.wish(promote=True)).filesystem == "ext4"
+    stage.host.says["e2fsck"] = RunResult(1, "recovering journal")
+    assert stage.mounting.mount(stage.request(promote=True)).filesystem == "ext4"
 
 
 def test_failed_mount_undoes_attaching_and_promotion(stage: Stage) -> None:
     said = "mount: /x: wrong fs type,\n  bad option.\n       dmesg(1) may have more information.\n"
-    stage.machine.says["mount"] = Ran(32, said)
+    stage.host.says["mount"] = RunResult(32, said)
     error = stage.refused("MOUNT_FAILED", promote=True)
     assert error.why == "mount: /x: wrong fs type, bad option."
     assert stage.diary == ["promote", "attach", "e2fsck", "mount", "detach", "demote"]
 
 
 @pytest.mark.parametrize(
-    ("at", "said"), [("e2fsck", Ran(8, "Input/output error")), ("mount", Ran(0, ""))]
+    ("at", "said"), [("e2fsck", RunResult(8, "Input/output error")), ("mount", RunResult(0, ""))]
 )
-def test_device_that_is_cut_off_meanwhile_is_named_and_nothing_stays_mounted(
-    stage: Stage, at: str, said: Ran
+def test_device_that_is_force_detached_meanwhile_is_named_and_nothing_stays_mounted(
+    stage: Stage, at: str, said: RunResult
 ) -> None:
     """A filesystem that cannot be read is not damaged; one on a dead device is not mounted."""
-    stage.machine.says[at] = said
+    stage.host.says[at] = said
 
-    def cut_off(program: str) -> None:
+    def force_detach(program: str) -> None:
         if program == at:
             stage.attachments.current = None
 
-    stage.machine.after = cut_off
-    assert "cut off" in stage.refused("MOUNT_FAILED", promote=True).what
+    stage.host.after = force_detach
+    assert "force-detached" in stage.refused("MOUNT_FAILED", promote=True).what
     undone = ["umount", "demote"] if at == "mount" else ["demote"]
     assert stage.diary[stage.diary.index(at) + 1 :] == undone
 
@@ -301,9 +301,9 @@ def test_what_is_mounted_instead_of_the_device_is_taken_away_again(stage: Stage)
 
     def replace(program: str) -> None:
         if program == "mount":
-            stage.machine.table = [other]
+            stage.host.table = [other]
 
-    stage.machine.after = replace
+    stage.host.after = replace
     error = stage.refused("MOUNT_FAILED", promote=True, options="verity.roothash=1")
     assert "/dev/mapper/verity (ext4)" in error.why and "verity.roothash=1" in error.next_step
     assert stage.diary == MOUNTED
@@ -311,16 +311,16 @@ def test_what_is_mounted_instead_of_the_device_is_taken_away_again(stage: Stage)
 
 def test_mount_that_mounted_nothing_is_an_error(stage: Stage) -> None:
     def replace(program: str) -> None:
-        stage.machine.table = []
+        stage.host.table = []
 
-    stage.machine.after = replace
+    stage.host.after = replace
     assert "nothing" in stage.refused("MOUNT_FAILED", promote=True).why
 
 
 def test_only_what_this_command_did_is_undone(stage: Stage) -> None:
     stage.volumes.current = "primary"
     stage.attachments.current = Attachment("r0", DEVICE, "fake", "attach")
-    stage.machine.says["mount"] = Ran(32, "mount: no\n")
+    stage.host.says["mount"] = RunResult(32, "mount: no\n")
     stage.refused("MOUNT_FAILED", promote=True)
     assert stage.diary == ["e2fsck", "mount"]
 
@@ -339,7 +339,7 @@ def test_interruption_at_any_step_is_followed_by_the_undoing(
 ) -> None:
     stage.diary.trouble[at] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
-        stage.mounting.mount(stage.wish(promote=True))
+        stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == done
     assert stage.volumes.current == "secondary" and stage.attachments.current is None
 
@@ -349,11 +349,11 @@ def test_interruption_after_the_mount_took_place_unmounts_it(stage: Stage) -> No
         if program == "mount":
             raise KeyboardInterrupt
 
-    stage.machine.after = interrupt
+    stage.host.after = interrupt
     with pytest.raises(KeyboardInterrupt):
-        stage.mounting.mount(stage.wish(promote=True))
+        stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == MOUNTED
-    assert stage.machine.table == []
+    assert stage.host.table == []
 
 
 def test_interruption_after_the_promotion_took_place_demotes(stage: Stage) -> None:
@@ -365,14 +365,14 @@ def test_interruption_after_the_promotion_took_place_demotes(stage: Stage) -> No
 
     stage.volumes.promote = promote_and_interrupt  # type: ignore[method-assign]
     with pytest.raises(KeyboardInterrupt):
-        stage.mounting.mount(stage.wish(promote=True))
+        stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == PROMOTED
 
 
 def test_promotion_that_is_under_way_still_is_undone(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The daemon carries the order out although nobody waits for the answer any more."""
+    """The daemon completes the promotion even though its caller has gone."""
     monkeypatch.setattr(mounting, "POLL_PAUSE_S", 0.001)
     stage.diary.trouble["promote"] = KeyboardInterrupt()
     stage.diary.trouble["demote"] = refusal("Cannot demote r0.", code="VOLUME_BUSY")
@@ -386,7 +386,7 @@ def test_promotion_that_is_under_way_still_is_undone(
 
     stage.volumes.demote = demote  # type: ignore[method-assign]
     with pytest.raises(KeyboardInterrupt):
-        stage.mounting.mount(stage.wish(promote=True))
+        stage.mounting.mount(stage.request(promote=True))
     assert stage.diary == ["promote", "demote", "demote", "demote"]
     assert stage.volumes.current == "secondary"
 
@@ -399,9 +399,9 @@ def test_promotion_that_cannot_be_undone_is_said_with_the_command(
     told: list[str] = []
     stage.diary.trouble["promote"] = KeyboardInterrupt()
     stage.diary.trouble["demote"] = refusal("Cannot demote r0 on alpha.", code=code)
-    interrupted = Mounting(stage.attachments, stage.volumes, stage.machine, tell=told.append)
+    interrupted = Mounting(stage.attachments, stage.volumes, stage.host, tell=told.append)
     with pytest.raises(KeyboardInterrupt):
-        interrupted.mount(stage.wish(promote=True))
+        interrupted.mount(stage.request(promote=True))
     assert told == [
         "Not undone: r0 may be primary on this node (Cannot demote r0 on alpha: a test says so): "
         "replctl demote r0"
@@ -415,10 +415,10 @@ def test_promotion_without_an_answer_is_undone(stage: Stage) -> None:
 
 
 def test_what_cannot_be_undone_is_said_and_the_rest_is_undone(stage: Stage) -> None:
-    stage.machine.says["mount"] = Ran(32, "mount: no\n")
+    stage.host.says["mount"] = RunResult(32, "mount: no\n")
     stage.diary.trouble["detach"] = failure("The device is held.")
     with pytest.raises(ReplError) as failed:
-        stage.mounting.mount(stage.wish(promote=True))
+        stage.mounting.mount(stage.request(promote=True))
     assert failed.value.code == "MOUNT_FAILED"
     assert failed.value.why == "mount: no; not undone: The device is held."
     assert stage.diary[-2:] == ["detach", "demote"]
@@ -434,10 +434,10 @@ def test_undoing_is_shielded_from_signals(stage: Stage) -> None:
         def __exit__(self, *_: object) -> None:
             events.append("unshield")
 
-    mounting = Mounting(stage.attachments, stage.volumes, stage.machine, Shield)
+    mounting = Mounting(stage.attachments, stage.volumes, stage.host, Shield)
     stage.diary.trouble["attach"] = refusal()
     with pytest.raises(Refused):
-        mounting.mount(stage.wish(promote=True))
+        mounting.mount(stage.request(promote=True))
     assert events == ["promote", "attach", "shield", "demote", "unshield"]
 
 
@@ -452,11 +452,11 @@ def test_directory_takes_one_volume_even_of_two_commands_at_once(
         # The first command has found the directory empty, and has not mounted anything yet.
         if program == "e2fsck":
             with pytest.raises(Refused) as refused:
-                stage.mounting.mount(stage.wish(volume="r1", directory=str(link)))
+                stage.mounting.mount(stage.request(volume="r1", directory=str(link)))
             refusals.append(refused.value)
 
-    stage.machine.after = mount_the_other
-    stage.mounting.mount(stage.wish(promote=True))
+    stage.host.after = mount_the_other
+    stage.mounting.mount(stage.request(promote=True))
     assert [refusal.code for refusal in refusals] == ["ATTACH_BUSY"]
     assert str(link) in refusals[0].what
     assert stage.diary == ["promote", "attach", "e2fsck", "mount"]

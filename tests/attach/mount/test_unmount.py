@@ -10,17 +10,18 @@ from pathlib import Path
 import pytest
 
 from repl.attach.attachments import Attachment, Leftover
-from repl.attach.host.host import Ran
+from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
 from repl.errors import DaemonUnreachable, PermissionRefused, Refused, ReplError
+from tests.attach.errors import raises_code
 from tests.attach.fakes import DEVICE, refusal
 from tests.attach.stage import Stage
 
 
 def test_only_root_may_unmount(stage: Stage) -> None:
-    stage.machine.root = False
+    stage.host.root = False
     with pytest.raises(PermissionRefused):
         stage.unmounting.umount(str(stage.directory))
 
@@ -47,14 +48,14 @@ def test_umount_with_demote_gives_everything_back(stage: Stage) -> None:
 
 def test_busy_filesystem_stays_mounted_and_names_who_holds_it(stage: Stage) -> None:
     stage.mounted()
-    stage.machine.says["umount"] = Ran(32, "umount: target is busy.")
-    stage.machine.held_by = ["123 (postgres)"]
+    stage.host.says["umount"] = RunResult(32, "umount: target is busy.")
+    stage.host.held_by = ["123 (postgres)"]
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory), demote=True)
     assert (refused.value.code, refused.value.why) == ("MOUNT_BUSY", "in use by 123 (postgres)")
     assert stage.diary == ["umount"]
-    stage.machine.held_by = []
-    with pytest.raises(Refused, match="could not be unmounted") as refused:
+    stage.host.held_by = []
+    with raises_code("MOUNT_BUSY", Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.why == "umount: target is busy."
 
@@ -63,14 +64,14 @@ def test_mounts_below_a_filesystem_are_named(stage: Stage) -> None:
     stage.mounted()
     beside = Mount(f"{stage.directory} too", "tmpfs", "tmpfs", "0:5")
     inner = [Mount(f"{stage.directory}/{name}", "tmpfs", "tmpfs", "0:6") for name in ("a", "a/b")]
-    stage.machine.table += [beside, *inner]
-    stage.machine.says["umount"] = Ran(32, "umount: target is busy.")
+    stage.host.table += [beside, *inner]
+    stage.host.says["umount"] = RunResult(32, "umount: target is busy.")
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.code == "MOUNT_BUSY"
     assert refused.value.why == f"mounted below it: {stage.directory}/a, {stage.directory}/a/b"
     assert refused.value.next_step.startswith(f"umount '{stage.directory}/a/b' && umount ")
-    stage.machine.held_by = ["123 (postgres)"]
+    stage.host.held_by = ["123 (postgres)"]
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.why.endswith("a/b; in use by 123 (postgres)")
@@ -84,12 +85,12 @@ def test_what_is_not_mounted_is_not_unmounted(stage: Stage) -> None:
 
 
 def test_who_unmounts_the_wrong_thing_is_told_what_there_is(stage: Stage) -> None:
-    """By the volume's name, for instance; and nobody is told to attach what is to be taken away."""
+    """For example by the volume's name. The advice must not be to attach the volume."""
     stage.mounted()
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount("r0")
     assert refused.value.next_step.endswith(f"replctl umount '{stage.directory}'")
-    stage.machine.table.clear()
+    stage.host.table.clear()
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount("r0")
     assert refused.value.next_step.endswith("replctl detach r0")
@@ -97,7 +98,7 @@ def test_who_unmounts_the_wrong_thing_is_told_what_there_is(stage: Stage) -> Non
 
 def test_what_is_not_ours_is_not_unmounted(stage: Stage) -> None:
     stage.mounted()
-    stage.machine.table = [Mount(str(stage.directory), "nfs4", "server:/x", "0:9")]
+    stage.host.table = [Mount(str(stage.directory), "nfs4", "server:/x", "0:9")]
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.code == "NOT_MOUNTED" and "server:/x (nfs4)" in refused.value.why
@@ -113,12 +114,12 @@ def test_frozen_filesystem_is_not_waited_for(stage: Stage) -> None:
     assert stage.diary == []
     done = stage.unmounting.umount(str(stage.directory), force=True)
     assert stage.diary == ["cut off"]
-    assert done.lost == "it was cut off: it is secondary"
+    assert done.lost.endswith(": it is secondary")
 
 
 def test_volume_mounted_twice_is_detached_with_the_last(stage: Stage, tmp_path: Path) -> None:
     stage.mounted()
-    stage.machine.table.append(Mount("/other", "ext4", DEVICE, "7:99"))
+    stage.host.table.append(Mount("/other", "ext4", DEVICE, "7:99"))
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory), demote=True)
     assert refused.value.code == "DEVICE_IN_USE" and stage.diary == []
@@ -136,28 +137,28 @@ def test_demotion_needs_the_daemon_before_anything_is_unmounted(stage: Stage) ->
     assert stage.diary == ["umount", "detach"]
 
 
-def test_mount_of_a_dead_guardian_is_cleared_away(stage: Stage) -> None:
-    stage.machine.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
+def test_mount_of_a_dead_monitor_is_cleared_away(stage: Stage) -> None:
+    stage.host.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
     stage.attachments.left = Leftover("r0", works=False)
     done = stage.unmounting.umount(str(stage.directory), demote=True)
     assert stage.diary == ["clear", "demote"]
-    assert "guardian" in done.lost and done.demoted
+    assert "monitor" in done.lost and done.demoted
 
 
 def test_mount_that_still_works_is_unmounted_in_order(stage: Stage) -> None:
-    stage.machine.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
+    stage.host.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
     stage.attachments.left = Leftover("r0", works=True)
-    stage.machine.says["umount"] = Ran(32, "umount: target is busy.")
+    stage.host.says["umount"] = RunResult(32, "umount: target is busy.")
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
     assert refused.value.code == "MOUNT_BUSY" and stage.diary == ["umount"]
-    del stage.machine.says["umount"]
+    del stage.host.says["umount"]
     assert stage.unmounting.umount(str(stage.directory)).lost == ""
     assert stage.diary == ["umount", "umount", "clear"]
 
 
-def test_mount_that_still_works_is_cut_off_by_force(stage: Stage) -> None:
-    stage.machine.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
+def test_mount_that_still_works_is_force_detached_by_force(stage: Stage) -> None:
+    stage.host.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
     stage.attachments.left = Leftover("r0", works=True)
     assert stage.unmounting.umount(str(stage.directory), force=True).lost
     assert stage.diary == ["clear by force"]
@@ -206,10 +207,10 @@ def test_what_is_unmounted_already_is_only_to_be_demoted(stage: Stage) -> None:
     assert refused.value.next_step.endswith(f"  replctl umount '{stage.directory}' --demote")
 
 
-def test_unmounting_that_hangs_is_named_and_cut_off_by_force(stage: Stage) -> None:
-    """The kernel takes a mount from its table first; only then is written what must be."""
+def test_unmounting_that_hangs_is_named_and_force_detached_by_force(stage: Stage) -> None:
+    """The kernel removes a mount from its table first, and flushes it afterwards."""
     stage.mounted()
-    stage.machine.table.clear()
+    stage.host.table.clear()
     folder = Folder(stage.run, "r0")
     folder.make()
     folder.note_unmount(str(stage.directory), os.getpid())
@@ -222,39 +223,39 @@ def test_unmounting_that_hangs_is_named_and_cut_off_by_force(stage: Stage) -> No
         with pytest.raises(Refused) as refused:
             stage.attachments.locked("r0").__enter__()
         assert command in refused.value.next_step
-        # What waits for the device has the lock; the cutting off needs none.
+        # The blocked command holds the lock. A force-detach needs none.
         folder.save(Record("r0", "fake", ProcessId.of(os.getpid()), "mount", Phase.ATTACHED))
         done = stage.unmounting.umount(str(stage.directory), force=True)
     assert stage.diary == ["cut off"] and done.lost
 
 
-def test_umount_whose_device_is_cut_off_meanwhile_says_so(stage: Stage) -> None:
+def test_umount_whose_device_is_force_detached_meanwhile_says_so(stage: Stage) -> None:
     stage.mounted()
 
-    def cut_off(program: str) -> None:
+    def force_detach(program: str) -> None:
         stage.attachments.current = None
 
-    stage.machine.after = cut_off
+    stage.host.after = force_detach
     done = stage.unmounting.umount(str(stage.directory))
     assert stage.diary == ["umount"]
-    assert done.detached and "cut off" in done.lost
+    assert done.detached and "force-detached" in done.lost
 
 
 @pytest.mark.parametrize("made_by", ["mount", "attach"])
-def test_umount_notices_a_dead_device_before_its_guardian_does(stage: Stage, made_by: str) -> None:
+def test_umount_notices_a_dead_device_before_its_monitor_does(stage: Stage, made_by: str) -> None:
     stage.mounted(made_by)
 
     def end(program: str) -> None:
         assert stage.attachments.current is not None
         stage.attachments.current = replace(stage.attachments.current, served=False)
 
-    stage.machine.after = end
+    stage.host.after = end
     done = stage.unmounting.umount(str(stage.directory))
     assert stage.diary == ["umount"]
-    assert done.detached and "cut off" in done.lost
+    assert done.detached and "force-detached" in done.lost
 
 
-def test_umount_whose_device_is_cut_off_while_it_is_detached_says_so(stage: Stage) -> None:
+def test_umount_whose_device_is_force_detached_while_it_is_detached_says_so(stage: Stage) -> None:
     stage.mounted()
     why = "its device was cut off: nothing answers"
     stage.diary.trouble["detach"] = ReplError("It is lost.", why, code="WRITES_LOST")
@@ -269,7 +270,7 @@ def test_umount_whose_device_is_cut_off_while_it_is_detached_says_so(stage: Stag
 
 def test_unmounting_that_has_ended_is_none(stage: Stage) -> None:
     folder = Folder(stage.run, "r0")
-    # The folder goes with its guardian, at any moment.
+    # The folder goes with its monitor, at any moment.
     folder.note_unmount("/mnt", os.getpid())
     assert folder.unmount() is None
     folder.make()

@@ -1,4 +1,4 @@
-"""`attach`, `detach`, `mount` and `umount`: what the command line makes of words and answers."""
+"""`attach`, `detach`, `mount` and `umount`: argument checks and the daemon's replies."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ import pytest
 from repl import errors
 from repl.api.client import Client
 from repl.attach.monitor.history import Generation
-from repl.attach.mount.mount import Mounting, Wish
+from repl.attach.mount.mount import Mounting, MountRequest
 from repl.cli.daemon_volumes import DATA_LOST, DaemonVolumes
 from repl.core.model.lineage import Origin
+from tests.attach.errors import raises_code
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
@@ -129,7 +130,7 @@ def test_vouching_is_shown_before_anything_is_done(
     daemon.on("POST", "/v1/volumes/r0/promote", (409, {"error": refusal.to_json()}))
     result = replctl("mount", "r0", str(tmp_path / "mnt"), "--promote", "--peer-dead", "beta")
     assert result.exit_status == 5
-    assert result.err.startswith("You vouch: beta is stopped")
+    assert result.err.startswith("You confirm: beta ")
     body = {"peer_dead": "beta", "lose_data": False, "accept_half_copied": False}
     assert ("POST", "/v1/volumes/r0/promote", body) in daemon.requests
     assert replctl(
@@ -141,9 +142,9 @@ def test_vouching_is_shown_before_anything_is_done(
 def test_what_an_interrupted_mount_cannot_undo_is_said(
     replctl: Operator, monkeypatch: pytest.MonkeyPatch, options: list[str]
 ) -> None:
-    def interrupted(mounting: Mounting, wish: Wish) -> None:
+    def interrupted(mounting: Mounting, request: MountRequest) -> None:
         with mounting._undoing() as undo:
-            undo.append(lambda: mounting._undo_promotion(wish.volume))
+            undo.append(lambda: mounting._undo_promotion(request.volume))
             raise KeyboardInterrupt
 
     monkeypatch.setattr(Mounting, "mount", interrupted)
@@ -173,7 +174,7 @@ def test_folder_that_is_gone_leads_nowhere(
     for arguments in (["mount", "r0", "mnt"], ["umount", "mnt"], ["attach", "r0"]):
         result = replctl(*arguments)
         assert result.exit_status == 2, result.err
-        assert "the folder that this command runs in is gone.  [USAGE]" in result.err
+        assert "working directory" in result.err and "[USAGE]" in result.err
         assert "cd /" in result.err
 
 
@@ -247,7 +248,7 @@ def test_metadata_of_another_form_is_not_guessed_at(
     daemon: FakeDaemon, volumes: DaemonVolumes, answer: object
 ) -> None:
     daemon.on("GET", METADATA, (200, answer))
-    with pytest.raises(errors.ReplError, match="cannot be understood"):
+    with raises_code("UNEXPECTED"):
         volumes.lineage("r0")
 
 
@@ -295,7 +296,7 @@ def test_json_names_the_error_like_every_verb(replctl: Operator, tmp_path: Path)
         # The kernel's own connection was made by the same process.
         ("primary", ["unix pid 71", "unix pid 71"], 2, []),
         ("primary", ["unix pid 71 (cn=a)", "unix pid 71", "unix pid 8"], 2, ["unix pid 8"]),
-        # Its own name is unknown where it came by TCP: so many clients are taken for it.
+        # A TCP client has no pid in its name, so the expected number of clients counts as our own.
         ("primary", ["127.0.0.1:4711"], 1, []),
         ("primary", ["10.0.0.1:1", "10.0.0.1:2"], 1, ["10.0.0.1:1", "10.0.0.1:2"]),
         ("primary", ["10.0.0.1:1", "10.0.0.1:2"], 2, []),

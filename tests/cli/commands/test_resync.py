@@ -1,4 +1,4 @@
-"""`replctl resync` and `continue`: orders, and the name that a dangerous one needs."""
+"""`replctl resync` and `continue`: the requests, and the confirmation of a lossy resync."""
 
 from __future__ import annotations
 

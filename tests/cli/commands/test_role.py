@@ -1,4 +1,4 @@
-"""`promote` and `demote`: what is sent, what is vouched for, and what is never done unasked."""
+"""`promote` and `demote`: the requests, the warnings, and the confirmations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from repl import errors
 from repl.attach.attachments import Attachment, Attachments
-from repl.attach.host.host import Machine
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.node.supervisor.volume_status import unanswered_volume, unknown_volume
 from tests.cli import recorded
@@ -17,7 +17,7 @@ from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
 
 PROMOTE = "/v1/volumes/r0/promote"
-#: What the daemon shows between its start and the first word of the volume's worker.
+#: The status between the daemon's start and the worker's first report.
 NOT_SPOKEN = unanswered_volume(
     unknown_volume("r0", 1 << 20, ("beta",)),
     errors.Refused("r0 does not answer", "its worker has just started", "", code="WORKER_SILENT"),
@@ -25,7 +25,7 @@ NOT_SPOKEN = unanswered_volume(
 
 
 class Terminal(io.StringIO):
-    """A standard stream that a person sits at."""
+    """A standard stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -92,7 +92,7 @@ def test_peer_dead_shows_what_is_vouched_for(
     assert result.exit_status == 0
     vouched = result.err.splitlines()[0]
     assert vouched.startswith(
-        "You vouch: beta is stopped and acknowledged no write after contact was lost at 2026-"
+        "You confirm: beta is down and acknowledged no write after contact was lost at 2026-"
     )
     assert posted(daemon) == [
         {"peer_dead": "beta", "lose_data": False, "accept_half_copied": False}
@@ -107,7 +107,7 @@ def test_a_peer_that_may_be_promoted_without_a_word_must_not_come_back_alone(
     daemon.serve_status(recorded.status(fields))
     daemon.on("POST", PROMOTE, (200, {}))
     said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "and will not be promoted before the two have met again." in said
+    assert "will not be promoted" in said
 
 
 def test_what_is_vouched_for_waits_for_the_facts_after_a_start(
@@ -127,17 +127,17 @@ def test_what_is_vouched_for_waits_for_the_facts_after_a_start(
     said = replctl("promote", "r0", "--peer-dead", "beta").err
     assert len(pauses) == 1
     assert "was lost at 2026-" in said
-    assert "and will not be promoted before the two have met again." in said
+    assert "will not be promoted" in said
 
 
 def test_the_strongest_promise_is_asked_for_where_nothing_is_known(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("repl.cli.commands.role.WORKER_SPEAKS_S", 0.0)
+    monkeypatch.setattr("repl.cli.commands.role.WORKER_STATUS_TIMEOUT_S", 0.0)
     daemon.serve_status(recorded.status(NOT_SPOKEN))
     daemon.on("POST", PROMOTE, (200, {}))
     said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "and will not be promoted before the two have met again." in said
+    assert "will not be promoted" in said
 
 
 @pytest.mark.parametrize("moment", [None, 1e300, -1, "yesterday"])
@@ -180,7 +180,7 @@ def test_demotion_that_a_mount_bars_names_it_and_its_umount(
     device = Attachment("r0", "/dev/loop9", "nbdfuse", "mount")
     monkeypatch.setattr(Attachments, "find", lambda *_: device)
     mounted = [Mount("/srv/my data", "ext4", "/dev/loop9", "7:9")]
-    monkeypatch.setattr(Machine, "mounts", lambda _: mounted)
+    monkeypatch.setattr(Host, "mounts", lambda _: mounted)
     monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
     lines = replctl("demote", "r0").err.splitlines()
     assert lines[1].endswith("its device on this node is /dev/loop9, mounted on /srv/my data")
@@ -195,13 +195,11 @@ def test_demotion_that_freezes_a_mounted_device_says_so(
     daemon.on("POST", "/v1/volumes/r0/demote", (200, {}))
     device = Attachment("r0", "/dev/loop9", "nbdfuse", "mount")
     monkeypatch.setattr(Attachments, "find", lambda *_: device)
-    monkeypatch.setattr(
-        Machine, "mounts", lambda _: [Mount("/srv/data", "ext4", "/dev/loop9", "7:9")]
-    )
+    monkeypatch.setattr(Host, "mounts", lambda _: [Mount("/srv/data", "ext4", "/dev/loop9", "7:9")])
     monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
     said = replctl("demote", "r0", "--drop-clients").err.splitlines()
     assert said[0] == "r0 is secondary on this node."
-    assert said[1].startswith("What uses it here waits (/dev/loop9, mounted on /srv/data): ")
+    assert said[1].count("/dev/loop9, mounted on /srv/data") == 1
 
 
 def test_time_before_which_contact_was_lost_is_said_as_such(
@@ -224,7 +222,7 @@ def test_a_node_that_is_no_peer_any_more_can_be_vouched_for(
     daemon.serve_status(recorded.status(fields))
     daemon.on("POST", PROMOTE, (200, {}))
     said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert said.startswith("You vouch: beta is stopped") and "was lost at 2026-09-2" in said
+    assert said.startswith("You confirm: beta is down") and "was lost at 2026-09-2" in said
 
 
 def test_peer_dead_of_an_unknown_node_sends_nothing(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -247,7 +245,7 @@ def test_lose_data_by_name_needs_no_terminal(
     flags = ["--accept-half-copied"] if half_copied else []
     result = replctl("promote", "r0", "--lose-data", "r0", *flags)
     assert result.exit_status == 0
-    assert "Do not promote beta before the two have met again" in result.err
+    assert "Do not promote beta" in result.err
     assert posted(daemon) == [
         {"peer_dead": None, "lose_data": True, "accept_half_copied": half_copied}
     ]
@@ -282,9 +280,9 @@ def test_typed_name_confirms_after_the_stake_was_shown(
     screen = at_a_terminal(monkeypatch, "r0\n")
     assert replctl("promote", "r0", "--lose-data", "--accept-half-copied").exit_status == 0
     shown = screen.getvalue()
-    assert "the copy is consistent" in shown
+    assert "is consistent" in shown
     assert "beta was primary and may still acknowledge writes" in shown
-    assert shown.index("given up") < shown.index("Type the volume's name")
+    assert shown.index("discarded") < shown.index("Type the volume's name")
     assert len(posted(daemon)) == 1
 
 

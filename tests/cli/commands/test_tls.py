@@ -1,4 +1,4 @@
-"""`replctl tls`: certificates that fit, and nothing that exists is overwritten."""
+"""`replctl tls` creates matching certificates and overwrites no file."""
 
 from __future__ import annotations
 
