@@ -113,7 +113,7 @@ def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command() -> None:
 
         second = traces_of(alpha)
         second.record.guardian.signal(signal.SIGKILL)
-        wait_for(lambda: not second.record.guardian.alive, what="the guardian is dead")
+        wait_for(lambda: not second.record.guardian.alive, what="the monitor is dead")
         said = alpha.ctl("umount", str(here))
         assert said.returncode == 0 and "monitor of its device was dead" in said.stderr
         assert second.left() == []

@@ -133,7 +133,7 @@ def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) ->
             yield pair
         except BaseException:
             for node in pair.nodes:
-                print(f"--- the guardian on {node.name} said:\n{monitor_log(node)}")
+                print(f"--- the monitor on {node.name} said:\n{monitor_log(node)}")
             raise
         finally:
             left = [entry for node in pair.nodes for entry in _clean_up(node)]
