@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ from repl.attach.client.connect import dial
 from repl.attach.drivers.kernel import KernelWay
 from repl.attach.host.host import Host
 from repl.attach.monitor.process import Monitor, MonitorSettings
-from repl.attach.registry import Folder
+from repl.attach.registry import FORCE_SIGNAL, Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from tests.attach.fake_kernel import OwnedKernel
 from tests.attach.fakes import never_start
@@ -70,6 +69,6 @@ async def clients_of_kernel_device(node: Node, folder: Path) -> tuple[list[str],
     attached = node.volume()["client_names"]
     asked = ("r0", found.monitor_pid, found.clients)
     others = await asyncio.to_thread(volumes.other_clients, *asked)
-    os.kill(os.getpid(), signal.SIGUSR1)
+    os.kill(os.getpid(), FORCE_SIGNAL)
     await guarding
     return attached, others
