@@ -1,8 +1,8 @@
-"""The program of a guardian: `python -m repl.cli.guardian`, started by `attach` and `mount`.
+"""The attachment monitor's program, `python -m repl.cli.guardian`, run by `attach` and `mount`.
 
-It is given its order as one JSON line on stdin and answers with one on stdout: the device, or the
-error. From then on it speaks only to its log, which is the journal where systemd has started it and
-a file beside the record otherwise.
+It reads its settings as one JSON line from stdin, and replies with one line on stdout: the device
+or an error. After that it writes only to its log. The log is the journal if systemd started it, and
+otherwise a file beside the record.
 """
 
 from __future__ import annotations
@@ -18,53 +18,53 @@ from typing import Any
 import uvloop
 
 from repl.api.client import Client
-from repl.attach.attachments import ways_for
+from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import choose
-from repl.attach.host.machine import Machine, logs_to_journal
+from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.host.processes import ignore_habitual_signals
-from repl.attach.monitor.daemon_process import DaemonProcess
-from repl.attach.monitor.process import Guardian, Order, protect_process
+from repl.attach.monitor.daemon_liveness import DaemonProcess
+from repl.attach.monitor.process import Monitor, MonitorSettings, protect_process
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.errors import ReplError
 
 
 def main() -> int:
-    """Guard one attachment; return the exit status."""
+    """Monitor one attachment and return the exit status."""
     ignore_habitual_signals()
     fields = json.loads(sys.stdin.readline())
-    # Neither this process nor the program that it starts may hold the filesystem that it was
-    # started on: that can be the very one that is to be unmounted one day.
+    # The monitor and its children must not keep the caller's working directory busy. That
+    # filesystem may have to be unmounted later.
     os.chdir("/")
     folder = Folder(Path(fields["run"]), fields["volume"])
     _log_to(folder)
     protect_process()
-    order = Order(
+    settings = MonitorSettings(
         volume=fields["volume"],
         address=fields["address"],
         made_by=fields["made_by"],
         dead_after_s=float(fields["dead_after_s"]),
     )
-    machine = Machine()
+    host = Host()
     try:
-        way = choose(ways_for(machine, folder), fields["way"])
+        driver = choose(drivers_for(host, folder), fields["way"])
         daemon = DaemonVolumes(Client(fields["control"]))
         process = DaemonProcess(fields["control"])
-        guardian = Guardian(order, folder, way, machine, daemon, _announce, process)
+        monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(guardian.run())
+            return runner.run(monitor.run())
     except ReplError as error:
         folder.remove()
         _answer({"error": error.to_json()})
         return error.exit_status
     except Exception:  # stderr may be /dev/null, so the trace has to go to the log
-        logging.getLogger("repl.attach").exception("The monitor of %s failed.", order.volume)
+        logging.getLogger("repl.attach").exception("The monitor of %s failed.", settings.volume)
         return ReplError.exit_status
 
 
 def _announce(device: str) -> None:
     _answer({"device": device})
-    # Whoever started us waits for no more; what holds its pipes open would hold it too.
+    # Release the caller's pipes. A caller that reads until EOF would otherwise block.
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for stream in (sys.stdin, sys.stdout):
         os.dup2(null, stream.fileno())

@@ -1,57 +1,107 @@
-"""When an attachment whose daemon does not answer is frozen, and when it is dead. Pure.
+"""Decide whether an attachment that has lost its daemon is frozen or dead.
 
-Frozen means: requests wait, nothing fails (design §7). That is right as long as the volume may come
-back to this device: while the daemon is restarted, while it decides whether it resumes its role,
-while the volume is secondary here and nobody else has it. Dead means that waiting is over:
+A frozen attachment blocks requests and fails none. It stays frozen while the volume may return to
+this device: while the daemon restarts, while the daemon decides whether to resume its role, and
+while the volume is secondary here with no other primary. The attachment is dead in two cases:
 
-- the daemon is gone (nothing listens on its NBD address, or it has no such volume any more) for
-  `dead_after_s` without a break. The time does not count while the daemon is stopping, or while
-  systemd is starting it (`daemon_process.py`); or
-- the volume has been another node's meanwhile. A filesystem's cache is then older than the volume,
-  and a write of it would spoil what the other node wrote. That is final, however short it was.
+- The daemon has been gone for `dead_after_s` without a break: nothing listens on its NBD address,
+  or it no longer has the volume. The time does not count while the daemon is stopping or systemd is
+  starting it (see `DaemonProcess`).
+- Another node has been primary, however briefly. The filesystem's cache is then stale, and writing
+  it back would corrupt the other node's writes. This is final.
 
-The device is then taken away, since a device that hangs for ever would hold processes and mounts.
+A dead attachment is force-detached, because a device that hangs forever pins processes and mounts.
 """
 
 from __future__ import annotations
 
+import socket
+import struct
 from dataclasses import dataclass
+from typing import Final
+
+from repl.attach.host import systemd
+from repl.attach.host.processes import ProcessId
 
 DEAD_AFTER_S = 5.0
 """The default; long enough for a service manager other than systemd to restart the daemon."""
 
+CONNECT_TIMEOUT_S: Final = 5.0
+_CREDENTIALS: Final = struct.Struct("3i")
+
 
 @dataclass(slots=True)
-class Lifeline:
-    """What is known of the way to the daemon. Times are those of one monotonic clock."""
+class DaemonLiveness:
+    """The state of the connection to the daemon. Does no I/O; all times are monotonic."""
 
     dead_after_s: float
     connected: bool = False
-    #: Why it is not connected, in words; empty while it is.
+    #: Why there is no connection; empty while connected.
     reason: str = ""
     _gone_since_s: float | None = None
     _final: bool = False
 
-    def up(self) -> None:
-        """Requests flow."""
+    def on_connected(self) -> None:
+        """Record that the daemon serves requests."""
         self.connected, self.reason, self._gone_since_s = True, "", None
 
-    def waits(self, reason: str) -> None:
-        """The daemon is there and does not serve the volume to this node now."""
+    def on_frozen(self, reason: str) -> None:
+        """Record that the daemon is present but does not serve the volume now."""
         self.connected, self.reason, self._gone_since_s = False, reason, None
 
-    def gone(self, now_s: float, reason: str) -> None:
-        """Nothing of the daemon, or of the volume in it, is there."""
+    def on_gone(self, now_s: float, reason: str) -> None:
+        """Record that the daemon is gone, or no longer has the volume."""
         self.connected, self.reason = False, reason
         if self._gone_since_s is None:
             self._gone_since_s = now_s
 
-    def served_elsewhere(self, reason: str) -> None:
-        """Another node had the volume since this device last wrote to it."""
+    def on_superseded(self, reason: str) -> None:
+        """Record that another node has been primary since this device's last write."""
         self.connected, self.reason, self._final = False, reason, True
 
     def is_dead(self, now_s: float) -> bool:
-        """Whether the device must be taken away; `reason` says why."""
+        """Return whether the device must be force-detached. `reason` says why."""
         if self._final:
             return True
         return self._gone_since_s is not None and now_s - self._gone_since_s >= self.dead_after_s
+
+
+def listener_pid(path: str) -> int:
+    """Return the process that listens on a Unix socket; 0 if that cannot be found out."""
+    try:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.settimeout(CONNECT_TIMEOUT_S)
+            sock.connect(path)
+            found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    except OSError:
+        return 0
+    return int(_CREDENTIALS.unpack(found)[0])
+
+
+class DaemonProcess:
+    """The process behind a control socket, and its systemd unit. Every method may block.
+
+    It tells a daemon that is being restarted from one that is gone.
+    """
+
+    def __init__(self, control_path: str) -> None:
+        self._control_path = control_path
+        self._process: ProcessId | None = None
+        self._unit = ""
+
+    def identify(self) -> None:
+        """Remember the daemon that runs now. Call it whenever a connection was made."""
+        pid = listener_pid(self._control_path)
+        if pid:
+            self._process, self._unit = ProcessId.of(pid), systemd.unit_of(pid)
+
+    def why_absent(self, *, listening: bool) -> str:
+        """Return why the volume is only out of reach for now; "" if it has to count as gone.
+
+        listening: the daemon accepts NBD connections, but does not know the volume.
+        """
+        if not listening and self._process is not None and self._process.alive:
+            return "the daemon is stopping"
+        if self._unit.endswith(".service") and systemd.is_bringing_up(self._unit):
+            return f"systemd is starting {self._unit}"
+        return ""

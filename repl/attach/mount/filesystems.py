@@ -1,9 +1,8 @@
-"""What a device holds, making a filesystem on it, and what must happen before one is mounted.
+"""Probe a device's content, create a filesystem, and check one before it is mounted.
 
-It is looked at on the device itself, past every cache of an earlier look (`blkid -p`). Nothing is
-ever made over data: a device counts as blank only if no signature is on it and all of it reads as
-zeroes. Every filesystem is made so that it can be mounted on the other node too, however that one
-attaches the volume: with blocks no smaller than any device's sectors.
+Probing reads the device itself and bypasses blkid's cache (`blkid -p`). mkfs never runs over data:
+a device is blank only if it has no signature and reads as all zeroes. Filesystems get blocks at
+least as large as any driver's sectors, so that they also mount on the other node.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from repl.attach.host.machine import Machine, Ran, tool_missing
+from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.zeroes import Extents, Progress
 from repl.errors import ReplError
 
-#: mkfs programs with their options. The volume is zeroes already where it matters, and discarding
-#: all of it first would mark every extent of it as written to.
+#: The mkfs commands. They skip the discard: the volume is already zeroed, and a discard would mark
+#: every extent as written.
 MAKERS: Final[dict[str, tuple[str, ...]]] = {
     "ext4": ("mkfs.ext4", "-q", "-b", "4096", "-E", "nodiscard"),
     "xfs": ("mkfs.xfs", "-q", "-K", "-s", "size=4096"),
@@ -34,7 +33,7 @@ _EXT_64BIT: Final = 0x80
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What is on a device: a filesystem's type, or something else in words, or nothing."""
+    """A device's content: a filesystem type, a description of other data, or neither if blank."""
 
     filesystem: str = ""
     other: str = ""
@@ -47,31 +46,31 @@ class Content:
         return not self.filesystem and not self.other
 
 
-def look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
-    """Return what a device holds. Raises ReplError if it cannot be looked at.
+def read_content(host: Host, device: str, extents: Extents, progress: Progress) -> Content:
+    """Return what a device holds. Raises ReplError if it cannot be read.
 
-    extents: which parts of it may hold data at all; nothing else of it is read.
+    extents: the ranges that may hold data. The zero check reads only these.
     """
     try:
-        machine.forget_cached(device)
-        return _look_at(machine, device, extents, progress)
+        host.drop_cache(device)
+        return _read_content(host, device, extents, progress)
     except OSError as error:
         raise ReplError(
             f"{device} cannot be read.",
             error.strerror or str(error),
-            "see what the daemon says:  replctl status",
+            "check the daemon:  replctl status",
             code="MOUNT_FAILED",
         ) from error
 
 
-def probe(machine: Machine, device: str) -> Content | None:
+def probe(host: Host, device: str) -> Content | None:
     """Return what the signatures on a device say; None if it has none."""
-    ran = machine.run("blkid", "--probe", "--output", "export", device)
+    ran = host.run("blkid", "--probe", "--output", "export", device)
     if ran.status == _BLKID_NOTHING:
         return None
     if ran.status:
-        # 8 of blkid(8): several signatures at once, which is more than nothing in any case.
-        return Content(other=f"signatures that contradict each other ({ran.last_line})")
+        # blkid(8) exits with 8 for several signatures. In any case the device is not blank.
+        return Content(other=f"conflicting signatures ({ran.last_line})")
     fields = dict(line.split("=", 1) for line in ran.lines if "=" in line)
     kind, table = fields.get("TYPE", ""), fields.get("PTTYPE", "")
     if kind and fields.get("USAGE") == _USAGE_FILESYSTEM:
@@ -81,45 +80,45 @@ def probe(machine: Machine, device: str) -> Content | None:
     return Content(other=kind or "a signature", signature=kind)
 
 
-def _look_at(machine: Machine, device: str, extents: Extents, progress: Progress) -> Content:
-    found = probe(machine, device)
+def _read_content(host: Host, device: str, extents: Extents, progress: Progress) -> Content:
+    found = probe(host, device)
     if found is not None:
         return found
-    first = machine.first_data(device, extents, progress)
+    first = host.first_data(device, extents, progress)
     if first is None:
         return Content()
-    return Content(other=f"data of no known kind, the first of it at byte {first}")
+    return Content(other=f"unrecognized data, starting at byte {first}")
 
 
-def check_maker(machine: Machine, kind: str) -> None:
+def check_maker(host: Host, kind: str) -> None:
     """Raise Refused (TOOL_MISSING) if filesystems of that kind cannot be made here."""
     program = MAKERS[kind][0]
-    if not machine.has(program):
+    if not host.has(program):
         raise tool_missing(program)
 
 
-def make(machine: Machine, device: str, kind: str) -> Ran | None:
-    """Make a filesystem on a device that was seen to be blank. Return mkfs's run if it failed."""
-    ran = machine.run_writing(*MAKERS[kind], device)
+def make(host: Host, device: str, kind: str) -> RunResult | None:
+    """Run mkfs on a device that was found blank. Return its result if it failed."""
+    ran = host.run_writing(*MAKERS[kind], device)
     return ran if ran.status else None
 
 
-def check(machine: Machine, device: str, kind: str) -> Ran | None:
-    """Do what a filesystem needs after a crash. Return the checker's run if it failed.
+def check(host: Host, device: str, kind: str) -> RunResult | None:
+    """Run the check that a filesystem needs after a crash. Return its result if it failed.
 
-    The ext family: `e2fsck -p` replays the journal, and repairs what is safe to repair in a
-    filesystem that is marked as damaged. Others replay their log when they are mounted.
+    For the ext family, `e2fsck -p` replays the journal and makes the safe repairs if the filesystem
+    is marked as damaged. Other filesystems replay their log when they are mounted.
     """
-    if kind not in EXT or not machine.has("e2fsck"):
+    if kind not in EXT or not host.has("e2fsck"):
         return None
-    ran = machine.run("e2fsck", "-p", device)
+    ran = host.run("e2fsck", "-p", device)
     return None if ran.status in _E2FSCK_GOOD else ran
 
 
-def sizes(machine: Machine, device: str, kind: str) -> tuple[int, int]:
+def sizes(host: Host, device: str, kind: str) -> tuple[int, int]:
     """Return the bytes that the superblock claims and that the device has; 0 where unknown."""
     try:
-        start, device_bytes = machine.read_start(device, _SUPERBLOCKS_BYTES)
+        start, device_bytes = host.read_start(device, _SUPERBLOCKS_BYTES)
         if kind == "xfs":
             block_bytes, blocks = struct.unpack_from(">IQ", start, 4)
             return block_bytes * blocks, device_bytes

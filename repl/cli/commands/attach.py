@@ -1,10 +1,12 @@
-"""`replctl attach` and `replctl detach`: a volume as a block device of this node."""
+"""`replctl attach`, `detach` and `detach-all`: volumes as block devices of this node."""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,12 +14,10 @@ from typing import Any
 import click
 
 from repl.attach.attachments import Attachments, not_primary
-from repl.attach.drivers import partitions
 from repl.attach.drivers.driver import NAMES
-from repl.attach.host import systemd
-from repl.attach.host.machine import Machine, logs_to_journal
-from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
-from repl.attach.monitor.daemon_process import listener_pid
+from repl.attach.host import partitions, systemd
+from repl.attach.host.host import Host, logs_to_journal
+from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
 from repl.cli import names
 from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
@@ -33,35 +33,37 @@ dead_after_option = click.option(
     type=Duration(),
     default=str(DEAD_AFTER_S),
     show_default=True,
-    help="Take the device away when the daemon is gone for so long.",
+    help="Force-detach the device when the daemon has been gone for this long.",
 )
 
 
 def attachments(session: Session) -> Attachments:
-    """Return this node's attachments: they lie beside the daemon's control socket."""
+    """Return this node's attachments, whose records are beside the daemon's control socket."""
     control = Path(absolute(session.client.socket_path))
-    return Attachments(control.parent, Machine(), partial(_start_guardian, control))
+    return Attachments(control.parent, Host(), partial(_start_monitor, control))
 
 
 def absolute(path: str) -> str:
-    """Return the whole path. Raises UsageError where the folder that it starts from is gone."""
+    """Return the absolute path. Raises UsageError if the working directory no longer exists."""
     try:
-        # Not tidied: `..` behind a symbolic link leads elsewhere.
+        # Not normalized: that would change the meaning of `..` after a symbolic link.
         return str(Path(path).absolute())
     except OSError as error:
         raise UsageError(
-            f"{path!r} leads nowhere: the folder that this command runs in is gone.",
-            f"it cannot be asked for: {error.strerror}",
+            f"{path!r} cannot be resolved: the working directory is gone.",
+            f"getcwd failed: {error.strerror}",
             "change to another folder:  cd /   or give a path that begins with /",
         ) from error
 
 
-def _start_guardian(control: Path, order: dict[str, Any]) -> subprocess.Popen[bytes]:
+def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
     command = own_program("repl.cli.guardian")
-    process = systemd.start_in_scope(_spawn, command, order["volume"], listener_pid(str(control)))
+    process = systemd.start_in_scope(
+        _spawn, command, settings["volume"], listener_pid(str(control))
+    )
     assert process.stdin is not None
-    process.stdin.write(json.dumps({**order, "control": str(control)}).encode() + b"\n")
+    process.stdin.write(json.dumps({**settings, "control": str(control)}).encode() + b"\n")
     process.stdin.close()
     return process
 
@@ -78,23 +80,24 @@ def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
     )
 
 
-way_option = click.option(
+driver_option = click.option(
     "--way",
+    "driver",
     type=click.Choice(NAMES),
-    help="How to attach; by default the best that there is.",
+    help="The driver to use; by default the best available one.",
 )
 
 
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @dead_after_option
-@way_option
+@driver_option
 @pass_session
-def attach(session: Session, volume: str, dead_after_s: float, way: str | None) -> None:
-    """Make VOL a block device of this node and print its path.
+def attach(session: Session, volume: str, dead_after_s: float, driver: str | None) -> None:
+    """Attach VOL as a block device of this node and print its path.
 
-    If it is one already, that path is printed. The volume must be primary here.
-    Its partitions are devices too: PATHp1, PATHp2 and so on.
+    If VOL is already attached, print the existing path. The volume must be primary on this node.
+    Its partitions appear as PATHp1, PATHp2 and so on.
     """
     here = attachments(session)
     here.check_allowed()
@@ -105,14 +108,16 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
             role = volumes.role(volume)
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
-            found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, way or "")
-            partitions.scan(Machine(), found.device)
+            found = here.attach(
+                volume, volumes.address(volume), "attach", dead_after_s, driver or ""
+            )
+            partitions.scan(Host(), found.device)
     if session.as_json:
         session.object(
             {
                 "volume": volume,
                 "device": found.device,
-                "way": found.way,
+                "way": found.driver,
                 "new": found.new,
                 "frozen": found.frozen or None,
             }
@@ -125,12 +130,12 @@ def attach(session: Session, volume: str, dead_after_s: float, way: str | None) 
 
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option("--force", is_flag=True, help="Cut it off, even if it is in use or frozen.")
+@click.option("--force", is_flag=True, help="Detach it even if it is in use or frozen.")
 @pass_session
 def detach(session: Session, volume: str, force: bool) -> None:
-    """Give back the block device of VOL on this node.
+    """Remove the block device of VOL from this node.
 
-    Refused while it is mounted or in use. With --force what is not written yet is lost.
+    Refused while the device is mounted or in use. With --force, unflushed writes are lost.
     """
     here = attachments(session)
     here.check_allowed()
@@ -151,5 +156,49 @@ def _check_known(session: Session, volume: str) -> None:
     except NoSuchThing:
         raise
     except ReplError:
-        # It cannot be asked; what is to be said is about this node's devices anyhow.
+        # The daemon is unreachable. The caller's NOT_ATTACHED error is still correct.
         return
+
+
+@click.command("detach-all")
+@click.option(
+    "--if-stopping",
+    "unit",
+    metavar="UNIT",
+    help="For ExecStop= of the daemon's systemd unit: if UNIT is only being restarted, sync the "
+    "filesystems and leave them mounted.",
+)
+@pass_session
+def detach_all(session: Session, unit: str | None) -> None:
+    """Unmount and detach every volume of this node; run it before the daemon stops.
+
+    A device that is still in use after 10 s is synced and then force-detached.
+    """
+    here = attachments(session)
+    here.check_allowed()
+    if unit is not None:
+        if systemd.job_of(unit) != "stop":
+            # systemd also runs ExecStop= after the daemon has exited. A sync would then hang.
+            if os.environ.get("MAINPID"):
+                here.sync_filesystems()
+            session.done({"detached": []}, f"{unit} is not being stopped; the volumes stay.")
+            return
+        systemd.stop_attachments_of(unit)
+    volumes = _release_all(here)
+    session.done({"detached": volumes}, "No volume is attached on this node any more.")
+
+
+def _release_all(here: Attachments) -> list[str]:
+    """Release all volumes side by side, so that a stuck one delays no other. Raises ReplError."""
+    volumes = here.recorded()
+    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
+        reasons = list(pool.map(here.release, volumes))
+    forced = {volume: why for volume, why in zip(volumes, reasons, strict=True) if why}
+    if forced:
+        raise ReplError(
+            f"Force-detached: {', '.join(forced)}. The last writes may be lost.",
+            "; ".join(f"{volume}: {why}" for volume, why in forced.items()),
+            "restart the programs that used it, once it is mounted again:  replctl status",
+            code="WRITES_LOST",
+        )
+    return volumes

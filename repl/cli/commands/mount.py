@@ -11,14 +11,14 @@ from types import FrameType
 
 import click
 
-from repl.attach.host.machine import ENDING_SIGNALS, Machine
+from repl.attach.host.host import ENDING_SIGNALS, Host
 from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
-from repl.attach.mount.request import Wish
+from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
 from repl.cli import names
-from repl.cli.commands.attach import absolute, attachments, dead_after_option, way_option
-from repl.cli.commands.role import vouching
+from repl.cli.commands.attach import absolute, attachments, dead_after_option, driver_option
+from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.errors import UsageError
@@ -26,7 +26,7 @@ from repl.sanitize import printable
 
 
 class Directory(click.ParamType[str]):
-    """A path that can be printed; whether a directory is there is looked at later."""
+    """A printable path. Whether the directory exists is checked later."""
 
     name = "directory"
 
@@ -50,18 +50,18 @@ class Directory(click.ParamType[str]):
     "--peer-dead",
     metavar="NODE",
     type=names.NODE,
-    help="With --promote: vouch that NODE is stopped and acknowledged no write after contact was "
+    help="With --promote: confirm that NODE is down and acknowledged no write after contact was "
     "lost.",
 )
 @click.option(
     "--mkfs",
     type=click.Choice(sorted(MAKERS)),
-    help="First make a filesystem; refused if VOL holds anything.",
+    help="Create a filesystem first; refused unless VOL is blank.",
 )
 @click.option("--options", metavar="OPTIONS", default="", help="Options for mount(8).")
 @click.option("--if-needed", is_flag=True, help="Do nothing if VOL is mounted at DIR already.")
 @dead_after_option
-@way_option
+@driver_option
 @pass_session
 def mount(
     session: Session,
@@ -73,13 +73,13 @@ def mount(
     options: str,
     if_needed: bool,
     dead_after_s: float,
-    way: str | None,
+    driver: str | None,
 ) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
 
     If a step fails, what was done before it is undone.
     """
-    wish = Wish(
+    request = MountRequest(
         volume,
         directory,
         mkfs or "",
@@ -87,17 +87,19 @@ def mount(
         promote,
         peer_dead,
         dead_after_s,
-        way or "",
+        driver or "",
         if_needed,
     )
     if peer_dead is not None and not promote:
         raise UsageError(
-            "--peer-dead needs --promote.", "it vouches for a promotion", wish.command(promote=True)
+            "--peer-dead needs --promote.",
+            "it only affects a promotion",
+            request.command(promote=True),
         )
     if peer_dead is not None:
-        write_words(vouching(session, volume, peer_dead))
+        write_words(peer_dead_statement(session, volume, peer_dead))
     with _ended_by_signals():
-        done = _mounting(session).mount(wish)
+        done = _mounting(session).mount(request)
     session.done(
         dataclasses.asdict(done),
         printable(
@@ -109,12 +111,12 @@ def mount(
 @click.command()
 @click.argument("directory", metavar="DIR", type=Directory())
 @click.option("--demote", is_flag=True, help="Make this node a secondary of the volume afterwards.")
-@click.option("--force", is_flag=True, help="Cut it off, even if it is in use or frozen.")
+@click.option("--force", is_flag=True, help="Force-detach it, even if it is in use or frozen.")
 @pass_session
 def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     """Unmount the volume at DIR, and detach it if `replctl mount` attached it.
 
-    With --force what is not written yet is lost.
+    With --force, unflushed writes are lost.
     """
     with _ended_by_signals():
         done = _unmounting(session).umount(directory, demote=demote, force=force)
@@ -122,23 +124,23 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     sentence += ", detached" if done.detached else ", still attached"
     sentence += ", and secondary on this node." if done.demoted else "."
     if done.lost:
-        sentence += f" What was not written yet is lost: {done.lost}."
+        sentence += f" Unflushed writes are lost: {done.lost}."
     session.done(dataclasses.asdict(done), printable(sentence))
 
 
 def _mounting(session: Session) -> Mounting:
     volumes = DaemonVolumes(session.client)
-    # Also under --json: what an interrupted command could not undo is in no answer of it.
-    return Mounting(attachments(session), volumes, Machine(), _undisturbed, write_words)
+    # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
+    return Mounting(attachments(session), volumes, Host(), _undisturbed, write_words)
 
 
 def _unmounting(session: Session) -> Unmounting:
-    return Unmounting(attachments(session), DaemonVolumes(session.client), Machine())
+    return Unmounting(attachments(session), DaemonVolumes(session.client), Host())
 
 
 @contextlib.contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """Let every signal that ends a command be followed by the undoing, as Ctrl-C is."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
@@ -149,7 +151,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Let no signal end what must be finished; all of it has time limits of its own."""
+    """Ignore the abort signals during a rollback. Each of its steps has its own timeout."""
     with _handlers(signal.SIG_IGN):
         yield
 
