@@ -157,7 +157,7 @@ def _block_offsets(batch: int) -> list[int]:
 def test_primary_mirrors_a_batch_of_writes(benchmark: Any, batch: int) -> None:
     """Two turns of the primary's core: requests in, frames out; acknowledgement in, replies out."""
     primary, _ = _warm_pair()
-    volume, session, offsets = primary.volume, primary.session, _block_offsets(batch)
+    volume, session, offsets = primary.volume, primary.peer_state, _block_offsets(batch)
     ops, generation = itertools.count(10_000), volume.facts.generation.id
 
     def turns() -> None:
@@ -176,7 +176,7 @@ def test_secondary_applies_a_batch_of_writes(benchmark: Any, batch: int) -> None
     """One turn of the secondary's core: frames in, jobs for the disk, one acknowledgement out."""
     primary, secondary = _warm_pair()
     volume, offsets = secondary.volume, _block_offsets(batch)
-    seqs, payload = itertools.count(primary.session.sent_seq + 1), memoryview(bytes(BLOCK))
+    seqs, payload = itertools.count(primary.peer_state.sent_seq + 1), memoryview(bytes(BLOCK))
     generation = volume.facts.generation.id
 
     def turn() -> None:

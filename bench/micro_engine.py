@@ -84,7 +84,7 @@ def client(loop: asyncio.AbstractEventLoop, tmp_path: Path) -> Iterator[socket.s
         node(loop, tmp_path / "alpha", "beta", near) as alpha,
         node(loop, tmp_path / "beta", "alpha", far),
     ):
-        session = alpha.volume.sessions["beta"]
+        session = alpha.volume.state.peers["beta"]
         run_until(loop, lambda: session.settled)
         alpha.promote(PromoteRequest(), lambda _verdict: None)
         run_until(loop, lambda: alpha.volume.serving)

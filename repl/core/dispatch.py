@@ -6,16 +6,12 @@ them back. All other frames take effect at once. A protocol violation raises `Pe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from repl.core.cluster import identity
+from repl.core.cluster.connect import Session
 from repl.core.model.states import Phase
-from repl.core.state import events
+from repl.core.parts import Parts
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
 
 _STREAM = frozenset(
     {
@@ -37,12 +33,13 @@ _STREAM = frozenset(
 _STREAM_OBJECTS = frozenset({Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE})
 
 
-def route(volume: Volume, peer: str, frames: list[Frame]) -> None:
+def route(parts: Parts, peer_name: str, frames: list[Frame]) -> None:
     """Dispatch, in order, the checksum-verified frames that one wake-up read from a peer."""
-    session = volume.sessions[peer]
+    volume, session = parts.state, parts.sessions[peer_name]
+    peer = session.peer
     index, count = 0, len(frames)
-    while index < count and session.phase is not _DOWN:
-        session.live.received_s = volume.now
+    while index < count and peer.phase is not _DOWN:
+        peer.live.received_s = volume.now
         frame = frames[index]
         if frame[0] is _WRITE and not volume.failed:
             behind = session.receiver.writes(frames, index)
@@ -50,7 +47,7 @@ def route(volume: Volume, peer: str, frames: list[Frame]) -> None:
                 index = behind
                 continue
         if not volume.failed or frame[0] is Type.LEAVE_STORED:
-            _route(volume, session, frame)
+            _route(parts, session, frame)
         index += 1
 
 
@@ -58,10 +55,10 @@ _DOWN: Final = Phase.DOWN
 _WRITE: Final = Type.WRITE
 
 
-def _route(volume: Volume, session: Session, frame: Frame) -> None:
+def _route(parts: Parts, session: Session, frame: Frame) -> None:
     kind, seq, offset, length, generation, flags, payload = frame
     if kind is Type.ACK:
-        session.on_ack(seq, offset)
+        parts.writes.on_ack(session.peer, seq, offset)
     elif kind in _STREAM:
         if kind in _STREAM_OBJECTS:
             payload = decode_body(kind, payload)  # type: ignore[arg-type]
@@ -78,11 +75,11 @@ def _route(volume: Volume, session: Session, frame: Frame) -> None:
             raise PeerError("DIFFERENT: nothing is being compared")
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
     elif kind in _BARE:
-        _bare(volume, session, kind, seq)
+        _bare(parts, session, kind, seq)
     elif kind in _SPLIT_BARE or kind in _SPLIT_OBJECTS:
         _split(session, kind, seq, payload)
     else:
-        _object(volume, session, kind, decode_body(kind, payload))  # type: ignore[arg-type]
+        _object(parts, session, kind, decode_body(kind, payload))  # type: ignore[arg-type]
 
 
 _BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
@@ -91,16 +88,17 @@ _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})
 _SPLIT_OBJECTS = frozenset({Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER})
 
 
-def _bare(volume: Volume, session: Session, kind: Type, seq: int) -> None:
+def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
+    peer = session.peer
     if kind is Type.PING:
-        session.send(Type.PONG)
+        peer.send(Type.PONG)
     elif kind is Type.PONG:
-        session.live.pong_came(volume.now)
-        volume.absence.answered(session, session.live.ponged())
+        peer.live.pong_came(parts.state.now)
+        parts.absence.answered(peer, peer.live.ponged())
     elif kind is Type.GENERATION_STORED:
-        volume.changes.confirmed(session, seq)
+        parts.changes.confirmed(peer, seq)
     elif kind is Type.LEAVE_STORED:
-        volume.roles.on_leave_stored(session)
+        parts.roles.on_leave_stored(peer)
 
 
 def _split(session: Session, kind: Type, seq: int, payload: object) -> None:
@@ -121,7 +119,7 @@ def _split(session: Session, kind: Type, seq: int, payload: object) -> None:
             split.on_answer(fields)
 
 
-def _object(volume: Volume, session: Session, kind: Type, body: dict[str, Any]) -> None:
+def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) -> None:
     fields = Fields(kind.name, body)
     if kind is Type.HELLO:
         session.on_hello(body)
@@ -132,12 +130,8 @@ def _object(volume: Volume, session: Session, kind: Type, body: dict[str, Any]) 
             raise PeerError("READY: nothing was started")
         session.source.ready(fields)
     elif kind is Type.PROMOTE_ANSWER:
-        volume.roles.on_answer(session, fields)
+        parts.roles.on_answer(session.peer, fields)
     elif kind is Type.STATUS:
         session.on_status(fields)
     elif kind is Type.GOODBYE:
-        session.refusal, session.refusal_code = fields.text("sentence"), fields.text("code", 40)
-        if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
-            identity.went_on_without(volume)
-        events.refused(session)
-        session.drop(f"{session.name} refused: {session.refusal}")
+        session.on_goodbye(fields)

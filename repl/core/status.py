@@ -6,9 +6,10 @@ here or in the `Verdict` that decided it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from repl.core.cluster import identity, permits, replacement
+from repl.core.cluster.permits import Question
 from repl.core.cluster.promotion import (
     PromoteRequest,
     after_failure,
@@ -18,20 +19,15 @@ from repl.core.cluster.promotion import (
     vouching,
     vouching_helps,
 )
-from repl.core.cluster.revalidation import sole_survivor
 from repl.core.cluster.splitbrain import not_split
 from repl.core.handshake.decision import Action
-from repl.core.model.liveness import SLOW_PART
+from repl.core.model.bitmap import BlockMap
+from repl.core.model.liveness import SLOW_PART, Debt
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.resync.stalls import held_back, paused_on, why_stalled
-
-if TYPE_CHECKING:
-    from repl.core.cluster.permits import Question
-    from repl.core.model.bitmap import BlockMap
-    from repl.core.model.liveness import Debt
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.parts import Parts
+from repl.core.stalls import held_back, paused_on, why_stalled
+from repl.core.state.volume_state import Peer, VolumeState
 
 _CONNECTION: dict[Phase, ConnectionState] = {
     Phase.GREETING: ConnectionState.CONNECTING,
@@ -44,24 +40,26 @@ _CONNECTION: dict[Phase, ConnectionState] = {
 _AWAY = (Phase.DOWN, Phase.GREETING)
 
 
-def volume_snapshot(volume: Volume, cut_by: str = "") -> dict[str, Any]:
+def volume_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     """Return the volume's status object. It is a public interface: never rename a field.
 
     `cut_by` describes the operator who disconnected this node, or is empty.
     """
+    volume = parts.state
     promotable = _promotable(volume)
-    why, next_step = _why_and_next(volume, cut_by)
+    serving = volume.is_primary and not volume.failed
+    why, next_step = _why_and_next(parts, cut_by)
     return {
         "name": volume.name,
         "size_bytes": volume.size_bytes,
         "role": volume.role_text,
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),
-        "serving": volume.serving,
-        "frozen": volume.serving and (volume.frozen or bool(volume.full)),
+        "serving": serving,
+        "frozen": serving and (volume.frozen or bool(volume.full)),
         "disk_full": volume.full,
-        "resume_pending": volume.roles.resume_pending,
-        "pending_requests": volume.writes.pending,
+        "resume_pending": volume.resume_pending,
+        "pending_requests": parts.writes.pending,
         "hot_extents": len(volume.intents.hot),
         "intent_bytes": volume.maps.intents.set_bytes,
         "promotable": {
@@ -74,19 +72,19 @@ def volume_snapshot(volume: Volume, cut_by: str = "") -> dict[str, Any]:
         "next": next_step,
         "resync_order": _resync_order(volume),
         "cut_by": cut_by,
-        "alone": _alone(volume),
+        "alone": _alone(parts),
         "released": volume.facts.released,
-        "frozen_s_total": round(volume.alone.frozen_s_total, 1),
+        "frozen_s_total": round(parts.alone.frozen_s_total, 1),
         "permits": permits.standing(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
             for known in identity.removed_members(volume)
         ],
-        "peers": [_peer_snapshot(session) for session in volume.sessions.values()],
+        "peers": [_peer_snapshot(peer) for peer in volume.peers.values()],
     }
 
 
-def _generation(volume: Volume) -> dict[str, Any]:
+def _generation(volume: VolumeState) -> dict[str, Any]:
     """Return the current generation, with its origin, its permit and its creation time."""
     if not volume.facts.lineage:
         return {"counter": 0, "id": "", "origin": "", "permit": "", "made_at_s": None}
@@ -100,20 +98,22 @@ def _generation(volume: Volume) -> dict[str, Any]:
     }
 
 
-def split_brain_snapshot(volume: Volume) -> dict[str, Any]:
+def split_brain_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     """Return the object for `splitbrain show`, which describes both replicas on either node.
 
     If no replica can be chosen now, `split_brain` is false and `why` gives the reason. `unresolved`
-    is then true if a split-brain is known but the peer is not connected.
+    is then true if a split-brain is known but the peer is not connected. `cut_by` describes the
+    operator who disconnected this node, or is empty.
     """
-    sessions = list(volume.sessions.values())
-    for session in sessions:
-        if (split := session.split) is not None:
+    volume = parts.state
+    peers = list(volume.peers.values())
+    for peer in peers:
+        if (split := parts.sessions[peer.name].split) is not None:
             why, next_step = split.why_and_next()
             return {
                 "volume": volume.name,
                 "node": volume.node,
-                "peer": session.name,
+                "peer": peer.name,
                 "size_bytes": volume.size_bytes,
                 "split_brain": True,
                 "step": split.step.value,
@@ -121,26 +121,26 @@ def split_brain_snapshot(volume: Volume) -> dict[str, Any]:
                 "next": next_step,
                 **split.divergence.picture(split.kept, split.agreed),
             }
-    bar = not_split(volume, sessions)
+    bar = not_split(volume, peers, cut_by)
     return {
         "volume": volume.name,
         "node": volume.node,
-        "peer": sessions[0].name if sessions else None,
+        "peer": peers[0].name if peers else None,
         "size_bytes": volume.size_bytes,
         "split_brain": False,
-        "unresolved": any(map(_in_split_brain, sessions)),
+        "unresolved": any(map(_in_split_brain, peers)),
         "why": bar.reason,
         "next": bar.next_step,
     }
 
 
-def _promotable(volume: Volume) -> Verdict:
+def _promotable(volume: VolumeState) -> Verdict:
     """Return whether a plain promotion would be granted now, as far as this node can tell."""
     if volume.is_primary:
         return granted("this node is primary already")
     verdict = judge(volume, PromoteRequest()).verdict
     primary = next(
-        (s.name for s in volume.sessions.values() if s.peer_status.get("role") == "primary"), ""
+        (s.name for s in volume.peers.values() if s.peer_status.get("role") == "primary"), ""
     )
     if verdict.ok and primary:
         # The peer would refuse. Its reported role may be stale, so only the status relies on it: a
@@ -153,67 +153,66 @@ def _promotable(volume: Volume) -> Verdict:
     return verdict
 
 
-def connection_state(session: Session) -> ConnectionState:
+def connection_state(peer: Peer) -> ConnectionState:
     """Return the public connection state of a peer."""
-    if session.phase in _AWAY and (session.refusal or replacement.awaits_confirmation(session)):
+    if peer.phase in _AWAY and (peer.refusal or replacement.awaits_confirmation(peer)):
         return ConnectionState.REFUSED
-    if session.phase is Phase.DOWN:
+    if peer.phase is Phase.DOWN:
         return ConnectionState.DISCONNECTED
-    return _CONNECTION.get(session.phase, ConnectionState.CONNECTED)
+    return _CONNECTION.get(peer.phase, ConnectionState.CONNECTED)
 
 
-def replication_state(session: Session) -> ReplicationState:
+def replication_state(peer: Peer) -> ReplicationState:
     """Return the public replication state of a peer."""
-    if session.phase is Phase.ESTABLISHED:
+    if peer.phase is Phase.ESTABLISHED:
         return ReplicationState.ESTABLISHED
-    if held_back(session):
+    if held_back(peer):
         return ReplicationState.PAUSED
-    if session.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
-        settling = session.source is not None and session.is_member
+    if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
+        settling = peer.source is not None and peer.is_member
         return ReplicationState.SETTLING if settling else ReplicationState.SYNC_SOURCE
-    if session.phase in (Phase.TARGET_STARTING, Phase.TARGET):
-        if session.volume.facts.inconsistent:
+    if peer.phase in (Phase.TARGET_STARTING, Phase.TARGET):
+        if peer.volume.facts.inconsistent:
             return ReplicationState.SYNC_TARGET
         return ReplicationState.SETTLING
     return ReplicationState.OFF
 
 
-def out_of_sync(volume: Volume, peer: str) -> BlockMap:
+def out_of_sync(volume: VolumeState, peer_name: str) -> BlockMap:
     """Return the blocks known to be out of sync with `peer`. Do not modify the bitmap."""
-    session = volume.sessions[peer]
-    return volume.maps.remaining if session.phase is Phase.TARGET else volume.maps.dirty[peer]
+    peer = volume.peers[peer_name]
+    return volume.maps.remaining if peer.phase is Phase.TARGET else volume.maps.dirty[peer_name]
 
 
-def _peer_snapshot(session: Session) -> dict[str, Any]:
-    volume = session.volume
-    behind = out_of_sync(volume, session.name)
-    decision = session.decision
-    lost_s, lost_before_s = identity.lost_at(session)
-    slow = _slow(session)
+def _peer_snapshot(peer: Peer) -> dict[str, Any]:
+    volume = peer.volume
+    behind = out_of_sync(volume, peer.name)
+    decision = peer.decision
+    lost_s, lost_before_s = identity.lost_at(peer)
+    slow = _slow(peer)
     return {
-        "name": session.name,
-        "connection_state": connection_state(session).value,
-        "disk_state": session.peer_status.get("disk_state", "unknown"),
-        "replication_state": replication_state(session).value,
-        "role": session.peer_status.get("role", "unknown"),
-        "phase": session.phase.value,
-        "refusal": session.refusal,
-        "refusal_code": session.refusal_code,
-        "in_sync": session.settled,
-        "split_brain": _in_split_brain(session),
-        "member": session.is_member,
+        "name": peer.name,
+        "connection_state": connection_state(peer).value,
+        "disk_state": peer.peer_status.get("disk_state", "unknown"),
+        "replication_state": replication_state(peer).value,
+        "role": peer.peer_status.get("role", "unknown"),
+        "phase": peer.phase.value,
+        "refusal": peer.refusal,
+        "refusal_code": peer.refusal_code,
+        "in_sync": peer.settled,
+        "split_brain": _in_split_brain(peer),
+        "member": peer.is_member,
         "slow_s": None if slow is None else round(slow.for_s, 1),
         "slow_why": "" if slow is None else slow.what,
         "dropped_after_s": None if slow is None else slow.limit_s,
-        "round_trip_s": session.live.round_trip_s,
+        "round_trip_s": peer.live.round_trip_s,
         "contact_lost_time_s": lost_s,
         "contact_lost_before_s": lost_before_s,
-        "last_away": session.last_away
-        and {"from_s": session.last_away[0], "to_s": session.last_away[1]},
+        "last_away": peer.last_away and {"from_s": peer.last_away[0], "to_s": peer.last_away[1]},
         "out_of_sync_bytes": behind.set_bytes,
-        "resync": _resync(session, behind.set_bytes),
-        "resync_sent_bytes_total": session.resync_sent_bytes,
-        "broken_connections_total": session.broken_connections,
+        "resync": _resync(peer, behind.set_bytes),
+        "resync_sent_bytes_total": peer.resync_sent_bytes,
+        "broken_connections_total": peer.broken_connections,
         "last_handshake": None
         if decision is None
         else {
@@ -225,7 +224,8 @@ def _peer_snapshot(session: Session) -> dict[str, Any]:
     }
 
 
-def _full_why_and_next(volume: Volume) -> tuple[str, str]:
+def _full_why_and_next(parts: Parts) -> tuple[str, str]:
+    volume = parts.state
     why = f"no space is left for the local copy: {volume.full}"
     if not volume.is_primary:
         return why, "make room under the backing; the copy is brought up to date by itself then"
@@ -235,42 +235,43 @@ def _full_why_and_next(volume: Volume) -> tuple[str, str]:
             "; or let the peer serve: "
             f"replctl demote {volume.name} --drop-clients, then promote there"
         )
-    return f"{why}; {volume.writes.pending} requests wait, none is failed", next_step
+    return f"{why}; {parts.writes.pending} requests wait, none is failed", next_step
 
 
-def _slow(session: Session) -> Debt | None:
+def _slow(peer: Peer) -> Debt | None:
     """Return the peer's worst outstanding request, if it has used `SLOW_PART` of its timeout."""
-    if session.phase in _AWAY:
+    if peer.phase in _AWAY:
         return None
-    debt = session.live.worst(session.volume.now, session.volume.timeouts)
+    debt = peer.live.worst(peer.volume.now, peer.volume.timeouts)
     return debt if debt.part >= SLOW_PART else None
 
 
-def _resync(session: Session, behind_bytes: int) -> dict[str, Any] | None:
+def _resync(peer: Peer, behind_bytes: int) -> dict[str, Any] | None:
     """Return the progress of this connection's resync, as source or target, or None."""
-    if session.phase not in (Phase.SOURCE, Phase.TARGET):
+    if peer.phase not in (Phase.SOURCE, Phase.TARGET):
         return None
-    volume = session.volume
-    return session.progress.forecast(behind_bytes, volume.now) | {
-        "stalled": why_stalled(session),
-        "rate_limit_bytes_per_s": volume.pacing.limit(session.their_wish),
+    volume = peer.volume
+    return peer.progress.forecast(behind_bytes, volume.now) | {
+        "stalled": why_stalled(peer),
+        "rate_limit_bytes_per_s": volume.pacing.limit(peer.their_wish),
     }
 
 
-def _alone(volume: Volume) -> dict[str, Any] | None:
+def _alone(parts: Parts) -> dict[str, Any] | None:
     """Return the pending request for a permit to continue degraded, or None."""
-    question = volume.alone.question
+    volume = parts.state
+    question = parts.alone.question
     if question is None:
         return None
     return {
         "peer": question.peer,
         "generation": question.counter,
-        "since_s": volume.alone.since_wall_s,
-        "for_s": round(volume.now - volume.alone.since_s, 1),
+        "since_s": parts.alone.since_wall_s,
+        "for_s": round(volume.now - parts.alone.since_s, 1),
     }
 
 
-def _resync_order(volume: Volume) -> dict[str, Any]:
+def _resync_order(volume: VolumeState) -> dict[str, Any]:
     wish = volume.pacing.own
     return {
         "paused": wish.paused,
@@ -280,61 +281,64 @@ def _resync_order(volume: Volume) -> dict[str, Any]:
     }
 
 
-def _in_split_brain(session: Session) -> bool:
+def _in_split_brain(peer: Peer) -> bool:
     """Return whether the last handshake found a split-brain that is still open on this node.
 
     It is no longer open once this replica has agreed to be discarded. Only the next handshake shows
     whether the peer has discarded its own changes.
     """
-    decision = session.decision
+    decision = peer.decision
     found = decision is not None and decision.action is Action.SPLIT_BRAIN
-    return found and not session.volume.facts.outdated
+    return found and not peer.volume.facts.outdated
 
 
-def _frozen_why_and_next(volume: Volume, question: Question) -> tuple[str, str]:
-    waited_s = volume.now - volume.alone.since_s
+def _frozen_why_and_next(parts: Parts, question: Question) -> tuple[str, str]:
+    volume = parts.state
+    waited_s = volume.now - parts.alone.since_s
     why = (
         f"{question.peer} did not answer, and {volume.node} may not go on without it: nothing has "
         f"been acknowledged for {waited_s:.0f} s"
     )
-    session = volume.sessions[question.peer]
-    if session.connected:
-        why += f"; {question.peer} is connected again ({session.phase.value})"
-    next_step = volume.alone.provider.next_step.format(peer=question.peer, volume=volume.name)
-    if session.refusal and connection_state(session) is ConnectionState.REFUSED:
-        refusal, mend = identity.refusal_and_mend(session)
+    peer = volume.peers[question.peer]
+    if peer.connected:
+        why += f"; {question.peer} is connected again ({peer.phase.value})"
+    next_step = parts.alone.provider.next_step.format(peer=question.peer, volume=volume.name)
+    if peer.refusal and connection_state(peer) is ConnectionState.REFUSED:
+        refusal, mend = identity.refusal_and_mend(peer)
         return f"{why}; {refusal}", f"{mend}; or: {next_step}"
     return why, next_step
 
 
-def _serve_here(volume: Volume) -> str:
+def _serve_here(volume: VolumeState) -> str:
     """Return advice to promote this node, or "" if a plain promotion would be refused."""
     if volume.is_primary or not judge(volume, PromoteRequest()).verdict.ok:
         return ""
     unless = ""
-    if volume.facts.holds_release and volume.sessions and not volume.hearing.met:
-        unless = f", unless {', '.join(volume.sessions)} was promoted since the two last met"
+    if volume.facts.holds_release and volume.peers and not volume.had_contact:
+        unless = f", unless {', '.join(volume.peers)} was promoted since the two last met"
     return f"; to serve here meanwhile{unless}: replctl promote {volume.name}"
 
 
-def _serve_instead(session: Session) -> str:
+def _serve_instead(peer: Peer) -> str:
     """Return advice on promoting this node while the peer refuses it for a full disk, or "".
 
     Such a peer is not primary. It holds nothing that this replica lacks, because the write that did
     not fit came from here. But it cannot agree to a promotion, so the operator has to stop it and
     confirm that it is down.
     """
-    volume, peer = session.volume, session.name
-    if volume.is_primary or session.refusal_code != "DISK_FULL":
+    volume, peer_name = peer.volume, peer.name
+    if volume.is_primary or peer.refusal_code != "DISK_FULL":
         return ""
     if not vouching_helps(volume):
         return ""
-    return f"; to serve here meanwhile, stop repld on {peer}, then, {vouching(volume, peer)}"
+    return (
+        f"; to serve here meanwhile, stop repld on {peer_name}, then, {vouching(volume, peer_name)}"
+    )
 
 
-def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tuple[str, str]:
+def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tuple[str, str]:
     """Return the volume's situation and the operator's next step while a peer is unreachable."""
-    name, peers = volume.name, ", ".join(session.name for session in away)
+    name, peers = volume.name, ", ".join(peer.name for peer in away)
     why, next_step = f"{peers} is not connected", f"start repld on {peers} or look at the network"
     if volume.is_primary and volume.facts.released:
         next_step = (
@@ -343,13 +347,13 @@ def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tupl
         )
     if cut_by:
         why, next_step = f"{cut_by} disconnected {name} from {peers}", f"replctl connect {name}"
-    elif any(session.phase is Phase.GREETING for session in away):
+    elif any(peer.phase is Phase.GREETING for peer in away):
         why = f"{peers} has not answered on a new connection yet"
         next_step = f"if it stays so: see whether repld on {peers} hangs, or look at the network"
     if volume.facts.fresh and volume.facts.known_zeroes:
         # Every new pair passes through this state; `volume adopt` would be the wrong advice.
         return f"waiting for {peers} to connect for the first time: {why}", next_step
-    split = [session.name for session in away if _in_split_brain(session)]
+    split = [peer.name for peer in away if _in_split_brain(peer)]
     if split:
         why += f"; at the last contact this copy and that on {split[0]} were in a split-brain"
         next_step += f"; then, to keep one of the two: replctl splitbrain show {name}"
@@ -368,55 +372,56 @@ def _away_why_and_next(volume: Volume, away: list[Session], cut_by: str) -> tupl
     return why, next_step
 
 
-def _why_and_next(volume: Volume, cut_by: str) -> tuple[str, str]:
+def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     """Return the most important fact about the volume's state, and the next command to run."""
+    volume = parts.state
     name = volume.name
-    if volume.absence.doubtful:
-        unmet = ", ".join(volume.absence.unmet)
+    if volume.unconfirmed_peers:
+        unmet = ", ".join(volume.unconfirmed_peers)
         why = f"{volume.node} did not run for a while, and clients wait for word of {unmet}"
-        if any(identity.went_on(volume.sessions[peer]) for peer in volume.absence.unmet):
+        if any(identity.went_on(volume.peers[peer_name]) for peer_name in volume.unconfirmed_peers):
             why += ", which has a newer generation: their handshake goes on"
             return why, f"if it stays so: see whether a disk of {volume.node} or {unmet} hangs"
         return why, "nothing to do: it goes on by itself"
     if volume.failed:
         return f"the local copy failed: {volume.failed}", after_failure(volume)
     if volume.full:
-        return _full_why_and_next(volume)
-    if volume.alone.question is not None:
-        return _frozen_why_and_next(volume, volume.alone.question)
+        return _full_why_and_next(parts)
+    if parts.alone.question is not None:
+        return _frozen_why_and_next(parts, parts.alone.question)
     if not volume.is_primary and identity.removed_members(volume):
         bar = judge(volume, PromoteRequest()).verdict
         if not bar.ok:
             return bar.reason, bar.next_step
-    for session in volume.sessions.values():
-        if replacement.awaits_confirmation(session):
-            return replacement.why_and_next(session)
-        if connection_state(session) is ConnectionState.REFUSED and session.refusal:
-            why, mend = identity.refusal_and_mend(session)
-            return why, mend + (_serve_here(volume) or _serve_instead(session))
-        decision = session.decision
-        if session.split is not None:
-            return session.split.why_and_next()
-        if session.phase in (Phase.REFUSED, Phase.IDLE) and decision is not None:
+    for peer in volume.peers.values():
+        if replacement.awaits_confirmation(peer):
+            return replacement.why_and_next(peer)
+        if connection_state(peer) is ConnectionState.REFUSED and peer.refusal:
+            why, mend = identity.refusal_and_mend(peer)
+            return why, mend + (_serve_here(volume) or _serve_instead(peer))
+        decision = peer.decision
+        if (split := parts.sessions[peer.name].split) is not None:
+            return split.why_and_next()
+        if peer.phase in (Phase.REFUSED, Phase.IDLE) and decision is not None:
             return decision.sentence, decision.next_step
-        if (slow := _slow(session)) is not None:
-            why = f"{session.name} is slow: {slow.what} for {slow.for_s:.1f} s"
+        if (slow := _slow(peer)) is not None:
+            why = f"{peer.name} is slow: {slow.what} for {slow.for_s:.1f} s"
             why += f"; it is dropped after {slow.limit_s:g} s"
-            return why, f"look at the network and the disk of {session.name}"
-        if paused := paused_on(session):
+            return why, f"look at the network and the disk of {peer.name}"
+        if paused := paused_on(peer):
             next_step = f"to let it go on, on {paused}: replctl resync {name} resume"
-            return f"the copy is {held_back(session)}", next_step
-        lacks = None if volume.is_primary or session.is_member else join_bar(volume)
-        if session.phase is Phase.SOURCE and lacks is not None:
-            former = f"put the former disk of {session.name} back; if it is gone for good: "
+            return f"the copy is {held_back(peer)}", next_step
+        lacks = None if volume.is_primary or peer.is_member else join_bar(volume)
+        if peer.phase is Phase.SOURCE and lacks is not None:
+            former = f"put the former disk of {peer.name} back; if it is gone for good: "
             return lacks.reason, former + last_resort(volume)
-        if session.phase in (Phase.SOURCE, Phase.TARGET) and decision is not None:
+        if peer.phase in (Phase.SOURCE, Phase.TARGET) and decision is not None:
             wait = f"nothing to do; to wait: replctl wait {name} --for in-sync"
             return decision.sentence, wait + _serve_here(volume)
-    away = [session for session in volume.sessions.values() if session.phase in _AWAY]
-    if volume.roles.resume_pending:
-        peers = ", ".join(volume.sessions)
-        if sole_survivor(volume) and not volume.hearing.went_on:
+    away = [peer for peer in volume.peers.values() if peer.phase in _AWAY]
+    if volume.resume_pending:
+        peers = ", ".join(volume.peers)
+        if volume.is_sole_survivor and not volume.superseded:
             why = f"{volume.node} was primary, alone, and looks whether {peers} has gone on since"
             return why, "nothing to do: it resumes by itself"
         why = f"{volume.node} was primary and resumes as soon as {peers} agrees"
@@ -430,6 +435,6 @@ def _why_and_next(volume: Volume, cut_by: str) -> tuple[str, str]:
         )
     if away:
         return _away_why_and_next(volume, away, cut_by)
-    if volume.facts.fresh and not volume.sessions:
+    if volume.facts.fresh and not volume.peers:
         return "the volume holds no data yet", f"replctl volume adopt {name}"
     return "", ""

@@ -171,7 +171,7 @@ def at(stage: str) -> Node:
     """Build a new pair and return the node that is at this stage."""
     build, phase = STAGES[stage]
     node = build()
-    assert node.session.phase is phase, (stage, node.session.phase)
+    assert node.peer_state.phase is phase, (stage, node.peer_state.phase)
     return node
 
 
@@ -179,6 +179,6 @@ def _run_until(pair: Pair, node: Node, phase: Phase) -> None:
     for _ in range(1000):
         for each in pair.nodes:
             each.step()
-            if node.session.phase is phase:
+            if node.peer_state.phase is phase:
                 return
     raise AssertionError(f"{node.name} never came to {phase.value}")

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from repl.core import wire
+from repl.core.cluster.connect import Session
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import (
     ApplyJob,
@@ -29,7 +30,7 @@ from repl.core.model.outbox import (
 from repl.core.model.record import Facts, Maps, PeerRecord
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
-from repl.core.state.peer import Session
+from repl.core.state.volume_state import Peer
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.events import Note
@@ -142,8 +143,12 @@ class Node:
         return [note for note in self.told if note.code == code][-1]
 
     @property
+    def peer_state(self) -> Peer:
+        return self.volume.state.peers[self.peer_name]
+
+    @property
     def session(self) -> Session:
-        return self.volume.sessions[self.peer_name]
+        return self.volume.parts.sessions[self.peer_name]
 
     @property
     def other(self) -> Node:
@@ -218,7 +223,7 @@ class Node:
         self.pair.now_s += self.hangs_s
         self.hangs_s = 0.0
         replies, reads, box.replies, box.reads = box.replies, box.reads, [], []
-        self.begin_turn().absence.answer_late(replies, reads)
+        self.begin_turn().resubmit(replies, reads)
 
     def _finish_disk(self) -> bool:
         volume, moved = self.begin_turn(), False
@@ -263,7 +268,7 @@ class Node:
             self.sync = (box.sync, self.durable if unchanged else bytes(self.disk))
         if self.hangs_s and box.replies:
             self._answer_late(box)
-        self.volume.absence.answers_leave(box.replies)
+        self.volume.before_replies(box.replies)
         self.replies += box.replies
         self.reads += box.reads
         self.forgotten += box.forget
@@ -313,7 +318,7 @@ class Node:
                 self.feed(header.type, *header[2:7], payload)
         except PeerError as error:
             self.broken.append(str(error))
-            self.session.drop(f"it broke the protocol: {error}")
+            self.peer_state.drop(f"it broke the protocol: {error}")
 
     def feed(
         self,

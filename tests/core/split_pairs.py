@@ -25,7 +25,7 @@ def split(*, primaries: bool = False) -> Pair:
             demoted(node)
     pair.connect()
     pair.run()
-    assert all(node.session.phase is Phase.SPLIT_BRAIN for node in pair.nodes)
+    assert all(node.peer_state.phase is Phase.SPLIT_BRAIN for node in pair.nodes)
     return pair
 
 
@@ -72,7 +72,7 @@ def assert_kept(pair: Pair, keep: str) -> None:
     contact_until_rest(pair)
     fill = (1, 3, 0) if keep == "alpha" else (2, 0, 4)
     for node in pair.nodes:
-        assert node.session.phase is Phase.ESTABLISHED, node.session.phase
+        assert node.peer_state.phase is Phase.ESTABLISHED, node.peer_state.phase
         for block, byte in enumerate(fill):
             assert node.disk[block * BLOCK] == byte, (node.name, block)
         assert not node.broken, node.broken

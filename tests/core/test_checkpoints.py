@@ -26,7 +26,7 @@ def test_extent_in_use_stays_hot_and_one_at_rest_is_cleared_on_both_nodes() -> N
     pair.run()
     assert durable_intents(pair.alpha) == durable_intents(pair.beta) == {0, 2}
     keep_writing(pair, 0, 8)
-    assert set(pair.alpha.volume.intents.hot) == {0}
+    assert set(pair.alpha.volume.state.intents.hot) == {0}
     assert durable_intents(pair.alpha) == durable_intents(pair.beta) == {0}
     pair.advance(8)
     assert durable_intents(pair.alpha) == durable_intents(pair.beta) == set()
@@ -59,7 +59,7 @@ def test_what_was_sent_on_an_ended_connection_is_told_on_no_other() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
     pair.advance(2.5)
-    clear = pair.alpha.session.rested()
+    clear = pair.alpha.peer_state.rested()
     pair.cut()
     pair.connect()
     pair.run()

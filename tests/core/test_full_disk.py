@@ -21,7 +21,7 @@ def test_full_primary_keeps_its_write_and_its_peer() -> None:
     pair, op = full_primary()
     pair.advance(30)
     assert op not in pair.alpha.replies
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.volume.is_primary
     pair.alpha.hold_disk = False
     pair.alpha.begin_turn().space_back()
@@ -36,10 +36,10 @@ def test_checkpoint_keeps_the_intent_of_a_write_that_waits_for_room() -> None:
     pair.run()
     volume = pair.alpha.begin_turn()
     volume.no_space("No space left")
-    assert volume.writes.written_number < volume.writes.number
+    assert volume.parts.writes.written_number < volume.parts.writes.number
     pair.alpha.hold_disk = False
     pair.run()
-    assert volume.writes.written_number == volume.writes.number
+    assert volume.parts.writes.written_number == volume.parts.writes.number
 
 
 def test_full_primary_demotes_without_draining_and_the_copies_are_compared() -> None:
@@ -56,11 +56,11 @@ def test_full_primary_demotes_without_draining_and_the_copies_are_compared() -> 
     pair.alpha.events.clear()
     pair.connect()
     pair.run()
-    assert pair.alpha.volume.writes.disk_owes
+    assert pair.alpha.volume.state.abandoned_writes
     assert not pair.alpha.event_kinds("send DECISION"), "its disk still works on the write"
     pair.alpha.begin_turn().disk_done(op)
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal() and op not in pair.alpha.replies
     number = pair.beta.promote()
     pair.run()
@@ -87,7 +87,7 @@ def test_full_secondary_lets_go_and_refuses_until_there_is_room() -> None:
     pair.beta.begin_turn().no_space("No space left")
     pair.run()
     assert not pair.beta.connected
-    assert pair.alpha.session.refusal_code == "DISK_FULL"
+    assert pair.alpha.peer_state.refusal_code == "DISK_FULL"
     op = pair.alpha.write(BLOCK, data(2))
     pair.advance(3)
     assert op in pair.alpha.replies, "the primary goes on without it"
@@ -97,7 +97,7 @@ def test_full_secondary_lets_go_and_refuses_until_there_is_room() -> None:
     pair.beta.begin_turn().space_back()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
 
 
@@ -129,7 +129,7 @@ def test_stop_of_a_full_primary_leaves_no_sign_of_answers_that_nobody_got() -> N
     pair.run()
     assert node.answers[number].ok
     node.hold_syncs = True
-    node.session.drop("it is being stopped")
+    node.peer_state.drop("it is being stopped")
     closed: list[bool] = []
     node.begin_turn().close(lambda: closed.append(True))
     pair.advance(3)

@@ -12,7 +12,6 @@ import pytest
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
-from repl.core.status import split_brain_snapshot, volume_snapshot
 from repl.errors import CODES
 from tests.core.asking import left, promote
 from tests.core.every_phase import STAGES, at, behind_pair
@@ -39,7 +38,7 @@ EXPECTED = {
 
 def snapshot(node: Node, cut_by: str = "") -> dict[str, Any]:
     """The object as a client reads it: through strict JSON."""
-    text = json.dumps(volume_snapshot(node.volume, cut_by), allow_nan=False)
+    text = json.dumps(node.volume.status(cut_by), allow_nan=False)
     read: dict[str, Any] = json.loads(text)
     return read
 
@@ -102,10 +101,10 @@ def effects_of(outbox: Outbox) -> dict[str, object]:
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_snapshot_changes_nothing(stage: str) -> None:
     node = at(stage)
-    facts, effects = node.volume.facts, deepcopy(effects_of(node.volume.outbox))
+    facts, effects = node.volume.facts, deepcopy(effects_of(node.volume.state.outbox))
     assert snapshot(node) == snapshot(node)
     assert node.volume.facts is facts
-    assert effects_of(node.volume.outbox) == effects
+    assert effects_of(node.volume.state.outbox) == effects
 
 
 def test_disk_states_follow_the_facts() -> None:
@@ -289,14 +288,14 @@ def test_a_split_brain_is_not_forgotten_with_its_connection() -> None:
     assert "to keep one of the two: replctl splitbrain show r0" in shown["next"]
     assert "--peer-dead" not in shown["next"]
     assert shown["peers"][0]["split_brain"]
-    known = split_brain_snapshot(node.volume)
+    known = node.volume.split_brain_status()
     assert (known["split_brain"], known["unresolved"]) == (False, True)
-    assert not split_brain_snapshot(at("down").volume)["unresolved"]
+    assert not at("down").volume.split_brain_status()["unresolved"]
 
 
 def test_a_copy_that_agreed_to_be_given_up_is_in_no_split_brain_any_more() -> None:
     node = at("split-brain")
-    node.volume.facts = replace(node.volume.facts, outdated=True)
+    node.volume.state.facts = replace(node.volume.facts, outdated=True)
     node.pair.cut()
     node.pair.run()
     assert not snapshot(node)["peers"][0]["split_brain"]

@@ -14,7 +14,7 @@ def test_a_peer_that_never_says_hello_holds_writes_no_longer_than_one_that_is_aw
     pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING and op not in pair.alpha.replies
+    assert pair.alpha.peer_state.phase is Phase.GREETING and op not in pair.alpha.replies
     pair.advance(Timeouts().reconnect_grace_s)
     assert op in pair.alpha.replies
 
@@ -24,12 +24,12 @@ def test_a_peer_that_is_back_and_prepares_its_part_of_a_settle_is_not_given_up()
     pair.cut()
     op = pair.alpha.write(0, data(1))
     pair.connect()
-    while pair.alpha.session.phase is not Phase.SOURCE_STARTING:
+    while pair.alpha.peer_state.phase is not Phase.SOURCE_STARTING:
         pair.alpha.step()
         pair.beta.step()
     pair.beta.hold_commits = True
     pair.advance(Timeouts().reconnect_grace_s + 1.0)
-    assert pair.alpha.session.phase is Phase.SOURCE_STARTING and op not in pair.alpha.replies
+    assert pair.alpha.peer_state.phase is Phase.SOURCE_STARTING and op not in pair.alpha.replies
     pair.beta.hold_commits = False
     pair.run()
     assert op in pair.alpha.replies and not pair.alpha.metadata.facts.alone

@@ -370,7 +370,7 @@ def feed_or_drop(node: Node, frame: tuple[Any, ...]) -> None:
         node.feed(*frame)
     except PeerError as error:
         assert str(error)
-        node.session.drop(str(error))
+        node.peer_state.drop(str(error))
 
 
 #: A failing example is short by its making; shrinking it would build hundreds of pairs.
@@ -392,7 +392,7 @@ def test_no_control_frame_raises_anything_but_peer_error(
     for kind, payload in frames:
         feed_or_drop(node, (kind, 0, 0, 0, 0, 0, payload))
     survives(node)
-    assert node.session.phase in Phase
+    assert node.peer_state.phase in Phase
 
 
 @pytest.mark.parametrize("stage", STAGES)
@@ -403,7 +403,7 @@ def test_no_other_frame_raises_anything_but_peer_error(stage: str, draw: st.Data
     for _ in range(draw.draw(st.integers(1, 4))):
         feed_or_drop(node, draw.draw(other_frame(node)))
     survives(node)
-    assert node.session.phase in Phase
+    assert node.peer_state.phase in Phase
 
 
 def test_a_bad_frame_behind_a_held_one_costs_the_connection_and_nothing_else() -> None:
@@ -415,7 +415,7 @@ def test_a_bad_frame_behind_a_held_one_costs_the_connection_and_nothing_else() -
     node.feed(Type.WRITE, 9, 0, BLOCK, generation, 0, bytes(BLOCK))
     assert node.session.receiver.backlog == 2
     survives(node)
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
 
 
 def test_a_bad_decision_that_came_early_costs_the_connection_and_nothing_else() -> None:
@@ -423,7 +423,7 @@ def test_a_bad_decision_that_came_early_costs_the_connection_and_nothing_else() 
     node = at("greeting-decided")
     node.feed_body(Type.DECISION, {"action": "nonsense", "rule": "", "token": 0})
     survives(node)
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
 
 
 def test_good_frames_before_a_bad_one_in_the_same_turn_do_no_harm() -> None:
@@ -436,7 +436,7 @@ def test_good_frames_before_a_bad_one_in_the_same_turn_do_no_harm() -> None:
     feed_or_drop(node, (Type.WRITE, 4, 0, BLOCK, generation, 0, bytes(BLOCK)))
     feed_or_drop(node, (Type.WRITE, 9, 0, BLOCK, generation, 0, bytes(BLOCK)))
     survives(node)
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
 
 
 def test_a_confirmation_from_a_peer_that_was_told_nothing_is_its_error() -> None:

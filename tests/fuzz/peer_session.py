@@ -36,7 +36,7 @@ def _feed(node: Node, stream: bytes, choices: Choices) -> None:
             node.feed(header.type, *header[2:7], payload)
         except PeerError as error:
             sentence(str(error))
-            node.session.broke_protocol(error)
+            node.peer_state.broke_protocol(error)
             return
         if choices.flag(1, number % 8):
             node.pair.run()
@@ -58,7 +58,7 @@ def run(data: bytes) -> None:
     node.hold_syncs = choices.flag(2, 0)
     _feed(node, stream, choices)
     _release(node)
-    claim(node.session.phase in Phase, f"{node.session.phase}")
+    claim(node.peer_state.phase in Phase, f"{node.peer_state.phase}")
     for reason in node.drops:
         sentence(reason)
     asked = node.promote() if choices.flag(2, 1) else node.demote()

@@ -296,7 +296,7 @@ class RecordedPair:
             await asyncio.sleep(POLL_S)
 
     async def established(self) -> None:
-        sessions = [self.engines[name].volume.sessions[_OTHER[name]] for name in NODES]
+        sessions = [self.engines[name].volume.state.peers[_OTHER[name]] for name in NODES]
         await self.until(
             lambda: all(session.phase.value == "established" for session in sessions),
             "the pair to be established",
@@ -306,7 +306,7 @@ class RecordedPair:
         """Wait until a checkpoint has cleared the node's intents, durably."""
         volume = self.engines[name].volume
         await self.until(
-            lambda: volume.maps.intents.set_bytes == 0 and volume.commits.idle,
+            lambda: volume.maps.intents.set_bytes == 0 and volume.state.commits.idle,
             f"the intents of {name} to be cleared",
         )
 

@@ -79,6 +79,6 @@ class ServedEngine:
         return LoopClient(theirs)
 
     async def close(self) -> None:
-        await eventually(lambda: self.engine.volume.writes.drained, "nothing is in flight")
+        await eventually(lambda: self.engine.volume.parts.writes.drained, "nothing is in flight")
         self.engine.close()
         self.store.close()

@@ -162,7 +162,7 @@ def blink(scenario: Scenario, node: Node, values: Values) -> None:
 
 
 def _settled(node: Node) -> bool:
-    return node.running and node.core.sessions[node.peer].phase is Phase.ESTABLISHED
+    return node.running and node.core.state.peers[node.peer].phase is Phase.ESTABLISHED
 
 
 @action("stop")
@@ -207,7 +207,7 @@ def freeze(scenario: Scenario, node: Node, values: Values) -> None:
     scenario.heal()
     node.say("runs on")
     node.backlog.thaw()
-    scenario.run_until(CONTACT_S, lambda: node.volume is None or not node.volume.absence.doubtful)
+    scenario.run_until(CONTACT_S, lambda: node.volume is None or not node.volume.is_revalidating)
     world.sheltered = False
 
 
@@ -387,7 +387,7 @@ def new_disk(scenario: Scenario, node: Node, values: Values) -> None:
         return
     if other.stopping or other.data.failing or other.meta.failing:
         return
-    if other.core.facts.inconsistent or other.core.roles.task is Task.COMPARING:
+    if other.core.facts.inconsistent or other.core.state.role_task is Task.COMPARING:
         # An order gives that copy up in favour of this one: whoever gave it knows of it.
         return
     world.fault(node.name, "gets a new disk")

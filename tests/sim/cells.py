@@ -13,8 +13,7 @@ import enum
 from collections import Counter
 from dataclasses import dataclass, field
 
-from repl.core.cluster.generations import Kind
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.volume import Volume
 from repl.core.wire import Type
 
@@ -75,7 +74,7 @@ FAULTS = frozenset(
 #: One of the columns: an event, or the arrival of a frame of this type.
 Column = Event | Type
 #: One of the rows: a phase and a role, or a procedure under way.
-Row = tuple[Phase, Role] | Kind | Task
+Row = tuple[Phase, Role] | ChangeKind | Task
 Cell = tuple[Row, Column]
 
 STATES: tuple[Row, ...] = tuple((phase, role) for phase in Phase for role in Role)
@@ -83,7 +82,7 @@ STATES: tuple[Row, ...] = tuple((phase, role) for phase in Phase for role in Rol
 NEVER_ENTERED: frozenset[Row] = frozenset(
     (phase, Role.PRIMARY) for phase in (Phase.TARGET_STARTING, Phase.TARGET)
 )
-PROCEDURES: tuple[Row, ...] = (*Kind, *Task)
+PROCEDURES: tuple[Row, ...] = (*ChangeKind, *Task)
 
 
 def all_cells() -> list[Cell]:
@@ -118,12 +117,12 @@ class Coverage:
         """This happens to the volume in its present state."""
         hits = self.hits
         role = Role.PRIMARY if volume.is_primary else Role.SECONDARY
-        hits[(volume.sessions[peer].phase, role), column] += 1
+        hits[(volume.state.peers[peer].phase, role), column] += 1
         if column not in FAULTS:
             return
-        if (kind := volume.changes.kind) is not None:
+        if (kind := volume.state.generation_change) is not None:
             hits[kind, column] += 1
-        if (task := volume.roles.task) is not None:
+        if (task := volume.state.role_task) is not None:
             hits[task, column] += 1
 
     def add(self, other: Coverage) -> None:

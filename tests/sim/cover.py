@@ -62,7 +62,7 @@ class _Side:
 
     @property
     def hello(self) -> Hello:
-        return self.volume.sessions[self.node.peer]._build_hello()
+        return self.volume.parts.sessions[self.node.peer]._build_hello()
 
     def read(self, offset: int, length: int) -> bytearray:
         found = self.node.data.image[offset : offset + length]
@@ -110,7 +110,7 @@ class Cover:
 
     def _answered(self, node: Node) -> None:
         """What a member that is not settled holds may not count, so this answer may rest on one."""
-        session, now_s = node.core.sessions[node.peer], self._world.clock.now_s
+        session, now_s = node.core.state.peers[node.peer], self._world.clock.now_s
         if session.is_member and session.phase in _BROUGHT_UP:
             self._brought_up_s = now_s
         elif now_s - self._brought_up_s > AFTER_S:
@@ -158,8 +158,8 @@ class Cover:
             blocks.merge(maps.dirty[source.node.name])
             blocks.merge(source.volume.maps.dirty[target.node.name])
             for side in (source, target):
-                side.volume.intents.mark_suspects_in(blocks)
-                for write in side.volume.writes._applying.values():
+                side.volume.state.intents.mark_suspects_in(blocks)
+                for write in side.volume.parts.writes._applying.values():
                     # It waits for room here, and will be carried out or become a suspect.
                     blocks.mark(write.offset, write.length)
             self._check_blocks(blocks, source, target, when)
@@ -171,8 +171,8 @@ class Cover:
         """The node as it is: running without contact, or down."""
         if not node.running:
             return self._dead(node, False, self._choice)
-        phase = node.core.sessions[node.peer].phase
-        if phase is not Phase.DOWN or node.core.failed or node.core.changes.busy:
+        phase = node.core.state.peers[node.peer].phase
+        if phase is not Phase.DOWN or node.core.failed or node.core.state.is_changing_generation:
             return None
         return _Side(node, node.core)
 

@@ -57,7 +57,7 @@ class _Backing:
     def _take_room(self, offset: int, length: int) -> None:
         """On a full disk only blocks that exist can be written."""
         if self._node.full and not self._node.data.is_allocated(offset, length):
-            if not self._node.core.full:
+            if not self._node.core.state.full:
                 # What finds no room and is tried again is no new event.
                 self._node.note(Event.DISK_FULL)
             raise OSError(errno.ENOSPC, "no room in the simulated disk")
@@ -167,9 +167,9 @@ class DiskWork:
                 self._node.world.claim_given_up(self._node)
         self._node.laws.commit_begins(commit)
         core = self._node.core
-        bounded = core.is_primary and not core.intents.suspect
+        bounded = core.is_primary and not core.state.intents.suspect
         if bounded and self._bounded:
-            self._node.laws.check_bound(core.intents.limit)
+            self._node.laws.check_bound(core.state.intents.limit)
         self._bounded = bounded
         self._commit_step(commit, recorder.steps, 0)
 
@@ -231,7 +231,7 @@ class DiskWork:
                 if not node.world.superseded(node):
                     node.ledger.went_alone(node.name)
                     node.world.check_durable(node)
-            elif node.core.sessions[node.peer].phase is Phase.JOINING:
+            elif node.core.state.peers[node.peer].phase is Phase.JOINING:
                 node.ledger.durable_everywhere(node.ledger.moment)
                 node.world.check_durable(node, node.world.other(node))
             node.say(
@@ -314,7 +314,7 @@ class DiskWork:
             node.later(node.world.disk_delay_s(node), lambda: node.unless_held("reads", told))
 
         def report(hole_end: int, digests: bytes | None) -> None:
-            if node.core.sessions[peer].phase is Phase.SOURCE:
+            if node.core.state.peers[peer].phase is Phase.SOURCE:
                 # A late answer to an earlier connection is no event.
                 node.note(Event.CHUNK_READ)
             node.core.chunk_read(peer, number, hole_end, digests)

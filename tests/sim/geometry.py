@@ -14,9 +14,9 @@ from types import ModuleType
 
 from repl.core import timers, wire
 from repl.core.model import intents, record
-from repl.core.replication import receiver, writes
+from repl.core.replication import checkpoint, receiver, writes
 from repl.core.resync import source
-from repl.core.state import unsynced
+from repl.core.state import durability
 from repl.link import connection
 from repl.node.worker.datapath import client_writes
 from repl.store.metadata import format as metadata_format
@@ -92,13 +92,13 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (source, "CHUNK_BYTES", geometry.chunk_bytes),
         (source, "WINDOW_BYTES", geometry.window_bytes),
         (source, "PERSIST_BYTES", geometry.persist_bytes),
-        (unsynced, "BACKGROUND_SYNC_BYTES", geometry.background_sync_bytes),
-        (unsynced, "COPY_SYNC_BYTES", geometry.copy_sync_bytes),
+        (durability, "BACKGROUND_SYNC_BYTES", geometry.background_sync_bytes),
+        (durability, "COPY_SYNC_BYTES", geometry.copy_sync_bytes),
         (receiver, "REST_BYTES", geometry.background_sync_bytes),
         (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
         (client_writes, "ZERO_IN_TURN_BYTES", geometry.zero_in_turn_bytes),
         (intents, "HOT_EXTENTS_MAX", geometry.hot_extents_max),
-        (timers, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
+        (checkpoint, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
         *((module, "PAYLOAD_BYTES_MAX", geometry.frame_bytes) for module in _FRAME_LIMITED),
         (connection, "_FRAME_BYTES_MAX", frame_max),
         (connection, "RECEIVE_BUFFER_BYTES", geometry.receive_buffer_bytes),

@@ -131,7 +131,7 @@ class Laws:
 
     def watch(self, volume: Volume) -> None:
         """Note the replies of the turn that begins."""
-        volume.outbox.replies = cast("list[Hashable]", Replies(volume, self._decided))
+        volume.state.outbox.replies = cast("list[Hashable]", Replies(volume, self._decided))
 
     def answered(self, op: Op) -> tuple[int, ...]:
         """A client is answered: the mark and the role are durable. Return who must hold it."""

@@ -54,7 +54,7 @@ class Meeting:
             plot = self._talk()
             if plot is not None:
                 return plot
-            refused = any(each.sessions[_peer(each)].shows_replacement for each in self._volumes)
+            refused = any(each.state.peers[_peer(each)].shows_replacement for each in self._volumes)
             if refused or not self._broken:
                 return None
             for volume in self._volumes:
@@ -100,7 +100,7 @@ class Meeting:
 
     def _begun(self) -> Plot | None:
         for volume in self._volumes:
-            session = volume.sessions[_peer(volume)]
+            session = volume.state.peers[_peer(volume)]
             if session.phase is Phase.SOURCE:
                 assert session.decision is not None
                 blocks = volume.maps.dirty[session.name]
@@ -113,5 +113,5 @@ class Meeting:
 
 
 def _peer(volume: Volume) -> str:
-    (name,) = volume.sessions
+    (name,) = volume.state.peers
     return name

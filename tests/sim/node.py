@@ -10,11 +10,10 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.cluster.generations import Kind
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.record import Facts, PeerRecord
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import ReplError
@@ -44,7 +43,7 @@ TEAR = 0.15
 
 
 #: What the checkers and the aimed faults follow: primary, phase, procedures under way.
-Seen = tuple[bool, Phase, Kind | None, Task | None]
+Seen = tuple[bool, Phase, ChangeKind | None, Task | None]
 _NOTHING_SEEN: Seen = (False, Phase.DOWN, None, None)
 
 
@@ -269,7 +268,7 @@ class Node:
 
         def close() -> None:
             self.client_port.abandon()
-            self.core.sessions[self.peer].drop("this node is stopping")
+            self.core.state.peers[self.peer].drop("this node is stopping")
             self.core.close(lambda: self.later(0.0, closed))
 
         def closed() -> None:
@@ -277,7 +276,7 @@ class Node:
             then()
 
         def leave(number: int) -> None:
-            self.core.client_names = ["client"] * len(self.clients)
+            self.core.set_clients(["client"] * len(self.clients))
             self.core.leave(number)
 
         self.admin(leave, left)
@@ -320,7 +319,7 @@ class Node:
         volume, clock = self.core, self.world.clock
         try:
             volume.turn(clock.now_s, clock.wall_clock_s)
-            if not volume.outbox.replies:
+            if not volume.state.outbox.replies:
                 self.laws.watch(volume)
             action()
             while self.volume is volume and not (box := volume.take()).empty:
@@ -355,8 +354,13 @@ class Node:
     def _look(self) -> None:
         """Notice what the turn changed, for the checkers."""
         volume, world = self.core, self.world
-        session = volume.sessions[self.peer]
-        seen = (volume.is_primary, session.phase, volume.changes.kind, volume.roles.task)
+        session = volume.state.peers[self.peer]
+        seen = (
+            volume.is_primary,
+            session.phase,
+            volume.state.generation_change,
+            volume.state.role_task,
+        )
         before, self._seen = self._seen, seen
         if seen == before:
             return
@@ -391,7 +395,7 @@ class Node:
             self.work.commit(box.commit)
         for jobs in box.send.values():
             self.port.send(jobs)
-        self.core.absence.answers_leave(box.replies)
+        self.core.before_replies(box.replies)
         for op in box.replies:
             self.effect()
             self.client_port.reply(cast(Op, op))
@@ -468,7 +472,7 @@ class Node:
         self.note(Event.VOUCH if request.peer_dead else event)
 
         def ask(number: int) -> None:
-            if not self.core.roles.busy and not self.core.is_primary:
+            if not self.core.state.is_changing_role and not self.core.is_primary:
                 self.request = request
                 self.vouched_truly = self.world.may_vouch(self)
                 if request.peer_dead:
@@ -494,7 +498,7 @@ class Node:
 
     def disconnect(self) -> None:
         """`replctl disconnect`."""
-        self.turn(lambda: self.core.sessions[self.peer].drop("an operator disconnected it"))
+        self.turn(lambda: self.core.state.peers[self.peer].drop("an operator disconnected it"))
 
     @property
     def unanswered(self) -> int:

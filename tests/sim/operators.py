@@ -52,7 +52,7 @@ class Operators:
         """Nobody serves: vouch for a dead peer where that is true, else try a plain promotion."""
         world, choice = self._world, self._world.dice.world
         for node in world.nodes.values():
-            asked = node.volume is not None and node.volume.alone.question is not None
+            asked = node.volume is not None and node.volume.parts.alone.question is not None
             if asked and choice.random() < 0.5:
                 world.let_go_on(node)
         if world.primary() is not None:
@@ -107,7 +107,7 @@ class Operators:
         for node in nodes:
             if not node.running or node.stopping:
                 return ""
-            session = node.core.sessions[node.peer]
+            session = node.core.state.peers[node.peer]
             if session.phase not in (Phase.IDLE, Phase.REFUSED, Phase.SPLIT_BRAIN):
                 return ""
             rules.append(session.decision.rule if session.decision is not None else "")
@@ -168,11 +168,11 @@ def _awaits_confirmation(node: Node) -> bool:
     """Only a disk that was really replaced excuses the wait for an operator."""
     if not node.running or node.peer not in node.world.lines.discarded:
         return False
-    return replacement.awaits_confirmation(node.core.sessions[node.peer])
+    return replacement.awaits_confirmation(node.core.state.peers[node.peer])
 
 
 def _takes_nobody_in(node: Node) -> bool:
-    core, session = node.core, node.core.sessions[node.peer]
+    core, session = node.core, node.core.state.peers[node.peer]
     fills = session.phase is Phase.SOURCE and not session.is_member
-    barred = fills and not core.is_primary and join_bar(core) is not None
+    barred = fills and not core.is_primary and join_bar(core.state) is not None
     return barred or replacement.awaits_confirmation(session)

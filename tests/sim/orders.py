@@ -20,7 +20,7 @@ def vouch(scenario: Scenario, node: Node, _values: Values) -> None:
     """An operator vouches for the peer, where that is true, or plainly not: then it is refused."""
     if not node.running:
         return
-    vain = node.core.sessions[node.peer].connected or node.core.facts.inconsistent
+    vain = node.core.state.peers[node.peer].connected or node.core.facts.inconsistent
     if vain or scenario.world.may_vouch(node):
         scenario.world.promote(node, PromoteRequest(peer_dead=node.peer))
 

@@ -85,12 +85,12 @@ class PeerPort:
         node.turn(lambda: self._frames(frames))
         if not node.running or connection.closed:
             return
-        if node.core.sessions[node.peer].receiver.backlog or node.work.applier_busy:
+        if node.core.parts.sessions[node.peer].receiver.backlog or node.work.applier_busy:
             connection.keep_received()
 
     def _frames(self, frames: list[Frame]) -> None:
         node, volume = self._node, self._node.core
-        session = volume.sessions[node.peer]
+        session = volume.state.peers[node.peer]
         verbose = node.world.verbose
         try:
             for run in _runs(frames):

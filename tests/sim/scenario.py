@@ -6,8 +6,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from repl.core.cluster.generations import Kind
-from repl.core.model.states import Role, Task
+from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
 from tests.sim import actions, orders, unmounted
 from tests.sim.cells import Coverage, Row
@@ -212,7 +211,10 @@ class Scenario:
     def _well(self) -> bool:
         world = self.world
         return world.established() and not any(
-            node.stopping or node.unanswered or node.core.roles.busy or node.core.changes.busy
+            node.stopping
+            or node.unanswered
+            or node.core.state.is_changing_role
+            or node.core.state.is_changing_generation
             for node in world.nodes.values()
         )
 
@@ -302,12 +304,12 @@ class Scenario:
         volume = node.volume
         if volume is None:
             return False
-        if isinstance(row, Kind):
-            return volume.changes.kind is row
+        if isinstance(row, ChangeKind):
+            return volume.state.generation_change is row
         if isinstance(row, Task):
-            return volume.roles.task is row
+            return volume.state.role_task is row
         role = Role.PRIMARY if volume.is_primary else Role.SECONDARY
-        return row == (volume.sessions[node.peer].phase, role)
+        return row == (volume.state.peers[node.peer].phase, role)
 
     def _wait(self, what: str, until: object, limit_s: float) -> None:
         assert callable(until)
@@ -321,12 +323,12 @@ class Scenario:
             if volume is None:
                 parts.append(f"{node.name} down")
                 continue
-            session = volume.sessions[node.peer]
+            session = volume.state.peers[node.peer]
             rule = session.decision.rule if session.decision is not None else ""
             parts.append(
-                f"{node.name} {volume.role_text} {volume.disk_state_text} {session.phase.value}"
-                f" ({rule}) changes={volume.changes.kind} task={volume.roles.task}"
-                f" pending={volume.writes.pending} freezes={sorted(volume._freezes)}"
+                f"{node.name} {volume.state.role_text} {volume.state.disk_state_text} {session.phase.value}"
+                f" ({rule}) changes={volume.state.generation_change} task={volume.state.role_task}"
+                f" pending={volume.parts.writes.pending} freezes={sorted(volume.state._freezes)}"
             )
         return "; ".join(parts)
 

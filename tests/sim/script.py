@@ -43,7 +43,6 @@ from pathlib import Path
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
-from repl.core.status import split_brain_snapshot
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
 from tests.sim.geometry import Geometry, applied
@@ -337,20 +336,20 @@ class Script:
 
 
 def _members(node: Node) -> str:
-    generation = node.core.commits.stored.generation
+    generation = node.core.state.commits.stored.generation
     return ",".join(sorted(node.world.names_of(generation.members)))
 
 
 #: What a node shows, by the word of the expectation.
 _VALUES: dict[str, Callable[[Node], str]] = {
-    "role": lambda node: node.core.role_text,
-    "disk": lambda node: node.core.disk_state_text,
-    "phase": lambda node: node.core.sessions[node.peer].phase.value,
+    "role": lambda node: node.core.state.role_text,
+    "disk": lambda node: node.core.state.disk_state_text,
+    "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
     "intents": lambda node: str(node.core.maps.intents.count),
     "dirty": lambda node: str(node.core.maps.dirty[node.peer].set_bytes),
     "shows-differing": lambda node: str(
-        split_brain_snapshot(node.core).get("differing_bytes_at_most")
+        node.core.split_brain_status().get("differing_bytes_at_most")
     ),
 }
 

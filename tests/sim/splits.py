@@ -140,7 +140,7 @@ def is_split(node: Node) -> bool:
     volume = node.volume
     if volume is None or node.stopping:
         return False
-    return volume.sessions[node.peer].phase is Phase.SPLIT_BRAIN
+    return volume.state.peers[node.peer].phase is Phase.SPLIT_BRAIN
 
 
 def is_unheard(world: World, node: Node) -> bool:

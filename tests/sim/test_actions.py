@@ -16,7 +16,7 @@ def test_a_blink_watches_until_it_has_written_in_both_moments(
     bursts: list[str] = []
 
     def burst(_scenario: Scenario, node: Node, _values: actions.Values) -> None:
-        bursts.append(node.core.sessions[node.peer].phase.value)
+        bursts.append(node.core.state.peers[node.peer].phase.value)
 
     monkeypatch.setattr(actions, "burst", burst)
     plan = plan_of(3)

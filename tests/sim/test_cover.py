@@ -16,7 +16,7 @@ def until(world: World, so: Callable[[], bool]) -> None:
 
 
 def phase_of(node: Node) -> Phase:
-    return node.core.sessions[node.peer].phase
+    return node.core.state.peers[node.peer].phase
 
 
 def test_each_answer_while_a_member_is_brought_up_is_asked_about() -> None:

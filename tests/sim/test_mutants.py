@@ -1,8 +1,8 @@
-"""Each deliberate bug of the catalogue is found by a checker, so the checkers have teeth (§9)."""
+"""Each deliberate bug of the catalogue is found by a checker, so the checkers have teeth."""
 
 from __future__ import annotations
 
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 
@@ -42,18 +42,17 @@ def test_the_catalogue_is_long_enough_and_names_are_unique() -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda known: known.name)
 def test_a_deliberate_bug_applies_to_exactly_one_place(mutant: Mutant) -> None:
-    text = Path(ROOT, mutant.file).read_text()
-    mutated = mutant.apply(text)
-    assert mutated != text
-    compile(mutated, mutant.file, "exec")
+    path, mutated = mutant.apply(ROOT)
+    assert mutated != path.read_text()
+    compile(mutated, path, "exec")
 
 
 def test_a_bug_that_does_not_apply_is_an_error() -> None:
     with pytest.raises(ValueError, match="has 0 times"):
-        MUTANTS[0].apply("nothing of the kind\n")
+        replace(MUTANTS[0], function="Volume.take").apply(ROOT)
 
 
 def test_the_product_as_it_is_survives_the_hunt() -> None:
     """Without this, a checker that always cries would kill every mutant."""
-    same = Mutant("none", "repl/core/volume.py", "class Volume:", "class Volume:", frozenset())
+    same = Mutant("none", "Volume.take", "def take", "def take", frozenset())
     assert not hunt(same, seeds=6).rule

@@ -49,4 +49,4 @@ def unmounted(scenario, _node, values):
 def _trusted(node):
     if not node.running:
         return False
-    return node.core.is_primary or node.core.sessions[node.peer].phase is Phase.SOURCE
+    return node.core.is_primary or node.core.state.peers[node.peer].phase is Phase.SOURCE

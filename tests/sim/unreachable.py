@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from repl.core.cluster.generations import Kind
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.wire import Type
 from tests.sim.cells import (
     NEVER_ENTERED,
@@ -190,7 +189,7 @@ _NEVER: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         "no operator of the simulator gives orders to a process that he is stopping",
     ),
     (
-        (Task.COMPARING, Task.ASKING, Task.PROMOTING, Kind.PROMOTE, Kind.CREATE),
+        (Task.COMPARING, Task.ASKING, Task.PROMOTING, ChangeKind.PROMOTE, ChangeKind.CREATE),
         (Event.CLIENT_GONE,),
         "a secondary has no clients",
     ),
@@ -234,7 +233,7 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         "a primary that both sides let wait does so for a moment",
     ),
     (
-        (Kind.CREATE,),
+        (ChangeKind.CREATE,),
         (Event.PEER_DOWN,),
         "a link that breaks during the one commit that makes the first generation",
     ),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from repl.core.cluster import full_resync
 from repl.core.cluster.full_resync import Ordered
 from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
@@ -166,11 +165,11 @@ class World:
             if not node.running:
                 continue
             volume = node.core
-            phase = volume.sessions[node.peer].phase
+            phase = volume.state.peers[node.peer].phase
             if (
                 node.client_port.in_flight
-                or volume.changes.busy
-                or volume.roles.busy
+                or volume.state.is_changing_generation
+                or volume.state.is_changing_role
                 or phase not in (Phase.DOWN, Phase.ESTABLISHED, *_ENDED)
             ):
                 return True
@@ -240,7 +239,7 @@ class World:
     def complete(self, node: Node) -> bool:
         """Whether this node's copy has all that was acknowledged in its line, and says so."""
         source = self.other(node)
-        if source.running and source.core.sessions[node.name].phase in _MADE_EQUAL:
+        if source.running and source.core.state.peers[node.name].phase in _MADE_EQUAL:
             # It is inconsistent meanwhile, or will be when what is under way to it arrives.
             return False
         facts = node.laws.facts if node.running else node.stored_facts()
@@ -271,7 +270,7 @@ class World:
         other = self.other(node)
         if other.ledger is not node.ledger or other.volume is None:
             return  # an operator's doing
-        if other.backlog.frozen or other.volume.absence.doubtful:
+        if other.backlog.frozen or other.volume.is_revalidating:
             # It was stopped, and answers nobody before it has met this node again.
             return
         if other.volume.is_primary:
@@ -282,7 +281,7 @@ class World:
         """Whether the other node went on from this one's copy while it stood still: it answers
         nobody before they have met, and what it was storing then counts for nothing."""
         other = self.other(node)
-        if not node.core.absence.doubtful or other.ledger is not node.ledger:
+        if not node.core.is_revalidating or other.ledger is not node.ledger:
             return False
         theirs = other.stored_facts()
         return bool(theirs.lineage) and theirs.generation.members == (other.node_id,)
@@ -340,7 +339,7 @@ class World:
     def _gives_way(holder: Node, node: Node) -> bool:
         """Whether a member's copy would be overwritten by this node's, or be nowhere, if this one
         lost power now; and this node knew when the turn of its answer began."""
-        session = node.core.sessions[node.peer]
+        session = node.core.state.peers[node.peer]
         if holder is node or Phase.ESTABLISHED in (session.phase, node.phase_before):
             return False
         facts = holder.laws.facts if holder.running else holder.stored_facts()
@@ -363,7 +362,7 @@ class World:
     def overwritten(self, node: Node) -> None:
         """From now on this node's copy is made like the other's: it must be allowed to vanish."""
         source = self.other(node)
-        if source.running and source.core.sessions[node.name].phase not in _MADE_EQUAL:
+        if source.running and source.core.state.peers[node.name].phase not in _MADE_EQUAL:
             return  # it has let go of this node meanwhile: nothing will be copied
         if source.hidden_failure and node.laws.facts.crashed:
             # Both processes died, and one sync failed unseen: nobody can know which copy is better.
@@ -399,8 +398,8 @@ class World:
             self.sheltered
             and waits
             and not fails
-            and node.core.sessions[other.name].phase is Phase.DOWN
-            and not other.core.roles.busy
+            and node.core.state.peers[other.name].phase is Phase.DOWN
+            and not other.core.state.is_changing_role
         )
 
     def primary(self) -> Node | None:
@@ -415,7 +414,7 @@ class World:
         for node in self.nodes.values():
             if not node.running or node.volume is None:
                 return False
-            if node.volume.sessions[node.peer].phase is not Phase.ESTABLISHED:
+            if node.volume.state.peers[node.peer].phase is not Phase.ESTABLISHED:
                 return False
         return True
 
@@ -439,21 +438,21 @@ class World:
         """`replctl continue`."""
         if not node.running or node.stopping:
             return
-        question = node.core.alone.question
+        question = node.core.parts.alone.question
         if question is not None:
             self.continued.add((node.name, question.generation_id))
         node.say("continue")
         node.note(Event.CONTINUE)
-        node.admin(lambda number: node.core.alone.give(number, "uid 0"), answer)
+        node.admin(lambda number: node.core.continue_degraded(number, "uid 0"), answer)
 
     def compare_all(self, node: Node) -> None:
         """`replctl resync --full` on a node whose copy may be the target."""
         core = node.core
-        if not node.stopping and full_resync.judge(core, node.peer) is Ordered.GIVE_UP_CLAIM:
+        if not node.stopping and core.judge_full_resync(node.peer) is Ordered.GIVE_UP_CLAIM:
             self.fault(node.name, "resync --full")
             node.note(Event.COMPARE)
             node.admin(
-                lambda number: full_resync.order(core, number, node.peer, "uid 0"),
+                lambda number: core.start_full_resync(number, node.peer, "uid 0"),
                 lambda _verdict: None,
             )
 

@@ -8,16 +8,14 @@ are upper bounds, because a block that both nodes wrote may hold the same bytes.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from repl.core.handshake.decision import base_covers
 from repl.core.model import lineage
 from repl.core.model.bitmap import BlockMap
 from repl.core.model.lineage import Generation, Lineage
+from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
 
 #: Interval between updates to the peer.
 TELL_INTERVAL_S = 2.0
@@ -31,14 +29,14 @@ GENERATIONS_SHOWN = 24
 class Divergence:
     """The split-brain details sent to the peer and received from it on one connection."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._volume = session.volume
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._volume = peer.volume
         self._told_at_s = 0.0
         #: Hashes of the bitmap pages as last sent, by page number. `_told` is the last FORK body.
         self._pages_told: dict[int, int] = {}
         self._told: dict[str, Any] | None = None
-        mine = session.volume.maps.remaining
+        mine = peer.volume.maps.remaining
         self._their_map = BlockMap(mine.size_bytes, mine.block_shift, mine.page_bytes)
         #: The peer's last FORK body, or None before the first. The peer sends its whole bitmap
         #: before the first FORK.
@@ -53,15 +51,15 @@ class Divergence:
 
     def tell(self, kept: bool, agreed: bool) -> None:
         """Send the changed pages of the dirty bitmap, then FORK if anything changed."""
-        volume, session = self._volume, self._session
+        volume, peer = self._volume, self._peer
         self._told_at_s = volume.now
-        changed = volume.maps.dirty[session.name]
+        changed = volume.maps.dirty[peer.name]
         news = False
         for page_no in changed.set_pages():
             bits = changed.page(page_no)
             if self._pages_told.get(page_no) != hash(bits):
                 self._pages_told[page_no] = hash(bits)
-                session.send(Type.MAP, offset=page_no, source=bits)
+                peer.send(Type.MAP, offset=page_no, source=bits)
                 news = True
         names = [name[:CLIENT_NAME_MAX] for name in volume.client_names[:CLIENTS_TOLD]]
         body = {
@@ -72,7 +70,7 @@ class Divergence:
         }
         if news or body != self._told:
             self._told = body
-            session.send_control(Type.FORK, body)
+            peer.send_control(Type.FORK, body)
 
     def map_page(self, page_no: int, bits: bytes) -> None:
         """Merge a page of the peer's dirty bitmap. Raises `PeerError` if it does not fit."""
@@ -95,8 +93,8 @@ class Divergence:
 
     def picture(self, kept: bool, agreed: bool) -> dict[str, Any]:
         """Return the fork point, each node's history since then, and how many bytes may differ."""
-        volume, session = self._volume, self._session
-        mine, theirs = session.my_hello, session.their_hello
+        volume, peer = self._volume, self._peer
+        mine, theirs = peer.my_hello, peer.their_hello
         assert mine is not None and theirs is not None
         ancestor = lineage.common_ancestor(volume.facts.lineage, theirs.lineage)
         assert ancestor is not None
@@ -111,9 +109,9 @@ class Divergence:
             "changed_bytes_at_most": None,
             **self._told_of(volume.facts.lineage, ancestor),
         }
-        status, heard = session.peer_status, self._heard or {}
+        status, heard = peer.peer_status, self._heard or {}
         there = {
-            "node": session.name,
+            "node": peer.name,
             "role": status.get("role", "unknown"),
             "disk_state": status.get("disk_state", "unknown"),
             "clients": heard.get("clients"),
@@ -123,7 +121,7 @@ class Divergence:
             "changed_bytes_at_most": None,
             **self._told_of(theirs.lineage, ancestor),
         }
-        changed = volume.maps.dirty[session.name]
+        changed = volume.maps.dirty[peer.name]
         if base_covers(mine, theirs, ancestor.id):
             here["changed_bytes_at_most"] = changed.set_bytes
         if base_covers(theirs, mine, ancestor.id) and self._heard is not None:
@@ -168,7 +166,7 @@ class Divergence:
         }
 
     def _name_of(self, node_id: int) -> str:
-        mine, theirs = self._session.my_hello, self._session.their_hello
+        mine, theirs = self._peer.my_hello, self._peer.their_hello
         assert mine is not None and theirs is not None
-        names = {mine.node_id: self._volume.node, theirs.node_id: self._session.name}
+        names = {mine.node_id: self._volume.node, theirs.node_id: self._peer.name}
         return names.get(node_id, f"{node_id:016x}")

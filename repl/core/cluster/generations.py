@@ -10,50 +10,35 @@ The rules named here are defined in `docs/internals/replication.md`.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from repl.core.cluster import identity, promotion
+from repl.core.cluster.permits import Alone
 from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
 from repl.core.model.lineage import Generation, Origin, extend
 from repl.core.model.outbox import MapName
-from repl.core.model.states import Phase
-from repl.core.state.barrier import Waiter
+from repl.core.model.states import ChangeKind, Phase
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import PeerError, Type
 
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
-
 Step = Callable[[], None]
-
-
-class Kind(enum.Enum):
-    """The kind of generation change in progress."""
-
-    LOSE = "losing a peer"
-    JOIN = "adding a peer"
-    PROMOTE = "promotion"
-    CREATE = "first generation"
 
 
 class Changes:
     """The generation change in progress, if any."""
 
-    def __init__(self, volume: Volume) -> None:
+    def __init__(self, volume: VolumeState, writes: ClientWrites, alone: Alone) -> None:
+        self._writes = writes
+        self._alone = alone
         self._volume = volume
-        self.kind: Kind | None = None
         self._step: Step | None = None
-        self._joining: Session | None = None
+        self._joining: Peer | None = None
         #: The value of `Syncs.ended` when this change requested its sync.
         self._syncs_before = 0
-
-    @property
-    def busy(self) -> bool:
-        """Whether a change is in progress. Hellos and further changes wait until it ends."""
-        return self.kind is not None
 
     def poll(self) -> None:
         """Run the pending step if its condition is now met. Called once a turn."""
@@ -62,44 +47,72 @@ class Changes:
 
     # The peer-loss rule: continue degraded without a member.
 
-    def lose_unanswered(self, session: Session) -> None:
+    def look_for_losses(self) -> None:
+        """Apply the peer-loss rule: continue without an unresponsive member, if permitted."""
+        volume = self._volume
+        if not volume.is_primary or volume.is_changing_generation or volume.failed:
+            return
+        if volume.unconfirmed_peers:
+            return
+        for peer in volume.members():
+            if not peer.settled and peer.needed_since_s is not None and self._given_up(peer):
+                self._lose_unanswered(peer)
+                return
+
+    def _given_up(self, peer: Peer) -> bool:
+        """Return whether a member that an acknowledgement waits for has run out of time."""
+        timeouts, now = self._volume.timeouts, self._volume.now
+        assert peer.needed_since_s is not None
+        if identity.went_on(peer):
+            return False
+        if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
+            # The peer has reconnected and is being resynced. A crash-recovery resync gets an extra
+            # `peer_timeout_s`. Resyncing an inconsistent replica may take hours, so that gets no
+            # more time than a broken connection.
+            limit = timeouts.reconnect_grace_s
+            if peer.source is None or not peer.source.target_is_incomplete:
+                limit += timeouts.peer_timeout_s
+            return now - peer.needed_since_s >= limit
+        return now - peer.down_since_s >= timeouts.reconnect_grace_s
+
+    def _lose_unanswered(self, peer: Peer) -> None:
         """Drop a member that timed out from the in-sync set, if a permit allows it.
 
         Without a permit, nothing is acknowledged and the member may still come back. The caller
         retries on later ticks.
         """
-        permit = self._volume.alone.permit(session)
+        permit = self._alone.permit(peer)
         if permit:
-            session.probation.dropped(self._volume.now)
-            self.lose([session], permit)
+            peer.probation.dropped(self._volume.now)
+            self.lose([peer], permit)
 
-    def part(self, session: Session) -> None:
+    def part(self, peer: Peer) -> None:
         """Start a generation without a peer that was force-promoted while this node was primary.
 
         This is the handshake rule "forced-beside-a-primary". The peer's lineage names this node's
         generation, but after `--lose-data` its replica may lack writes acknowledged under it. The
         new generation makes the divergence visible in both lineages.
         """
-        if self.busy:
-            session.drop("another change is under way: the handshake begins anew")
+        if self._volume.is_changing_generation:
+            peer.drop("another change is under way: the handshake begins anew")
         else:
-            self.lose([session], f"{session.name} was promoted as it was", agreed=True)
+            self.lose([peer], f"{peer.name} was promoted as it was", agreed=True)
 
-    def lose(self, lost: list[Session], permit: str, *, agreed: bool = False) -> None:
+    def lose(self, lost: list[Peer], permit: str, *, agreed: bool = False) -> None:
         """Create a generation without the `lost` members, then release the requests they held up.
 
         The generation starts with its `answered` mark set if write acknowledgements are waiting for
         it, or if the peer `agreed` to be dropped. This node must be primary, with no other change
         in progress.
         """
-        assert self._volume.is_primary and not self.busy
-        self.kind = Kind.LOSE
-        for session in lost:
-            session.drop("this node goes on without it")
+        assert self._volume.is_primary and not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.LOSE)
+        for peer in lost:
+            peer.drop("this node goes on without it")
         self._volume.note("warning", f"going on without {', '.join(s.name for s in lost)}")
         self._sync(lambda: self._lose_synced(lost, permit, agreed))
 
-    def _lose_synced(self, lost: list[Session], permit: str, agreed: bool) -> None:
+    def _lose_synced(self, lost: list[Peer], permit: str, agreed: bool) -> None:
         volume = self._volume
         if any(map(identity.went_on, lost)):
             # A lost peer is back with a newer generation, so it was promoted in this node's place.
@@ -107,153 +120,152 @@ class Changes:
             self._end()
             return
         # If another member disconnected during the sync, drop it in the same change.
-        absent = [s for s in volume.member_sessions() if s in lost or not s.connected]
-        gone = {session.node_id for session in absent}
+        absent = [s for s in volume.members() if s in lost or not s.connected]
+        gone = {peer.node_id for peer in absent}
         members = tuple(m for m in volume.facts.generation.members if m not in gone)
         # Check this only now, because the clients that were waiting at the start may have been
         # disconnected since. Also, no write is acknowledged while this node is still checking
         # whether it was superseded during a process pause.
         waits = (
-            any(session.awaited_by(Waiter.WRITE) for session in absent)
-            and not volume.absence.doubtful
+            any(peer.awaited_by(Waiter.WRITE) for peer in absent) and not volume.unconfirmed_peers
         )
         answered = agreed or waits
         self._extend(members, volume.facts.node_id, Origin.ALONE, permit, answered)
         if waits and not agreed:
-            volume.writes.marked_ahead = volume.facts.generation.id
+            self._writes.on_created_with_mark()
         volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)
 
-    def _lose_stored(self, lost: list[Session]) -> None:
+    def _lose_stored(self, lost: list[Peer]) -> None:
         self._end()
         members = self._volume.commits.stored.generation.members
-        for session in lost:
-            assert session.node_id not in members, "G4: it is waited for until that is stored"
-            session.release_orphans()
+        for peer in lost:
+            assert peer.node_id not in members, "peer-loss rule: released before it is stored"
+            self._writes.release_waiting(peer)
 
     # The join rule: add a peer whose replica has become identical.
 
-    def join(self, session: Session) -> None:
+    def join(self, peer: Peer) -> None:
         """Make the peer a member after its resync has finished and is durable on both nodes."""
-        if self.busy:
+        if self._volume.is_changing_generation:
             return
         volume = self._volume
-        if session.source is not None and session.source.action is Action.FIRST_CONTACT_SOURCE:
-            self._first_contact(session)
+        if peer.source is not None and peer.source.action is Action.FIRST_CONTACT_SOURCE:
+            self._first_contact(peer)
             return
-        if session.is_member:
+        if peer.is_member:
             # Either the join was stored earlier but never confirmed, or a member's replica was
             # resynced from scratch. Announce the same generation again. From then on the peer may
             # be promoted and continue degraded, so our promotion grant is void.
             identity.void_release(volume)
-            session.move(Phase.JOINING)
-            announce = session.on_this_connection(lambda: self.announce(session))
+            peer.move(Phase.JOINING)
+            announce = peer.on_this_connection(lambda: self.announce(peer))
             volume.commits.when_stored(volume.facts, announce)
             return
         if not volume.is_primary and promotion.join_bar(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
-        self.kind = Kind.JOIN
-        self._joining = session
-        session.move(Phase.JOINING)
+        volume.begin_generation_change(ChangeKind.JOIN)
+        self._joining = peer
+        peer.move(Phase.JOINING)
         volume.freeze("joining")
         self._step = self._join_drained
 
     def _join_drained(self) -> None:
-        session, volume = self._joining, self._volume
-        assert session is not None
-        if session.phase is not Phase.JOINING:
+        peer, volume = self._joining, self._volume
+        assert peer is not None
+        if peer.phase is not Phase.JOINING:
             self._join_aborted()
         elif volume.full:
-            session.drop("a write waits for room on this disk: the join begins anew")
+            peer.drop("a write waits for room on this disk: the join begins anew")
             self._join_aborted()
-        elif volume.writes.drained:
-            session.ask_sync()
-            wanted, here = session.sent_seq, [False]
+        elif self._writes.drained:
+            peer.ask_sync()
+            wanted, here = peer.sent_seq, [False]
             self._sync(lambda: here.__setitem__(0, True))
-            self._step = lambda: self._join_durable(session, wanted, here)
+            self._step = lambda: self._join_durable(peer, wanted, here)
 
-    def _join_durable(self, session: Session, wanted: int, here: list[bool]) -> None:
+    def _join_durable(self, peer: Peer, wanted: int, here: list[bool]) -> None:
         volume = self._volume
-        if session.phase is not Phase.JOINING:
+        if peer.phase is not Phase.JOINING:
             self._join_aborted()
-        elif here[0] and session.durable_seq >= wanted:
+        elif here[0] and peer.durable_seq >= wanted:
             self._step = None
-            assert not volume.maps.dirty[session.name].count, "G5: a peer joins with an empty map"
-            # Build the set from the sessions, not the old set, to retire the ids of replaced disks.
-            staying = {member.node_id for member in volume.member_sessions()}
-            members = tuple(sorted({volume.facts.node_id, session.node_id, *staying}))
+            assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits are left"
+            # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
+            staying = {member.node_id for member in volume.members()}
+            members = tuple(sorted({volume.facts.node_id, peer.node_id, *staying}))
             self._extend(members, volume.facts.generation.primary, Origin.JOINED, "", False)
-            volume.offer(session.name)
-            volume.commits.request(lambda: self._join_stored(session), with_maps=True)
+            volume.offer(peer.name)
+            volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
 
     def _join_aborted(self) -> None:
         self._end()
-        self._volume.thaw("joining")
+        self._writes.thaw("joining")
 
-    def _join_stored(self, session: Session) -> None:
+    def _join_stored(self, peer: Peer) -> None:
         self._end()
-        if session.phase is Phase.JOINING:
-            self.announce(session)
+        if peer.phase is Phase.JOINING:
+            self.announce(peer)
         # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
         # and the peer applies and acknowledges none until it has stored the generation. Other
         # client requests need not wait for the peer's disk.
-        self._volume.thaw("joining")
+        self._writes.thaw("joining")
 
-    def announce(self, session: Session) -> None:
+    def announce(self, peer: Peer) -> None:
         """Send the stored current generation and its lineage to a connected peer."""
         facts = self._volume.commits.stored
-        assert not facts.holds_release, "whoever has every write may go on without this node"
+        assert not facts.holds_release, "a promotion grant outlives an announcement"
         body: dict[str, Any] = {
             "volume_id": facts.volume_id,
             "lineage": [hellos.generation_to_json(entry) for entry in facts.lineage],
         }
-        session.confirmed = False
-        if session.node_id in facts.generation.members:
+        peer.confirmed = False
+        if peer.node_id in facts.generation.members:
             # Only a member must confirm. A resync target outside the set just notes the generation.
-            session.live.unconfirmed_since_s = self._volume.now
-        session.send_control(Type.GENERATION, body)
+            peer.live.unconfirmed_since_s = self._volume.now
+        peer.send_control(Type.GENERATION, body)
 
-    def confirmed(self, session: Session, generation_id: int) -> None:
+    def confirmed(self, peer: Peer, generation_id: int) -> None:
         """Handle GENERATION_STORED, and complete the peer's join if one is in progress.
 
         Raises `PeerError` if the connection is in a phase that expects no confirmation.
         """
         volume = self._volume
-        if session.phase not in (Phase.JOINING, Phase.ESTABLISHED):
+        if peer.phase not in (Phase.JOINING, Phase.ESTABLISHED):
             raise PeerError("GENERATION_STORED: nothing was announced")
         if not volume.facts.lineage or generation_id != volume.facts.generation.id:
             return
-        session.confirmed = True
-        session.live.unconfirmed_since_s = None
-        session.release_durable()
-        volume.set_base(session.name, generation_id)
-        if session.phase is Phase.JOINING:
-            assert not volume.maps.dirty[session.name].count, "G5: nothing is forgotten by a join"
+        peer.confirmed = True
+        peer.live.unconfirmed_since_s = None
+        peer.release_durable()
+        volume.set_base(peer.name, generation_id)
+        if peer.phase is Phase.JOINING:
+            assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
             volume.intents.clear_suspects()
-            volume.change_facts(cache_lost=False, crashed=False, outdated=False, released=False)
-            volume.commits.empty(MapName.DIRTY, session.name)
-            volume.writes.sync_first.pop(session.name, None)
-            session.probation.joined(volume.now)
-            session.established()
-            session.clear_intents_there(session.durable_seq)
+            volume.facts = volume.facts.confirm_join()
+            volume.commits.empty(MapName.DIRTY, peer.name)
+            self._writes.on_recovery_ended(peer)
+            peer.probation.joined(volume.now)
+            volume.hooks.on_peer_in_sync(peer)
+            peer.clear_intents_there(peer.durable_seq)
         volume.commits.request()
 
-    def _first_contact(self, session: Session) -> None:
+    def _first_contact(self, peer: Peer) -> None:
         volume = self._volume
-        self.kind = Kind.CREATE
-        session.move(Phase.JOINING)
-        members = tuple(sorted({volume.facts.node_id, session.node_id}))
+        volume.begin_generation_change(ChangeKind.CREATE)
+        peer.move(Phase.JOINING)
+        members = tuple(sorted({volume.facts.node_id, peer.node_id}))
         self._create(members, primary=0, origin=Origin.FIRST_CONTACT, answered=False)
-        volume.offer(session.name)
-        volume.commits.request(lambda: self._join_stored(session), with_maps=True)
+        volume.offer(peer.name)
+        volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
 
     # The first generation of an adopted replica, or of a volume without peers.
 
     def adopt(self, then: Step) -> None:
         """Create the first generation with this node as its only member, then call `then`."""
-        assert self._volume.facts.fresh and not self.busy
-        self.kind = Kind.CREATE
+        assert self._volume.facts.fresh and not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.CREATE)
         self._sync(lambda: self._adopt_synced(then))
 
     def _adopt_synced(self, then: Step) -> None:
@@ -268,24 +280,20 @@ class Changes:
         first = Generation(
             1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
         )
-        volume.change_facts(volume_id=volume.random_id(), lineage=(first,), known_zeroes=False)
+        volume.facts = volume.facts.create(volume.random_id(), first)
 
     # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 
-    def promote(
-        self, origin: Origin, permit: str, then: Step, asked: Session | None = None
-    ) -> None:
+    def promote(self, origin: Origin, permit: str, then: Step, asked: Peer | None = None) -> None:
         """Create the generation that names this node as primary, then call `then`.
 
         `asked` is the peer that agreed to the promotion, if any.
         """
-        assert not self.busy
-        self.kind = Kind.PROMOTE
+        assert not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.PROMOTE)
         self._sync(lambda: self._promote_synced(origin, permit, then, asked))
 
-    def _promote_synced(
-        self, origin: Origin, permit: str, then: Step, asked: Session | None
-    ) -> None:
+    def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
         volume = self._volume
         staying = [] if origin is Origin.DATA_LOST else volume.established_members()
         if asked is not None and asked.is_member and asked not in staying:
@@ -295,58 +303,45 @@ class Changes:
             incomplete = asked.source is not None and asked.source.target_is_incomplete
             staying += [] if incomplete else [asked]
         me = volume.facts.node_id
-        for session in volume.sessions.values():
-            if session not in staying and session.phase is not Phase.SOURCE:
+        for peer in volume.peers.values():
+            if peer not in staying and peer.phase is not Phase.SOURCE:
                 # Add our uncleared write intents to the dirty bitmap of a peer that is left out.
                 # The same commit stores both the bitmap and the generation.
-                volume.intents.mark_all_in(volume.maps.dirty[session.name])
-            if session not in staying:
+                volume.intents.mark_all_in(volume.maps.dirty[peer.name])
+            if peer not in staying:
                 # Acknowledgements wait for a local sync only to protect a member.
-                volume.writes.sync_first.pop(session.name, None)
-        members = tuple(sorted({me, *(session.node_id for session in staying)}))
+                self._writes.on_recovery_ended(peer)
+        members = tuple(sorted({me, *(peer.node_id for peer in staying)}))
         current = volume.facts.generation
         unchanged = members == current.members == (me,) and current.primary == me
         if origin is not Origin.PROMOTED or not unchanged:
             # Only a change of the set or the primary needs a new generation (the constant-set
             # rule). Plain promotions of a lone node therefore do not grow its lineage.
             self._extend(members, me, origin, permit, False)
-        volume.change_facts(
-            is_primary=True,
-            outdated=False,
-            holds_release=False,
-            known_zeroes=False,
-        )
+        volume.facts = volume.facts.become_primary()
         if origin is Origin.DATA_LOST:
             self._forget_doubts()
-        for session in staying:
-            volume.offer(session.name)
+        for peer in staying:
+            volume.offer(peer.name)
         volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
 
     def _forget_doubts(self) -> None:
         """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
         volume = self._volume
-        volume.change_facts(
-            inconsistent=False,
-            everything_suspect=False,
-            source_generation=0,
-            cache_lost=False,
-            crashed=False,
-        )
+        volume.facts = volume.facts.accept_data_loss()
         volume.commits.empty(MapName.REMAINING)
-        for name in volume.sessions:
+        for name in volume.peers:
             volume.set_base(name, 0)
 
-    def _promote_stored(self, staying: list[Session], then: Step) -> None:
+    def _promote_stored(self, staying: list[Peer], then: Step) -> None:
         volume = self._volume
         volume.intents.connection_ended()
-        for session in volume.sessions.values():
-            if session.phase is Phase.SOURCE or (
-                session in staying and session.phase is Phase.ESTABLISHED
-            ):
-                copies = session.source if session.phase is Phase.SOURCE else None
+        for peer in volume.peers.values():
+            if peer.phase is Phase.SOURCE or (peer in staying and peer.phase is Phase.ESTABLISHED):
+                copies = peer.source if peer.phase is Phase.SOURCE else None
                 settles = copies is not None and copies.action is Action.SETTLE_SOURCE
-                assert not settles, "a target would take the announcement for its settle's end"
-                self.announce(session)
+                assert not settles, "promotion-set rule: a crash-recovery resync is running"
+                self.announce(peer)
         self._end(then)
 
     # Shared steps.
@@ -366,9 +361,9 @@ class Changes:
         """
         volume = self._volume
         facts = volume.facts
-        assert volume.syncs.ended > self._syncs_before, "G3: own data is durable first"
+        assert volume.syncs.ended > self._syncs_before, "sync-first rule: no sync has ended"
         added = {*members} - {*facts.generation.members, facts.node_id}
-        assert not added or origin is Origin.JOINED, "G5: only a join adds a member"
+        assert not added or origin is Origin.JOINED, "join rule: only a join adds a member"
         newest = Generation(
             counter=facts.generation.counter + 1,
             id=volume.random_id(),
@@ -386,8 +381,7 @@ class Changes:
             # others. A peer that has all of such a generation then does not look merely older, and
             # is not overwritten without an operator's decision.
             grown = (newest, *grown[1 + facts.lacking :])
-        # A promotion grant is valid only for the in-sync set in which it was given.
-        volume.change_facts(lineage=grown, holds_release=False)
+        volume.facts = volume.facts.start_generation(grown)
 
     def _end(self, then: Step = lambda: None) -> None:
         """Finish the change, call `then`, and resume the handshakes that waited.
@@ -395,9 +389,8 @@ class Changes:
         `then` runs first because it may make this node primary, which changes how a handshake is
         decided.
         """
-        self.kind = None
+        self._volume.end_generation_change()
         self._step = None
         self._joining = None
         then()
-        for session in self._volume.sessions.values():
-            session.greet()
+        self._volume.hooks.on_handshakes_unblocked()

@@ -8,34 +8,35 @@ syncs first, so the peer leaves only when every write that it may hold is durabl
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from repl.core.cluster.generations import Changes
 from repl.core.model.record import Facts
 from repl.core.model.states import Phase, Task
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
 
 
 class Departure:
-    """The handler of the peer's LEAVE frame."""
+    """The handler of the peer's LEAVE frame. `fail_task` aborts this node's own role change."""
 
-    def __init__(self, volume: Volume) -> None:
+    def __init__(
+        self, volume: VolumeState, changes: Changes, fail_task: Callable[[str], None]
+    ) -> None:
+        self._changes = changes
+        self._fail_task = fail_task
         self._volume = volume
         self._held: Callable[[], None] | None = None
 
-    def on_leave(self, session: Session, fields: Fields) -> None:
+    def on_leave(self, peer: Peer, fields: Fields) -> None:
         """Handle LEAVE. Raises `PeerError` unless the connection is established."""
         # Older versions omit `outdated`. Assume that such a peer is outdated, so that it cannot be
         # promoted with `--peer-dead`.
         outdated = fields.flag("outdated") if fields.has("outdated") else True
         compares = fields.has("compares") and fields.flag("compares")
-        if session.phase is not Phase.ESTABLISHED:
+        if peer.phase is not Phase.ESTABLISHED:
             raise PeerError("LEAVE: the copies are not established")
-        leaves = session.on_this_connection(lambda: self._leaves(session, outdated, compares))
-        if self._volume.roles.task is Task.PROMOTING:
+        leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
+        if self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
             # and a sync done now would miss the writes that this node then acknowledges as primary.
             self._held = leaves
@@ -45,32 +46,36 @@ class Departure:
     def poll(self) -> None:
         """Handle a LEAVE that was deferred until this node's promotion ended."""
         volume = self._volume
-        if self._held is not None and volume.roles.task is None and not volume.changes.busy:
+        if (
+            self._held is not None
+            and volume.role_task is None
+            and not volume.is_changing_generation
+        ):
             leaves, self._held = self._held, None
             leaves()
 
-    def _leaves(self, session: Session, outdated: bool, compares: bool) -> None:
+    def _leaves(self, peer: Peer, outdated: bool, compares: bool) -> None:
         if not self._volume.is_primary:
-            self._take_over(session)
-        elif not self._volume.changes.busy:
+            self._take_over(peer)
+        elif not self._volume.is_changing_generation:
             # Closing the connection serves as the reply, since the peer has already stored its
             # part. A peer that did not yet know that we are primary has not marked itself outdated,
             # and can still be promoted with `--peer-dead`. In that case our new generation must be
             # discardable until it acknowledges a write, so it is not marked `answered` in advance.
             why = "is to be compared as a whole" if compares else "left cleanly"
-            self._volume.changes.lose([session], f"{session.name} {why}", agreed=outdated)
+            self._changes.lose([peer], f"{peer.name} {why}", agreed=outdated)
 
-    def _take_over(self, session: Session) -> None:
+    def _take_over(self, peer: Peer) -> None:
         volume, facts = self._volume, self._volume.facts
-        if not facts.released or release_winner(facts, session.node_id) == facts.node_id:
-            volume.change_facts(holds_release=True)
-        stored = session.on_this_connection(lambda: session.send(Type.LEAVE_STORED))
+        if not facts.released or release_winner(facts, peer.node_id) == facts.node_id:
+            volume.facts = volume.facts.take_grant()
+        stored = peer.on_this_connection(lambda: peer.send(Type.LEAVE_STORED))
         volume.commits.request(lambda: volume.syncs.request(stored))
-        if volume.roles.task is Task.COMPARING:
+        if volume.role_task is Task.COMPARING:
             # Full comparisons may have been started on both nodes at once. Cancel ours, so that the
             # two replicas do not both become inconsistent.
-            volume.roles.fail_task(f"{session.name} is leaving, or was told the same at once")
-            session.drop("both nodes stand back for each other")
+            self._fail_task(f"{peer.name} is leaving, or was told the same at once")
+            peer.drop("both nodes stand back for each other")
 
 
 def release_winner(facts: Facts, peer_id: int) -> int:

@@ -7,9 +7,7 @@ whose replica was replaced or that were removed from the configuration.
 
 from __future__ import annotations
 
-from collections.abc import Container
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Action, Decision
 from repl.core.handshake.hello import Hello
@@ -17,10 +15,7 @@ from repl.core.model.lineage import Origin, Relation, relate, within
 from repl.core.model.liveness import SYNC_PATIENCE
 from repl.core.model.record import TOKENS_KEPT, Facts, PeerRecord
 from repl.core.model.states import Phase
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.state.volume_state import Peer, VolumeState
 
 #: Handshake outcomes for which `record` stores neither the peer's id nor a token.
 UNRECORDED = frozenset({Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN})
@@ -50,36 +45,24 @@ _MENDS = {
 _MEND_OTHERWISE = "compare the configurations of {node} and {peer}"
 
 
-def refusal_and_mend(session: Session) -> tuple[str, str]:
+def refusal_and_mend(peer: Peer) -> tuple[str, str]:
     """Return a sentence that explains the peer's refusal to connect, and the suggested fix."""
-    volume, peer = session.volume, session.name
-    mend = _MENDS.get(session.refusal_code, _MEND_OTHERWISE)
-    why = f"{peer} refuses the connection: {session.refusal}"
-    return why, mend.format(volume=volume.name, node=volume.node, peer=peer)
+    volume, peer_name = peer.volume, peer.name
+    mend = _MENDS.get(peer.refusal_code, _MEND_OTHERWISE)
+    why = f"{peer_name} refuses the connection: {peer.refusal}"
+    return why, mend.format(volume=volume.name, node=volume.node, peer=peer_name)
 
 
 #: Origins of single-member generations that an operator forced and is responsible for.
 _BY_WORD = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
-def out_of_reach(session: Session, refusal: str = "", code: str = "") -> None:
+def out_of_reach(peer: Peer, refusal: str = "", code: str = "") -> None:
     """Record a failed connection attempt, replacing any earlier refusal as stale.
 
     `refusal` and `code` are the peer's reason for this attempt, or empty if it gave none.
     """
-    session.refusal, session.refusal_code = refusal, code
-
-
-def without_bases(facts: Facts, peers: Container[str]) -> tuple[PeerRecord, ...]:
-    """Return the peer records, with the bitmap base voided for each peer not in `peers`.
-
-    No dirty bits are kept for a peer that was removed from the configuration. If it is added again,
-    the bitmap-base rule then forces a full comparison.
-    """
-    return tuple(
-        known if known.name in peers else replace(known, base_from=0, base_to=0)
-        for known in facts.peers
-    )
+    peer.refusal, peer.refusal_code = refusal, code
 
 
 def possibly_newer(facts: Facts) -> set[int]:
@@ -99,7 +82,7 @@ def possibly_newer(facts: Facts) -> set[int]:
     return members - {facts.node_id}
 
 
-def removed_members(volume: Volume) -> list[PeerRecord]:
+def removed_members(volume: VolumeState) -> list[PeerRecord]:
     """Return the members of the in-sync set that are no longer configured as peers.
 
     Such a member was removed from the configuration or replaced by another node. It may be primary,
@@ -107,75 +90,58 @@ def removed_members(volume: Volume) -> list[PeerRecord]:
     a promotion grant from it.
     """
     facts = volume.facts
-    sessions = volume.sessions.values()
-    within_reach = {session.node_id for session in sessions}
+    peers = volume.peers.values()
+    within_reach = {peer.node_id for peer in peers}
     # Also count ids seen in a hello but not yet recorded: the member may just have been renamed.
-    within_reach |= {each.their_hello.node_id for each in sessions if each.their_hello is not None}
+    within_reach |= {each.their_hello.node_id for each in peers if each.their_hello is not None}
     members = possibly_newer(facts)
     return [
         known
         for known in facts.peers
-        if known.name not in volume.sessions
+        if known.name not in volume.peers
         and known.node_id in members
         and known.node_id not in within_reach
     ]
 
 
-def went_on(session: Session) -> bool:
+def went_on(peer: Peer) -> bool:
     """Whether the handshake in progress shows that the peer has a generation that we lack.
 
     The peer may have been promoted in this node's place. The handshake decides what follows.
     """
-    mine, theirs = session.volume.facts, session.their_hello
-    if session.phase is not Phase.GREETING or theirs is None or theirs.fresh or mine.fresh:
+    mine, theirs = peer.volume.facts, peer.their_hello
+    if peer.phase is not Phase.GREETING or theirs is None or theirs.fresh or mine.fresh:
         return False
     return relate(mine.lineage, theirs.lineage) in _WENT_ON
 
 
-def may_yet_say(session: Session, since_s: float) -> bool:
+def may_yet_say(peer: Peer, since_s: float) -> bool:
     """Whether to keep waiting for the handshake in progress, in a wait begun at `since_s`.
 
     A peer with a newer generation must not be taken for unreachable just because a slow disk delays
     the handshake.
     """
-    if went_on(session):
+    if went_on(peer):
         return True
-    live, now, timeouts = session.live, session.volume.now, session.volume.timeouts
+    live, now, timeouts = peer.live, peer.volume.now, peer.volume.timeouts
     # A new connection has not been pinged yet, so recent traffic also counts as a sign of life.
     there = live.answers or now - live.received_s < 2 * timeouts.ping_interval_s
-    if session.phase is not Phase.GREETING or session.their_hello or not there:
+    if peer.phase is not Phase.GREETING or peer.their_hello or not there:
         return False
     # The peer may be committing its own promotion, and sends its hello only after that.
     return now - since_s < SYNC_PATIENCE * timeouts.peer_timeout_s
 
 
-def retires_member(session: Session, decision: Decision) -> bool:
-    """On a primary, drop a member whose replica was replaced before accepting the new replica.
-
-    A new disk under a configured name shows a new node id. The old id can never reply again, so the
-    peer-loss rule applies. Returns True if the caller must not continue the handshake.
-    """
-    volume = session.volume
-    assert session.their_hello is not None
-    replaced = session.is_member and session.node_id != session.their_hello.node_id
-    if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
-        return False
-    if not volume.changes.busy:
-        permit = f"{session.name} shows a new copy in place of the one that was a member"
-        volume.changes.lose([session], permit)
-    return True
-
-
-def void_release(volume: Volume) -> None:
+def void_release(volume: VolumeState) -> None:
     """Void our promotion grant, because the peer may have acknowledged writes alone since."""
     if volume.facts.holds_release:
-        volume.change_facts(holds_release=False)
+        volume.facts = volume.facts.void_grant()
         volume.commits.request()
 
 
-def went_on_without(volume: Volume) -> None:
+def went_on_without(volume: VolumeState) -> None:
     """Note that the peer is primary or continued without us, though no handshake completed."""
-    volume.hearing.went_on = True
+    volume.set_superseded(True)
     void_release(volume)
 
 
@@ -184,38 +150,38 @@ def taken_back(decision: Decision) -> bool:
     return decision.rule == "no-common-contact"
 
 
-def _stand_back(volume: Volume) -> None:
+def _stand_back(volume: VolumeState) -> None:
     """Mark this replica as outdated and not primary, because it was restored to an old state.
 
     The disks predate the peer's newest generation, so the role and rights in the record are stale.
     """
-    volume.roles.resume_pending = False
-    volume.change_facts(outdated=True, is_primary=False)
+    volume.cancel_resume()
+    volume.facts = volume.facts.mark_outdated()
     volume.commits.request()
 
 
-def _ceased(volume: Volume) -> None:
+def _ceased(volume: VolumeState) -> None:
     """Clear the stored primary role of a superseded node when no automatic resolution exists.
 
     Otherwise the node could be restarted later, out of the peer's reach, and resume as primary.
     """
-    volume.roles.resume_pending = False
+    volume.cancel_resume()
     if volume.facts.is_primary:
-        volume.change_facts(is_primary=False)
+        volume.facts = volume.facts.become_secondary()
         volume.commits.request()
 
 
-def record(session: Session, decision: Decision, theirs: Hello) -> int:
+def record(peer: Peer, decision: Decision, theirs: Hello) -> int:
     """Update the volume record, in memory, with the peer's identity and the handshake's result.
 
     Returns the contact token to offer to the peer, or 0 if this node offers none.
     """
-    volume = session.volume
+    volume = peer.volume
     facts = volume.facts
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
-    volume.hearing.went_on = decision.action in AWAITED and theirs.is_primary
-    volume.hearing.meetings += 1
+    volume.set_superseded(decision.action in AWAITED and theirs.is_primary)
+    volume.count_handshake()
     if decision.action in UNRECORDED:
         if not (theirs.fresh or facts.fresh):
             relation = relate(facts.lineage, theirs.lineage)
@@ -223,14 +189,12 @@ def record(session: Session, decision: Decision, theirs: Hello) -> int:
                 void_release(volume)
                 if not volume.is_primary:
                     _ceased(volume)
-                volume.hearing.went_on = (
-                    taken_back(decision) or decision.action is Action.SPLIT_BRAIN
-                )
+                volume.set_superseded(taken_back(decision) or decision.action is Action.SPLIT_BRAIN)
             older = relation is Relation.ANCESTOR and not theirs.inconsistent
             if older and taken_back(decision) and not volume.is_primary:
                 _stand_back(volume)
         return 0
-    known = facts.peer(session.name)
+    known = facts.peer(peer.name)
     if known.node_id != theirs.node_id:
         if decision.action in SOURCE_ACTIONS and not (volume.is_primary or theirs.defers):
             assert known.node_id not in possibly_newer(facts), "a newer replica would be forgotten"
@@ -243,93 +207,82 @@ def record(session: Session, decision: Decision, theirs: Hello) -> int:
         known = replace(known, base_from=shown, base_to=shown)
     token = 0
     if facts.node_id < theirs.node_id:
-        token = _choose_token(session, known.tokens, theirs)
+        token = _choose_token(peer, known.tokens, theirs)
         if token not in known.tokens:
             known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
+    volume.update_peer(known)
     # Our promotion grant is void if the peer may have continued without us. A fresh replica cannot
     # have done so.
-    holds_release = facts.holds_release and theirs.fresh
-    volume.change_peer(known, holds_release=holds_release)
+    if facts.holds_release and not theirs.fresh:
+        volume.facts = volume.facts.void_grant()
     return token
 
 
-def gives_way(session: Session) -> bool:
+def gives_way(peer: Peer) -> bool:
     """Whether the peer is about to discard or start a generation, before a new handshake."""
-    decision = session.decision
-    return session.phase is Phase.IDLE and decision is not None and decision.action in AWAITED
+    decision = peer.decision
+    return peer.phase is Phase.IDLE and decision is not None and decision.action in AWAITED
 
 
-def began(session: Session, action: Action) -> None:
+def began(peer: Peer, action: Action) -> None:
     """Record the contact when both nodes act on the handshake. Nothing waits for the commit."""
-    known = session.volume.facts.peer(session.name)
+    known = peer.volume.facts.peer(peer.name)
     if known.contact_lost_s:
-        session.last_away = (known.contact_lost_s, session.volume.wall_clock_s)
+        peer.last_away = (known.contact_lost_s, peer.volume.wall_clock_s)
     # A resync target still lacks writes that the source acknowledged, and has not yet stored that
     # fact. Its time of last contact must stay as it is.
     if action not in (Action.RESYNC_TARGET, Action.FULL_TARGET):
-        _made(session)
+        _made(peer)
 
 
-def _made(session: Session) -> None:
+def _made(peer: Peer) -> None:
     """Record contact with the peer: this replica has every write that the peer acknowledged."""
-    session.met = session.volume.hearing.met = True
-    known = session.volume.facts.peer(session.name)
+    peer.met = True
+    peer.volume.note_contact()
+    known = peer.volume.facts.peer(peer.name)
     if known.contact_lost_s:
-        session.volume.change_peer(replace(known, contact_lost_s=0))
-        session.volume.commits.request()
+        peer.volume.update_peer(replace(known, contact_lost_s=0))
+        peer.volume.commits.request()
 
 
-def lost(session: Session) -> None:
+def lost(peer: Peer) -> None:
     """Store the time of last contact when a connection ends.
 
     The time stored is when this node sent the last ping that the peer answered. The peer may have
     continued degraded at any point after that, long before this node noticed.
 
-    A connection that never reached `Session.met` is ignored, because it says nothing about when the
+    A connection that never reached `Peer.met` is ignored, because it says nothing about when the
     peer's data was last known.
     """
-    volume = session.volume
-    if session.met:
-        known = volume.facts.peer(session.name)
-        volume.change_peer(replace(known, contact_lost_s=session.live.answered_wall_s))
+    volume = peer.volume
+    if peer.met:
+        known = volume.facts.peer(peer.name)
+        volume.update_peer(replace(known, contact_lost_s=peer.live.answered_wall_s))
         volume.commits.request()
 
 
-def lost_at(session: Session) -> tuple[int | None, int | None]:
+def lost_at(peer: Peer) -> tuple[int | None, int | None]:
     """Return the time of last contact for display, as (time, upper bound).
 
     If the time was not recorded, the upper bound is when the volume was opened. Both are None if
     the peer is in contact or has never been seen.
     """
-    known = session.volume.facts.peer(session.name)
+    known = peer.volume.facts.peer(peer.name)
     # A connection without a handshake is not contact: a hung node's kernel still accepts TCP.
-    if session.phase not in (Phase.DOWN, Phase.GREETING) or not known.node_id:
+    if peer.phase not in (Phase.DOWN, Phase.GREETING) or not known.node_id:
         return None, None
     if known.contact_lost_s:
         return known.contact_lost_s, None
-    return None, session.volume.opened_wall_s
+    return None, peer.volume.opened_wall_s
 
 
-def settled(session: Session) -> None:
+def settled(peer: Peer) -> None:
     """Record that both replicas have every write and that both nodes have stored this."""
-    _made(session)
-    trust_newest_only(session)
+    _made(peer)
+    peer.trust_newest_only()
 
 
-def trust_newest_only(session: Session) -> None:
-    """Forget the older contact token. Both nodes must have stored the newest one.
-
-    From then on, a disk image taken during an earlier contact is detected. This must happen before
-    a resync clears its first bitmap bit, because a restored image would lack that block again.
-    """
-    volume = session.volume
-    known = volume.facts.peer(session.name)
-    if len(known.tokens) > 1:
-        volume.change_peer(replace(known, tokens=known.tokens[:1]))
-        volume.commits.request()
-
-
-def accept(session: Session, action: Action, token: int) -> None:
+def accept(peer: Peer, action: Action, token: int) -> None:
     """Handle the peer's DECISION: store its contact token (0 for none) and clear `released`.
 
     If the peer recorded the handshake, it has also stored that it no longer holds our promotion
@@ -337,18 +290,20 @@ def accept(session: Session, action: Action, token: int) -> None:
     could promote the peer too. If the grant's holder was replaced by another node in the
     configuration, `released` stays set until an operator confirms that the holder is down.
     """
-    volume = session.volume
-    known = volume.facts.peer(session.name)
+    volume = peer.volume
+    known = volume.facts.peer(peer.name)
     if token and token not in known.tokens:
         known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
     released = volume.facts.released and (action in UNRECORDED or bool(removed_members(volume)))
-    if known is not volume.facts.peer(session.name) or released != volume.facts.released:
-        volume.change_peer(known, released=released)
+    if known is not volume.facts.peer(peer.name) or released != volume.facts.released:
+        volume.update_peer(known)
+        if released != volume.facts.released:
+            volume.facts = volume.facts.end_handover()
         volume.commits.request()
 
 
-def _choose_token(session: Session, mine: tuple[int, ...], theirs: Hello) -> int:
-    volume = session.volume
+def _choose_token(peer: Peer, mine: tuple[int, ...], theirs: Hello) -> int:
+    volume = peer.volume
     known_to_peer = theirs.tokens if theirs.known_peer_id == volume.facts.node_id else ()
     if mine and mine[0] not in known_to_peer[:1] and not theirs.fresh:
         # The peer has not stored our newest token, so offer it again instead of making another. A

@@ -12,15 +12,13 @@ is waiting for the peer.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from repl.core.model.lineage import Origin
 from repl.core.model.verdict import Verdict, granted, operator, refused
-from repl.core.state.barrier import Waiter
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
 
 FREEZE = "no leave to go on alone"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.
@@ -95,7 +93,8 @@ class AskOperator:
 class Alone:
     """The open request for a permit, if any, and the freeze that lasts while it is open."""
 
-    def __init__(self, volume: Volume, provider: Provider) -> None:
+    def __init__(self, volume: VolumeState, provider: Provider, writes: ClientWrites) -> None:
+        self._writes = writes
         self._volume = volume
         self.provider = provider
         self.question: Question | None = None
@@ -112,15 +111,15 @@ class Alone:
         now = self._volume.now - self.since_s if self.question is not None else 0.0
         return self._frozen_before_s + now
 
-    def permit(self, session: Session) -> str:
+    def permit(self, peer: Peer) -> str:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
-        if not session.awaited_by(Waiter.WRITE, Waiter.FLUSH):
-            return f"{session.name} did not answer, and nobody is answered by this"
-        if session.source is not None and session.source.target_is_incomplete:
-            return f"{session.name} has stored that its copy is incomplete"
+        if not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+            return f"{peer.name} did not answer, and nobody is answered by this"
+        if peer.source is not None and peer.source.target_is_incomplete:
+            return f"{peer.name} has stored that its copy is incomplete"
         volume = self._volume
         generation = volume.facts.generation
-        question = Question(session.name, generation.id, generation.counter)
+        question = Question(peer.name, generation.id, generation.counter)
         permit = self.provider.ask(question)
         if not permit:
             if self.question is None:
@@ -149,15 +148,15 @@ class Alone:
         volume = self._volume
         waiting = volume.is_primary and not volume.failed
         if waiting and (
-            volume.changes.busy
-            or any(s.needed_since_s is not None for s in volume.sessions.values())
+            volume.is_changing_generation
+            or any(s.needed_since_s is not None for s in volume.peers.values())
         ):
             return
         question, self.question = self.question, None
         self.provider.withdraw()
         passed_s = volume.now - self.since_s
         self._frozen_before_s += passed_s
-        back = volume.sessions[question.peer].is_member
+        back = volume.peers[question.peer].is_member
         why = f"{question.peer} is back" if back else f"it goes on without {question.peer}"
         if not waiting:
             why = f"{volume.node} is not primary any more"
@@ -170,16 +169,19 @@ class Alone:
         if number:
             verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
             volume.answer(number, verdict)
-        volume.thaw(FREEZE)
+        self._writes.thaw(FREEZE)
         volume.outbox.changed = True
 
-    def give(self, number: int, by: str) -> None:
-        """Handle `replctl continue`. The command completes when the permit has taken effect."""
+    def give(self, number: int, by: str) -> bool:
+        """Handle `replctl continue`. Return True if the permit was given and can now be used.
+
+        The command completes when the permit has taken effect.
+        """
         volume, provider = self._volume, self.provider
         refusal = self._refusal()
         if refusal is not None:
             volume.answer(number, refusal)
-            return
+            return False
         assert self.question is not None and isinstance(provider, AskOperator)
         provider.give(self.question, by)
         volume.tell(
@@ -190,7 +192,7 @@ class Alone:
             generation=self.question.counter,
         )
         self._number = number
-        volume.upkeep.look_for_losses()
+        return True
 
     def _refusal(self) -> Verdict | None:
         volume = self._volume
@@ -209,13 +211,13 @@ class Alone:
         return None
 
 
-def standing(volume: Volume) -> list[dict[str, Any]]:
+def standing(volume: VolumeState) -> list[dict[str, Any]]:
     """Return the permits that are still relevant, newest first, at most `SHOWN_MAX`.
 
     A permit is relevant until all configured peers have been in the in-sync set again.
     """
     facts = volume.facts
-    peers = {record.node_id for record in facts.peers if record.name in volume.sessions}
+    peers = {record.node_id for record in facts.peers if record.name in volume.peers}
     found: list[dict[str, Any]] = []
     for entry in facts.lineage:
         if len(found) == SHOWN_MAX or (peers and peers <= set(entry.members)):

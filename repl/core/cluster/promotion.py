@@ -7,18 +7,12 @@ conditional: if `Evidence.ask` is set, that peer must still agree.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from repl.core.cluster import identity, replacement
-from repl.core.cluster.revalidation import sole_survivor
+from repl.core.cluster import identity, replacement, revalidation
 from repl.core.handshake.decision import Decision
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
-
+from repl.core.state.volume_state import Peer, VolumeState
 
 #: Handshake rules which mean that both replicas hold data but have no common history.
 _NO_RELATION = frozenset({"other-volume", "unrelated"})
@@ -46,21 +40,42 @@ class Evidence:
     """The verdict on a promotion, and the peer that must still agree to it, if any."""
 
     verdict: Verdict
-    ask: Session | None = None
+    ask: Peer | None = None
 
 
-def judge(volume: Volume, request: PromoteRequest) -> Evidence:
+def judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     """Decide whether this replica may be served and no other primary can be active."""
     evidence = _judge(volume, request)
     code = evidence.verdict.code
-    for session in volume.sessions.values():
-        if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(session):
+    for peer in volume.peers.values():
+        if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(peer):
             # The usual advice is to start the peer, but this peer is already running.
-            return Evidence(refused(code, *replacement.why_and_next(session)))
+            return Evidence(refused(code, *replacement.why_and_next(peer)))
     return evidence
 
 
-def _judge(volume: Volume, request: PromoteRequest) -> Evidence:
+def judge_data_loss(volume: VolumeState) -> Verdict:
+    """Refuse `--lose-data` while a connected peer is primary and up-to-date.
+
+    The promotion would needlessly give up that peer's writes and cause an immediate split-brain. An
+    operator who wants exactly that can disconnect the volume first. The peer's reported role may be
+    stale, so the caller probes the peers before it asks.
+    """
+    for peer in volume.peers.values():
+        status = peer.peer_status
+        served = (status.get("role"), status.get("disk_state")) == ("primary", "up-to-date")
+        if peer.connected and served:
+            return refused(
+                "PROMOTE_PEER_REFUSED",
+                f"{peer.name} is connected and primary, and its copy is whole: there would be "
+                "two, written apart",
+                f"on {peer.name}: replctl demote {volume.name}; to make two all the same, "
+                f"first: replctl disconnect {volume.name}",
+            )
+    return granted("no connected peer is an up-to-date primary")
+
+
+def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     bar = _barred(volume)
     if bar is None:
         bar = _lost_data_bar(volume, request) if request.lose_data else _copy_bar(volume)
@@ -75,29 +90,29 @@ def _judge(volume: Volume, request: PromoteRequest) -> Evidence:
     return _evidence(volume)
 
 
-def next_after_refusal(volume: Volume) -> str:
+def next_after_refusal(volume: VolumeState) -> str:
     """Return the command to suggest after the peer did not agree to a promotion."""
-    for session in volume.sessions.values():
-        if session.peer_status.get("role") == "primary":
-            return f"on {session.name}: replctl demote {volume.name}"
+    for peer in volume.peers.values():
+        if peer.peer_status.get("role") == "primary":
+            return f"on {peer.name}: replctl demote {volume.name}"
     verdict = judge(volume, PromoteRequest()).verdict
     return verdict.next_step or f"replctl promote {volume.name}"
 
 
-def awaits_handshake(volume: Volume, code: str) -> bool:
+def awaits_handshake(volume: VolumeState, code: str) -> bool:
     """Whether a handshake that is due may lift the refusal with this code.
 
     That holds for a new volume until its first contact, and for any volume just after its start.
     """
-    sessions = volume.sessions.values()
-    if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in sessions):
+    peers = volume.peers.values()
+    if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in peers):
         return False
     if code == "PROMOTE_FRESH":
         return volume.facts.known_zeroes
-    return code in _LIFTED_BY_PEER and bool(sessions) and volume.hearing.expects_contact
+    return code in _LIFTED_BY_PEER and bool(peers) and revalidation.expects_contact(volume)
 
 
-def _barred(volume: Volume) -> Verdict | None:
+def _barred(volume: VolumeState) -> Verdict | None:
     name = volume.name
     if volume.failed:
         return refused(
@@ -106,20 +121,20 @@ def _barred(volume: Volume) -> Verdict | None:
             after_failure(volume),
         )
     if volume.facts.fresh:
-        for session in volume.sessions.values():
-            if session.refusal_code == replacement.REFUSAL_CODE:
-                return refused("PROMOTE_FRESH", *identity.refusal_and_mend(session))
+        for peer in volume.peers.values():
+            if peer.refusal_code == replacement.REFUSAL_CODE:
+                return refused("PROMOTE_FRESH", *identity.refusal_and_mend(peer))
         return refused(
             "PROMOTE_FRESH",
             "the volume is new on this node and holds no data yet",
             f"wait for the peer:  replctl wait {name} --for in-sync   (or, if no other node has "
             f"the data, make this copy the one:  {last_resort(volume)})",
         )
-    if volume.changes.busy or volume.roles.busy:
+    if volume.is_changing_generation or volume.is_changing_role:
         return refused(
             "VOLUME_BUSY", "another change of this volume is in progress", "try again in a moment"
         )
-    if volume.writes.disk_owes:
+    if volume.abandoned_writes:
         return refused(
             "VOLUME_BUSY",
             "the local disk still works on writes that were let go when this node was demoted",
@@ -128,9 +143,9 @@ def _barred(volume: Volume) -> Verdict | None:
     return None
 
 
-def after_failure(volume: Volume) -> str:
+def after_failure(volume: VolumeState) -> str:
     """Return advice for the operator of a replica whose disk failed."""
-    name, peers = volume.name, ", ".join(volume.sessions)
+    name, peers = volume.name, ", ".join(volume.peers)
     if not volume.facts.alone:
         return (
             "let the peer serve; then mend or replace the disk (or free its space) and restart "
@@ -143,7 +158,7 @@ def after_failure(volume: Volume) -> str:
     )
 
 
-def last_resort(volume: Volume) -> str:
+def last_resort(volume: VolumeState) -> str:
     """Return the command that makes this replica authoritative if no better one is left.
 
     Returns "" if the replica is not known to lack any data.
@@ -157,7 +172,7 @@ def last_resort(volume: Volume) -> str:
     return promote if facts.outdated or (facts.cache_lost and not facts.alone) else ""
 
 
-def _lost_data_bar(volume: Volume, request: PromoteRequest) -> Verdict | None:
+def _lost_data_bar(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
     if volume.facts.inconsistent and not request.accept_half_copied:
         return refused(
             "PROMOTE_INCONSISTENT",
@@ -167,13 +182,13 @@ def _lost_data_bar(volume: Volume, request: PromoteRequest) -> Verdict | None:
     return None
 
 
-def vouching_helps(volume: Volume) -> bool:
+def vouching_helps(volume: VolumeState) -> bool:
     """Whether `--peer-dead` would succeed where a plain promotion fails, with the peer away."""
     bar = _barred(volume) or _facts_bar(volume)
     return bar is None and not _evidence(volume).verdict.ok
 
 
-def vouching(volume: Volume, peers: str) -> str:
+def vouching(volume: VolumeState, peers: str) -> str:
     """Return advice that gives the `--peer-dead` command and the conditions for using it.
 
     A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
@@ -188,54 +203,54 @@ def vouching(volume: Volume, peers: str) -> str:
     )
 
 
-def _copy_bar(volume: Volume) -> Verdict | None:
-    return _session_bar(volume) or _facts_bar(volume)
+def _copy_bar(volume: VolumeState) -> Verdict | None:
+    return _connection_bar(volume) or _facts_bar(volume)
 
 
-def _may_not_be(volume: Volume, decision: Decision) -> bool:
+def _may_not_be(volume: VolumeState, decision: Decision) -> bool:
     """Whether the refused peer's replica may be the authoritative one instead of ours."""
-    went_on = identity.taken_back(decision) and volume.hearing.went_on
+    went_on = identity.taken_back(decision) and volume.superseded
     return went_on or decision.rule in _NO_RELATION
 
 
-def _session_bar(volume: Volume) -> Verdict | None:
+def _connection_bar(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the state of any connection forbids a promotion."""
     name = volume.name
     wait = f"replctl wait {name} --for promotable"
-    for session in volume.sessions.values():
-        if session.phase in (Phase.TARGET, Phase.TARGET_STARTING):
+    for peer in volume.peers.values():
+        if peer.phase in (Phase.TARGET, Phase.TARGET_STARTING):
             return refused(
-                "PROMOTE_SETTLING", f"this copy is being brought up to {session.name}'s", wait
+                "PROMOTE_SETTLING", f"this copy is being brought up to {peer.name}'s", wait
             )
-        if session.phase is Phase.GREETING or identity.gives_way(session):
-            return refused("PROMOTE_HANDSHAKE", f"the handshake with {session.name} goes on", wait)
-        if session.phase is Phase.SPLIT_BRAIN:
+        if peer.phase is Phase.GREETING or identity.gives_way(peer):
+            return refused("PROMOTE_HANDSHAKE", f"the handshake with {peer.name} goes on", wait)
+        if peer.phase is Phase.SPLIT_BRAIN:
             return refused(
                 "SPLIT_BRAIN",
-                f"this copy and {session.name}'s were both written without the other",
+                f"this copy and {peer.name}'s were both written without the other",
                 f"choose the copy to keep:  replctl splitbrain show {name}",
             )
-        decision = session.decision
-        if session.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
+        decision = peer.decision
+        if peer.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
             # One replica was declared authoritative, perhaps by mistake. Only an operator knows
             # which one is right.
             return refused(
                 "PROMOTE_PEER_REFUSED",
-                f"{session.name} has data under this name, too, and may be serving it: "
+                f"{peer.name} has data under this name, too, and may be serving it: "
                 f"{decision.sentence}",
-                f"{decision.next_step}   (or, to go on without {session.name}:  "
+                f"{decision.next_step}   (or, to go on without {peer.name}:  "
                 f"replctl disconnect {name})",
             )
         # A peer that has stored that its replica is inconsistent does not block the promotion. It
         # is left out of the in-sync set, however long its resync takes.
-        incomplete = session.source is not None and session.source.target_is_incomplete
-        settling = session.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
-        if (settling and session.is_member) or session.phase is Phase.JOINING:
-            return refused("PROMOTE_SETTLING", f"{session.name} is being settled from here", wait)
+        incomplete = peer.source is not None and peer.source.target_is_incomplete
+        settling = peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
+        if (settling and peer.is_member) or peer.phase is Phase.JOINING:
+            return refused("PROMOTE_SETTLING", f"{peer.name} is being settled from here", wait)
     return None
 
 
-def _facts_bar(volume: Volume) -> Verdict | None:
+def _facts_bar(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the volume record shows that this replica may lack writes."""
     facts, name = volume.facts, volume.name
     wait = f"replctl wait {name} --for promotable"
@@ -262,7 +277,7 @@ def _facts_bar(volume: Volume) -> Verdict | None:
     return None
 
 
-def join_bar(volume: Volume) -> Verdict | None:
+def join_bar(volume: VolumeState) -> Verdict | None:
     """Return a refusal if this node must not add a member to its set while no node is primary.
 
     After the join, both replicas would appear fully in sync. That would hide any writes that other
@@ -277,28 +292,28 @@ def _giver(request: PromoteRequest) -> str:
     return f" ({request.by})" if request.by else ""
 
 
-def _vouched(volume: Volume, request: PromoteRequest) -> Verdict:
-    peer = request.peer_dead
-    session = volume.sessions.get(peer)
+def _vouched(volume: VolumeState, request: PromoteRequest) -> Verdict:
+    peer_name = request.peer_dead
+    peer = volume.peers.get(peer_name)
     removed = [known.name for known in identity.removed_members(volume)]
-    if session is None and peer not in removed:
+    if peer is None and peer_name not in removed:
         return refused(
             "NO_SUCH_PEER",
-            f"the volume has no peer {peer}",
-            f"name one of: {', '.join([*volume.sessions, *removed])}",
+            f"the volume has no peer {peer_name}",
+            f"name one of: {', '.join([*volume.peers, *removed])}",
         )
-    if removed and peer not in removed:
+    if removed and peer_name not in removed:
         return _removed_bar(volume, removed)
-    if session is not None and session.connected:
+    if peer is not None and peer.connected:
         return refused(
             "PEER_IS_CONNECTED",
-            f"{peer} is connected: it is not dead",
+            f"{peer_name} is connected: it is not dead",
             f"replctl promote {volume.name}",
         )
-    return granted(f"an operator vouched that {peer} is stopped{_giver(request)}")
+    return granted(f"an operator vouched that {peer_name} is stopped{_giver(request)}")
 
 
-def _removed_bar(volume: Volume, removed: list[str]) -> Verdict:
+def _removed_bar(volume: VolumeState, removed: list[str]) -> Verdict:
     names = ", ".join(removed)
     return refused(
         "PROMOTE_NO_EVIDENCE",
@@ -308,26 +323,26 @@ def _removed_bar(volume: Volume, removed: list[str]) -> Verdict:
     )
 
 
-def _refuses_alive(session: Session) -> bool:
+def _refuses_alive(peer: Peer) -> bool:
     """Whether the peer refused the last connection for a reason other than its disk.
 
     A refusal for a failed or full disk is excluded, because it states whether the peer had
     continued without this node.
     """
-    return bool(session.refusal) and session.refusal_code not in ("DISK_FAILED", "DISK_FULL")
+    return bool(peer.refusal) and peer.refusal_code not in ("DISK_FAILED", "DISK_FULL")
 
 
-def _evidence(volume: Volume) -> Evidence:
+def _evidence(volume: VolumeState) -> Evidence:
     facts = volume.facts
     removed = [known.name for known in identity.removed_members(volume)]
     if removed:
         return Evidence(_removed_bar(volume, removed))
-    for session in volume.sessions.values():
-        if session.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
-            return Evidence(granted(f"{session.name} is connected and agreed"), session)
-    peers = ", ".join(volume.sessions)
-    survives = sole_survivor(volume) and not volume.hearing.went_on
-    if (survives or facts.holds_release) and volume.hearing.has_to_wait():
+    for peer in volume.peers.values():
+        if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
+            return Evidence(granted(f"{peer.name} is connected and agreed"), peer)
+    peers = ", ".join(volume.peers)
+    survives = volume.is_sole_survivor and not volume.superseded
+    if (survives or facts.holds_release) and revalidation.has_to_wait(volume):
         return Evidence(
             refused(
                 "PROMOTE_HANDSHAKE",
@@ -338,7 +353,7 @@ def _evidence(volume: Volume) -> Evidence:
         )
     if survives:
         return Evidence(granted("this node was the last one to acknowledge writes, alone"))
-    alive = next((s for s in volume.sessions.values() if _refuses_alive(s)), None)
+    alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
     if facts.holds_release and alive is not None:
         return Evidence(
             refused(

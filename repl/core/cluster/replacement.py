@@ -10,65 +10,63 @@ the two nodes resync by their dirty bitmaps as if nothing had happened.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from repl.core.cluster import identity
 from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Decision
 from repl.core.handshake.hello import Hello
+from repl.core.state.volume_state import Peer
 from repl.core.wire import Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
 
 #: The code of the GOODBYE frame with which the blank replica is refused.
 REFUSAL_CODE: Final = "REPLICA_REPLACED"
 
 
-def former_may_be_newer(session: Session) -> bool:
+def former_may_be_newer(peer: Peer) -> bool:
     """Whether the replica on record for this peer may hold acknowledged writes that ours lacks."""
-    volume = session.volume
-    return not volume.is_primary and session.node_id in identity.possibly_newer(volume.facts)
+    volume = peer.volume
+    return not volume.is_primary and peer.node_id in identity.possibly_newer(volume.facts)
 
 
-def needs_confirmation(session: Session, theirs: Hello, decision: Decision) -> bool:
+def needs_confirmation(peer: Peer, theirs: Hello, decision: Decision) -> bool:
     """Whether acting on this decision would forget a former replica that may be newer than ours."""
-    known = session.volume.facts.peer(session.name)
+    known = peer.volume.facts.peer(peer.name)
     # The same id without a generation is normal until the peer has confirmed storing its first.
     lost_history = theirs.node_id != known.node_id or (theirs.fresh and bool(known.base_from))
     overwrites_peer = decision.action in SOURCE_ACTIONS or decision.action in AWAITED
-    return lost_history and overwrites_peer and not theirs.defers and former_may_be_newer(session)
+    return lost_history and overwrites_peer and not theirs.defers and former_may_be_newer(peer)
 
 
-def awaits_confirmation(session: Session) -> bool:
+def awaits_confirmation(peer: Peer) -> bool:
     """Whether the peer's last connection was refused by this rule, and the reason still holds."""
-    return session.shows_replacement and former_may_be_newer(session)
+    return peer.shows_replacement and former_may_be_newer(peer)
 
 
-def refuse(session: Session) -> None:
+def refuse(peer: Peer) -> None:
     """Close the connection and tell the peer why. Emit an event the first time only."""
-    volume = session.volume
-    if not session.shows_replacement:
-        session.shows_replacement = True
-        text = why_and_next(session)[0]
-        volume.tell("PEER_REFUSED", text, peer=session.name, rule="replica-replaced")
-    session.drop("its replica was replaced, and no operator has confirmed that")
+    volume = peer.volume
+    if not peer.shows_replacement:
+        peer.shows_replacement = True
+        text = why_and_next(peer)[0]
+        volume.tell("PEER_REFUSED", text, peer=peer.name, rule="replica-replaced")
+    peer.drop("its replica was replaced, and no operator has confirmed that")
     # Releases that do not know the code show only this sentence.
     sentence = (
-        f"{session.name} has a new replica, and its former one may hold acknowledged writes that "
+        f"{peer.name} has a new replica, and its former one may hold acknowledged writes that "
         f"{volume.node} lacks"
     )
-    session.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})
+    peer.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})
 
 
-def why_and_next(session: Session) -> tuple[str, str]:
+def why_and_next(peer: Peer) -> tuple[str, str]:
     """Return the reason and the advice for the status and for a refused promotion."""
-    volume, peer = session.volume, session.name
+    volume, peer_name = peer.volume, peer.name
     why = (
-        f"{peer} came back with a new replica; its former one may hold acknowledged writes that "
+        f"{peer_name} came back with a new replica; its former one may hold acknowledged writes that "
         f"{volume.node} lacks"
     )
     next_step = (
-        f"if the former disk of {peer} is only not mounted, mount it and restart repld there; if "
+        f"if the former disk of {peer_name} is only not mounted, mount it and restart repld there; if "
         f"it is gone for good, accept the loss of those writes: replctl promote {volume.name} "
         f"--lose-data {volume.name}"
     )

@@ -10,34 +10,42 @@ it. See `docs/internals/replication.md` for the conditions of a promotion.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Any
 
+from repl.core.cluster import revalidation
+from repl.core.cluster.generations import Changes
 from repl.core.cluster.handover import Departure
+from repl.core.cluster.process_pause import Absence
 from repl.core.cluster.promotion import PromoteRequest, judge, next_after_refusal
 from repl.core.model.lineage import Origin
-from repl.core.model.states import Phase, Task
+from repl.core.model.states import Phase, Role, Task
 from repl.core.model.verdict import granted, refused
-from repl.core.state import events
-from repl.core.state.barrier import Waiter
+from repl.core.replication.checkpoint import Checkpoints
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.cluster.full_resync import Comparison
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
 
 
 class Roles:
-    """The role change in progress, if any, and whether a resume is pending."""
+    """The procedures that change this node's role."""
 
-    def __init__(self, volume: Volume, resume_pending: bool) -> None:
+    def __init__(
+        self,
+        volume: VolumeState,
+        writes: ClientWrites,
+        checkpoints: Checkpoints,
+        absence: Absence,
+        changes: Changes,
+    ) -> None:
+        self._writes = writes
+        self._checkpoints = checkpoints
+        self._absence = absence
+        self._changes = changes
         self._volume = volume
-        #: This node was primary when it crashed or was stopped with clients, and waits to resume.
-        self.resume_pending = resume_pending
         #: The first commit after the start is durable. From then on, a sole survivor resumes as
         #: soon as it has revalidated its peers.
-        self.hears_peers = False
-        self.task: Task | None = None
+        self._opened = False
         self._step: Callable[[], None] | None = None
         self._number = 0
         #: Counts finished procedures, so that `_during` can ignore their late callbacks.
@@ -46,40 +54,26 @@ class Roles:
         #: The command number of a clean stop that waits for the current procedure, or 0.
         self._leave_number = 0
         self._resume_after_stop = False
-        self.departure = Departure(volume)
-        self._asked: Session | None = None
+        self.departure = Departure(volume, changes, self.fail_task)
+        self._asked: Peer | None = None
         self._ask_number = 0
         self._granted: Callable[[], None] | None = None
-        #: The peer whose promotion this node agreed to, until its new generation arrives.
-        self._agreed: Session | None = None
-        #: The full comparison in progress, until this replica is marked inconsistent for it.
-        self._comparison: Comparison | None = None
+        #: Handles LEAVE_STORED for the full comparison in progress.
+        self._on_comparison_stored: Callable[[Peer], None] | None = None
 
-    @property
-    def agreed(self) -> bool:
-        """Whether this node has agreed to a peer's promotion and still awaits the outcome."""
-        return self._agreed is not None
-
-    @property
-    def stands_back(self) -> bool:
-        """Whether the peer was told, or is about to be told, to continue without this replica."""
-        compares = self._comparison is not None and self._comparison.stands_back
-        return compares or self.task is Task.LEAVING
-
-    @property
-    def busy(self) -> bool:
-        """Whether a procedure is under way."""
-        return self.task is not None or self._agreed is not None
+    def on_opened(self) -> None:
+        """Record that the first commit after the start is durable."""
+        self._opened = True
 
     def poll(self) -> None:
         """Retry the waiting step, then any pending resume or clean stop. Called once per turn."""
         if self._step is not None:
             self._step()
-        waits = self.resume_pending and self.hears_peers and not self.busy
-        if waits and self._volume.hearing.survivor_goes_on():
+        waits = self._volume.resume_pending and self._opened and not self._volume.is_changing_role
+        if waits and revalidation.may_resume_alone(self._volume):
             self._resumed()
         self.departure.poll()
-        if self._leave_number and self.task is None:
+        if self._leave_number and self._volume.role_task is None:
             number, self._leave_number = self._leave_number, 0
             self.leave(number, resume=self._resume_after_stop)
 
@@ -88,7 +82,7 @@ class Roles:
     def promote(self, number: int, request: PromoteRequest) -> None:
         """Start a promotion. The result is a verdict under the command's `number`."""
         volume = self._volume
-        if volume.is_primary and not self.busy:
+        if volume.is_primary and not volume.is_changing_role:
             volume.answer(number, granted("this node is primary already"))
             return
         evidence = judge(volume, request)
@@ -99,80 +93,80 @@ class Roles:
         origin, permit = _origin(request), evidence.verdict.reason
         self._reason, self._request = permit, request
         if request.lose_data:
-            for session in volume.sessions.values():
-                session.drop("an operator promotes this copy as it is")
+            for peer in volume.peers.values():
+                peer.drop("an operator promotes this copy as it is")
         self._granted = lambda: self._go(origin, permit, evidence.ask)
         if evidence.ask is not None:
             self._ask(evidence.ask, resume=False)
         else:
             self._granted()
 
-    def _ask(self, session: Session, *, resume: bool) -> None:
-        self.task = Task.ASKING
-        self._asked = session
+    def _ask(self, peer: Peer, *, resume: bool) -> None:
+        self._volume.begin_role_task(Task.ASKING)
+        self._asked = peer
         self._ask_number += 1
-        session.live.unagreed_since_s = self._volume.now
+        peer.live.unagreed_since_s = self._volume.now
         generation = self._volume.commits.stored.generation.id
-        session.send_control(
+        peer.send_control(
             Type.PROMOTE_ASK,
             {"number": self._ask_number, "generation": generation, "resume": resume},
         )
 
-    def on_ask(self, session: Session, fields: Fields) -> None:
+    def on_ask(self, peer: Peer, fields: Fields) -> None:
         """Handle PROMOTE_ASK: agree to the peer's promotion, or reply with an objection.
 
         This node agrees only if it is not primary and does not win a race for the role. It stores
         that it is not primary before it sends the agreement.
         """
         number = fields.number("number")
-        refusal = self._objection(session, fields.number("generation"))
+        refusal = self._objection(peer, fields.number("generation"))
         if refusal:
             no = {"number": number, "agree": False, "reason": refusal}
-            session.send_control(Type.PROMOTE_ANSWER, no)
+            peer.send_control(Type.PROMOTE_ANSWER, no)
             return
         volume = self._volume
-        if self.task is Task.ASKING:
-            self._refuse_own(f"{session.name} asked at the same time and has the lower node id")
-        self._agreed = None if fields.flag("resume") else session
-        self.resume_pending = False
+        if volume.role_task is Task.ASKING:
+            self._refuse_own(f"{peer.name} asked at the same time and has the lower node id")
+        volume.agree_to_promotion(None if fields.flag("resume") else peer)
+        volume.cancel_resume()
         if volume.facts.is_primary:
-            volume.change_facts(is_primary=False)
+            volume.facts = volume.facts.become_secondary()
         yes = {"number": number, "agree": True, "reason": ""}
-        agree = session.on_this_connection(lambda: session.send_control(Type.PROMOTE_ANSWER, yes))
+        agree = peer.on_this_connection(lambda: peer.send_control(Type.PROMOTE_ANSWER, yes))
         volume.commits.when_stored(volume.facts, agree)
 
-    def _objection(self, session: Session, generation_id: int) -> str:
+    def _objection(self, peer: Peer, generation_id: int) -> str:
         volume = self._volume
         if volume.is_primary:
             node = volume.node
             # Older releases advise nothing but waiting, so the remedy is part of the reason.
             return f"{node} is primary; first, on {node}: replctl demote {volume.name}"
-        if session.phase not in (Phase.ESTABLISHED, Phase.TARGET):
+        if peer.phase not in (Phase.ESTABLISHED, Phase.TARGET):
             return f"{volume.node} has not finished the handshake"
-        if self.task is Task.ASKING and volume.facts.node_id < session.node_id:
+        if volume.role_task is Task.ASKING and volume.facts.node_id < peer.node_id:
             return f"{volume.node} is being promoted itself"
-        if self.stands_back or self.task in (Task.PROMOTING, Task.DEMOTING):
-            assert self.task is not None
-            return f"{volume.node} is {self.task.value}"
+        if volume.is_handing_over or volume.role_task in (Task.PROMOTING, Task.DEMOTING):
+            assert volume.role_task is not None
+            return f"{volume.node} is {volume.role_task.value}"
         # Skip this check on a resync target. It cannot serve, whatever its generation, and a new
         # replica has no generation at all.
         stored_id = volume.commits.generation_id
-        if session.phase is Phase.ESTABLISHED and stored_id != generation_id:
+        if peer.phase is Phase.ESTABLISHED and stored_id != generation_id:
             return f"{volume.node} holds another generation"
         return ""
 
-    def on_answer(self, session: Session, fields: Fields) -> None:
+    def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle PROMOTE_ANSWER: continue the promotion or resume, or report the peer's refusal."""
         agree, reason = fields.flag("agree"), fields.text("reason")
         number = fields.number("number")
         if not 0 < number <= self._ask_number:
             raise PeerError("PROMOTE_ANSWER: nothing was asked")
         if number == self._ask_number:
-            session.live.unagreed_since_s = None
-        if self.task is not Task.ASKING or number != self._ask_number:
+            peer.live.unagreed_since_s = None
+        if self._volume.role_task is not Task.ASKING or number != self._ask_number:
             # This node has since withdrawn its request in favour of the peer's.
             if agree:
-                session.drop("it agreed to a question that was withdrawn")
+                peer.drop("it agreed to a question that was withdrawn")
             return
         if not agree:
             self._refuse_own(reason)
@@ -187,65 +181,55 @@ class Roles:
             next_step = next_after_refusal(self._volume)
             self._volume.answer(number, refused("PROMOTE_PEER_REFUSED", reason, next_step))
 
-    def _go(self, origin: Origin, permit: str, asked: Session | None) -> None:
+    def _go(self, origin: Origin, permit: str, asked: Peer | None) -> None:
         volume = self._volume
-        joining = any(session.phase is Phase.JOINING for session in volume.sessions.values())
-        if volume.changes.busy or joining:
+        joining = any(peer.phase is Phase.JOINING for peer in volume.peers.values())
+        if volume.is_changing_generation or joining:
             self._step = lambda: self._go(origin, permit, asked)
-            self.task = Task.PROMOTING
+            volume.begin_role_task(Task.PROMOTING)
             return
-        self.task = Task.PROMOTING
+        volume.begin_role_task(Task.PROMOTING)
         self._step = None
-        volume.changes.promote(origin, permit, self._during(self._promoted), asked)
+        self._changes.promote(origin, permit, self._during(self._promoted), asked)
 
     def _promoted(self) -> None:
         number, self._number = self._number, 0
-        self.resume_pending = False
+        self._volume.cancel_resume()
         self._end()
-        events.promoted(self._volume, self._request, self._reason)
+        _emit_promoted(self._volume, self._request, self._reason)
         # The write that found this disk full came from the former primary. No client of this node
         # waits for it.
-        self._volume.full = ""
-        self._volume.become_primary()
-        self._volume.absence.became_primary()
+        self._volume.clear_full()
+        self._become_primary()
         if number:
             self._volume.answer(number, granted(self._reason))
 
-    def followed_generation(self, session: Session) -> None:
-        """Record that this node has stored a connected primary's new generation."""
-        if self._agreed is session:
-            self._agreed = None
-        self.resume_pending = False
-        self._volume.offer(session.name)
-
-    def agreement_ended(self, session: Session) -> None:
-        """End the agreement to this peer's promotion: it is primary, or the replicas are equal."""
-        if self._agreed is session:
-            self._agreed = None
-
     # Resuming after a restart.
 
-    def try_resume(self, session: Session) -> None:
+    def try_resume(self, peer: Peer) -> None:
         """Resume as primary in the same generation, if a resume is pending and safe.
 
         An established peer must agree first, since it may have been promoted meanwhile. If this
         node is alone in its in-sync set and is the peer's resync source, it resumes at once.
         """
-        if not self.resume_pending or self.busy or self._volume.is_primary:
+        if (
+            not self._volume.resume_pending
+            or self._volume.is_changing_role
+            or self._volume.is_primary
+        ):
             return
-        if session.phase is Phase.ESTABLISHED:
+        if peer.phase is Phase.ESTABLISHED:
             self._granted = self._resumed
-            self._ask(session, resume=True)
-        elif session.phase is Phase.SOURCE and self._volume.facts.alone:
+            self._ask(peer, resume=True)
+        elif peer.phase is Phase.SOURCE and self._volume.facts.alone:
             self._resumed()
 
     def _resumed(self) -> None:
-        self.resume_pending = False
+        self._volume.cancel_resume()
         self._end()
         self._volume.tell("RESUMED", "resuming as primary after a restart")
         self._volume.intents.connection_ended()
-        self._volume.become_primary()
-        self._volume.absence.became_primary()
+        self._become_primary()
 
     # Demotion.
 
@@ -256,13 +240,13 @@ class Roles:
         current generation, then store that this node is no longer primary.
         """
         volume = self._volume
-        if not volume.is_primary and self.task is None:
-            self.resume_pending = False
+        if not volume.is_primary and volume.role_task is None:
+            volume.cancel_resume()
             if volume.facts.is_primary:
-                volume.change_facts(is_primary=False)
+                volume.facts = volume.facts.become_secondary()
             volume.commits.request(lambda: volume.answer(number, granted("it was not primary")))
             return
-        if self.busy or (volume.full and volume.changes.busy):
+        if volume.is_changing_role or (volume.full and volume.is_changing_generation):
             volume.answer(number, refused("VOLUME_BUSY", "another change is in progress"))
             return
         if volume.full:
@@ -284,26 +268,26 @@ class Roles:
 
     def _begin_demotion(self, task: Task, drop_clients: bool, then: Callable[[], None]) -> None:
         volume = self._volume
-        self.task = task
+        volume.begin_role_task(task)
         volume.freeze("demoting")
         if drop_clients:
             volume.outbox.abandon_clients = True
-            volume.writes.go_silent()
-        for session in volume.sessions.values():
-            if session.phase is Phase.GREETING:
-                session.drop("demotion does not wait for a handshake")
+            self._writes.go_silent()
+        for peer in volume.peers.values():
+            if peer.phase is Phase.GREETING:
+                peer.drop("demotion does not wait for a handshake")
         self._step = lambda: self._demotion_drained(then)
 
     def _demotion_drained(self, then: Callable[[], None]) -> None:
-        if self._volume.changes.busy:
+        if self._volume.is_changing_generation:
             return
-        if self._volume.full and self.task is Task.DEMOTING:
+        if self._volume.full and self._volume.role_task is Task.DEMOTING:
             number, self._number = self._number, 0
             self._demote_without_draining(number)
-        elif self._volume.writes.drained:
+        elif self._writes.drained:
             self._step = None
             flushed = self._during(lambda: self._demotion_flushed(then))
-            self._volume.writes.barrier(Waiter.ROLE, flushed)
+            self._writes.barrier(Waiter.ROLE, flushed)
 
     def _demotion_flushed(self, then: Callable[[], None]) -> None:
         self._step = lambda: self._demotion_confirmed(then)
@@ -311,21 +295,21 @@ class Roles:
     def _demotion_confirmed(self, then: Callable[[], None]) -> None:
         volume = self._volume
         waiting = [s for s in volume.established_members() if not s.confirmed]
-        if waiting or volume.changes.busy:
+        if waiting or volume.is_changing_generation:
             return
         self._step = None
-        volume.clear_intents()
-        volume.change_facts(is_primary=False)
+        self._checkpoints.clear_all()
+        volume.facts = volume.facts.become_secondary()
         volume.commits.request(self._during(lambda: self._stepped_down(then)), with_maps=True)
 
     def _stepped_down(self, then: Callable[[], None]) -> None:
         volume = self._volume
-        volume.become_secondary()
+        self._become_secondary()
         # Requests that arrived after the drain had no effect. Drop them without a reply.
         volume.outbox.abandon_clients = True
-        volume.writes.drop_held()
-        volume.writes.silent = False
-        volume.thaw("demoting")
+        self._writes.drop_held()
+        volume.allow_replies()
+        self._writes.thaw("demoting")
         then()
 
     def _demoted(self) -> None:
@@ -339,15 +323,15 @@ class Roles:
         volume.tell("STEPPED_DOWN", f"this node steps down: {reason}", reason=reason)
         self.fail_task(reason)
         volume.outbox.abandon_clients = True
-        volume.writes.abandon()
-        volume.become_secondary()
-        volume.thaw("demoting")
-        volume.change_facts(is_primary=False)
-        self.resume_pending = False
+        self._writes.abandon()
+        self._become_secondary()
+        self._writes.thaw("demoting")
+        volume.facts = volume.facts.become_secondary()
+        volume.cancel_resume()
         volume.commits.request(with_maps=True)
-        for session in volume.sessions.values():
+        for peer in volume.peers.values():
             # No need to wait for the commit: the next HELLO waits until all of this is stored.
-            session.drop(reason)
+            peer.drop(reason)
 
     # Handover at a clean stop.
 
@@ -358,9 +342,9 @@ class Roles:
         """
         volume = self._volume
         self._resume_after_stop = resume
-        if self.task is Task.COMPARING:
+        if volume.role_task is Task.COMPARING:
             self.fail_task(f"{volume.node} is being stopped")
-        if self.task is not None:
+        if volume.role_task is not None:
             self._leave_number = number
             return
         self._number = number
@@ -374,13 +358,16 @@ class Roles:
         elif volume.failed:
             volume.commits.request(self._left)
         else:
-            self.task = Task.LEAVING
+            volume.begin_role_task(Task.LEAVING)
             volume.syncs.request(self._during(self._hand_over))
 
     def _demoted_for_stop(self) -> None:
         # Nothing resumes before the stop, since the task stays LEAVING. Whatever cancels a pending
         # resume after a start (a newer generation, a failed disk) cancels this one too.
-        self.resume_pending = self._resume_after_stop
+        if self._resume_after_stop:
+            self._volume.request_resume()
+        else:
+            self._volume.cancel_resume()
         self._hand_over()
 
     def _hand_over(self) -> None:
@@ -389,34 +376,34 @@ class Roles:
         if not members or volume.failed or volume.facts.holds_release:
             self._left()
             return
-        session = members[0]
-        self._step = lambda: self._await_left(session)
-        self.release_to(session, compares=False)
+        peer = members[0]
+        self._step = lambda: self._await_left(peer)
+        self.release_to(peer, compares=False)
 
-    def release_to(self, session: Session, *, compares: bool) -> None:
+    def release_to(self, peer: Peer, *, compares: bool) -> None:
         """Store that this node will not be promoted without contact, then send LEAVE.
 
         `compares` is true if the reason is a full comparison of this replica rather than a stop.
         """
         volume = self._volume
-        behind_primary = session.peer_status.get("role") == "primary"
-        volume.change_facts(released=True, is_primary=False, outdated=behind_primary)
+        behind_primary = peer.peer_status.get("role") == "primary"
+        volume.facts = volume.facts.give_grant(outdated=behind_primary)
         body = {"outdated": behind_primary, "compares": compares}
-        leave = session.on_this_connection(lambda: session.send_control(Type.LEAVE, body))
+        leave = peer.on_this_connection(lambda: peer.send_control(Type.LEAVE, body))
         volume.commits.request(leave)
 
-    def _await_left(self, session: Session) -> None:
-        if not session.connected:
+    def _await_left(self, peer: Peer) -> None:
+        if not peer.connected:
             self._left()
 
-    def on_leave_stored(self, session: Session) -> None:
+    def on_leave_stored(self, peer: Peer) -> None:
         """Handle LEAVE_STORED: the peer stored the promotion grant, or continues without us."""
         if self._volume.failed:
-            session.drop("the local copy failed")
-        elif self.task is Task.LEAVING:
+            peer.drop("the local copy failed")
+        elif self._volume.role_task is Task.LEAVING:
             self._left()
-        elif self._comparison is not None and self._comparison.stands_back:
-            self._comparison.stored_there(session)
+        elif self._on_comparison_stored is not None and self._volume.is_handing_over:
+            self._on_comparison_stored(peer)
         else:
             raise PeerError("LEAVE_STORED: this node is not leaving")
 
@@ -428,16 +415,19 @@ class Roles:
 
     # Full comparison of this replica (see `Comparison`).
 
-    def stand_back(self, number: int, comparison: Comparison) -> None:
+    def stand_back(
+        self, number: int, poll: Callable[[], None], on_leave_stored: Callable[[Peer], None]
+    ) -> None:
         """Start a full comparison: hand over to the peer, then mark this replica inconsistent.
 
-        This node must be a secondary with no procedure in progress.
+        This node must be a secondary with no procedure in progress. `poll` runs once a turn until
+        `end_comparison`.
         """
-        assert not self.busy and not self._volume.is_primary
-        self.task = Task.COMPARING
+        assert not self._volume.is_changing_role and not self._volume.is_primary
+        self._volume.begin_role_task(Task.COMPARING)
         self._number = number
-        self._comparison = comparison
-        self._step = comparison.poll
+        self._on_comparison_stored = on_leave_stored
+        self._step = poll
 
     def end_comparison(self) -> int:
         """End the comparison procedure, whatever its outcome, and return its command number."""
@@ -447,24 +437,44 @@ class Roles:
 
     # Shared.
 
-    def connection_ended(self, session: Session) -> None:
+    def _become_primary(self) -> None:
+        """Switch to the primary role. The role and its generation must already be stored."""
+        volume = self._volume
+        assert volume.commits.stored.is_primary and not volume.is_primary
+        assert volume.commits.stored.generation.primary == volume.facts.node_id
+        volume.set_role(Role.PRIMARY)
+        volume.tell("ROLE_PRIMARY", f"{volume.node} is primary of {volume.name}")
+        self._writes.release_held()
+        volume.send_status()
+        self._absence.became_primary()
+
+    def _become_secondary(self) -> None:
+        """Switch to the secondary role. Only a forced step-down does so before storing it."""
+        volume = self._volume
+        volume.set_role(Role.SECONDARY)
+        self._absence.forget()
+        self._checkpoints.abort()
+        volume.intents.connection_ended()
+        volume.tell("ROLE_SECONDARY", f"{volume.node} is secondary of {volume.name}")
+        volume.send_status()
+
+    def connection_ended(self, peer: Peer) -> None:
         """Forget any agreement with this peer, and fail a promotion that waits for its reply."""
-        if self._agreed is session:
-            self._agreed = None
-        if self.task is Task.ASKING and self._asked is session:
-            self._refuse_own(f"the connection to {session.name} broke while it was asked")
+        self._volume.end_agreement(peer)
+        if self._volume.role_task is Task.ASKING and self._asked is peer:
+            self._refuse_own(f"the connection to {peer.name} broke while it was asked")
 
     def disk_failed(self) -> None:
         """Abort the current procedure and cancel a pending resume after a local disk failure."""
-        self.resume_pending = False
+        self._volume.cancel_resume()
         self.fail_task("the local copy failed")
 
     def fail_task(self, reason: str) -> None:
         """Abort the current procedure and fail its command. A clean stop still reports success."""
         number, self._number = self._number, 0
-        leaving = self.task is Task.LEAVING
+        leaving = self._volume.role_task is Task.LEAVING
         self._end()
-        self._agreed = None
+        self._volume.agree_to_promotion(None)
         if number:
             verdict = granted("left") if leaving else refused("VOLUME_BUSY", reason)
             self._volume.answer(number, verdict)
@@ -481,14 +491,30 @@ class Roles:
 
     def _end(self) -> None:
         self._ended += 1
-        self.task = None
+        self._volume.end_role_task()
         self._step = None
         self._asked = None
         self._granted = None
-        self._comparison = None
+        self._on_comparison_stored = None
 
 
 def _origin(request: PromoteRequest) -> Origin:
     if request.lose_data:
         return Origin.DATA_LOST
     return Origin.PEER_DEAD if request.peer_dead else Origin.PROMOTED
+
+
+def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) -> None:
+    """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
+    fields: dict[str, Any] = {
+        "evidence": evidence,
+        "generation": volume.facts.generation.counter,
+        "by": request.by,
+    }
+    if request.peer_dead:
+        fields["peer_dead"] = request.peer_dead
+        fields["contact_lost_s"] = volume.facts.peer(request.peer_dead).contact_lost_s or None
+    if request.lose_data:
+        fields["lose_data"] = True
+        fields["accept_half_copied"] = request.accept_half_copied
+    volume.tell("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)

@@ -22,18 +22,16 @@ operator's command.
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from repl.core.cluster import identity
 from repl.core.cluster.divergence import Divergence
 from repl.core.cluster.rollback import take_back
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
 
 #: How many discarded generations the kept node remembers. A replica that held an older one has long
 #: since been resynced from ours.
@@ -87,10 +85,11 @@ class SplitBrain:
     The object ends with the connection. State that must outlive it is in the volume record.
     """
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._volume = session.volume
-        self.divergence = Divergence(session)
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._volume = peer.volume
+        self._connection_number = peer.connection_number
+        self.divergence = Divergence(peer)
         self.step = Step.NONE
         #: The peer's reason for refusing a DISCARD, if it did.
         self.disobeyed: Verdict | None = None
@@ -102,7 +101,7 @@ class SplitBrain:
     @property
     def speaks(self) -> bool:
         """Whether the peer's protocol version supports split-brain resolution."""
-        hello = self._session.their_hello
+        hello = self._peer.their_hello
         return hello is not None and hello.protocol >= RESOLVE_PROTOCOL
 
     @property
@@ -117,25 +116,28 @@ class SplitBrain:
 
     @property
     def _their_generation(self) -> int:
-        hello = self._session.their_hello
+        hello = self._peer.their_hello
         assert hello is not None
         return hello.lineage[0].id
 
     def why_and_next(self) -> tuple[str, str]:
         """Return the explanation and the next step for the volume's status."""
-        volume, peer = self._volume, self._session.name
-        decision = self._session.decision
+        volume, peer_name = self._volume, self._peer.name
+        decision = self._peer.decision
         assert decision is not None
         show = f"replctl splitbrain show {volume.name}"
         if self.disobeyed is not None:
-            why = f"{volume.node} is kept, but {peer} does not give up its copy: "
+            why = f"{volume.node} is kept, but {peer_name} does not give up its copy: "
             return why + self.disobeyed.reason, self.disobeyed.next_step
         if self.kept:
-            return f"{volume.node} is kept; {peer} is giving up what only it has", "nothing to do"
+            return (
+                f"{volume.node} is kept; {peer_name} is giving up what only it has",
+                "nothing to do",
+            )
         if self.agreed:
-            why = f"{volume.node} agreed to be given up for {peer}, which has not stored its choice"
-            return why, f"replctl splitbrain resolve {volume.name} --keep {peer}"
-        both = volume.is_primary and self._session.peer_status.get("role") == "primary"
+            why = f"{volume.node} agreed to be given up for {peer_name}, which has not stored its choice"
+            return why, f"replctl splitbrain resolve {volume.name} --keep {peer_name}"
+        both = volume.is_primary and self._peer.peer_status.get("role") == "primary"
         more = " Both are primary: their clients see different data." if both else ""
         return decision.sentence + more, show
 
@@ -152,20 +154,20 @@ class SplitBrain:
 
     def tick(self) -> None:
         """Send the peer any change in this node's divergence report. Called on each timer tick."""
-        if self.speaks and self._session.phase is Phase.SPLIT_BRAIN:
+        if self.speaks and self._peer.phase is Phase.SPLIT_BRAIN:
             self.divergence.tick(self.kept, self.agreed)
 
     def ended(self) -> None:
         """Send a waiting command its result, because the connection has ended."""
-        volume, peer = self._volume, self._session.name
+        volume, peer_name = self._volume, self._peer.name
         again = f"replctl splitbrain show {volume.name}"
         if self.step is Step.TELLING:
             self._answer(granted(self._kept_sentence("it is told at the next contact")))
         elif self.step in (Step.FORWARDED, Step.AGREED):
-            why = f"the connection to {peer} broke; if {peer} has stored the choice, it goes on"
+            why = f"the connection to {peer_name} broke; if {peer_name} has stored the choice, it goes on"
             self._answer(refused("RESOLVE_INTERRUPTED", why, again))
         elif self.step is Step.ASKING:
-            why = f"the connection to {peer} broke before the choice was stored"
+            why = f"the connection to {peer_name} broke before the choice was stored"
             self._answer(refused("RESOLVE_INTERRUPTED", why, again))
 
     def _go(self, step: Step) -> None:
@@ -175,7 +177,7 @@ class SplitBrain:
 
     @property
     def _alive(self) -> bool:
-        return self._session.split is self
+        return self._peer.connection_number == self._connection_number
 
     def _answer(self, verdict: Verdict) -> None:
         """Send the result to the command that waits on this node, if there is one."""
@@ -187,7 +189,7 @@ class SplitBrain:
 
     def order(self, number: int, keep_me: bool) -> None:
         """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
-        volume, peer = self._volume, self._session.name
+        volume, peer_name = self._volume, self._peer.name
         if not self._number and self.step in _SAME_ORDER[keep_me]:
             # The same choice is already in progress, started on the peer or resumed after an
             # interruption. Wait for its result.
@@ -197,10 +199,10 @@ class SplitBrain:
         if not self.speaks:
             bar = refused(
                 "RESOLVE_PEER_REFUSED",
-                f"{peer} runs a version that cannot resolve a split-brain",
-                f"upgrade repld on {peer}",
+                f"{peer_name} runs a version that cannot resolve a split-brain",
+                f"upgrade repld on {peer_name}",
             )
-        elif self.step is not Step.NONE or volume.changes.busy or volume.roles.busy:
+        elif self.step is not Step.NONE or volume.is_changing_generation or volume.is_changing_role:
             bar = refused("VOLUME_BUSY", "another change of this volume is in progress")
         elif not keep_me:
             bar = self._bar_to_giving_up()
@@ -217,12 +219,12 @@ class SplitBrain:
     def _send_ask(self, *, keep_me: bool, generation: int) -> None:
         self._asks += 1
         body = {"number": self._asks, "keep_me": keep_me, "generation": generation}
-        self._session.send_control(Type.RESOLVE_ASK, body)
+        self._peer.send_control(Type.RESOLVE_ASK, body)
 
     def _ask(self) -> None:
         """Ask the peer to agree to being discarded, so that this replica is kept."""
         self._go(Step.ASKING)
-        self._session.live.unagreed_since_s = self._volume.now
+        self._peer.live.unagreed_since_s = self._volume.now
         self._send_ask(keep_me=True, generation=self._their_generation)
 
     # Requests from the peer.
@@ -234,7 +236,7 @@ class SplitBrain:
         mine = self._volume.commits.stored.generation.id
         if given_up != (mine if keep_it else self._their_generation):
             # One node has created a generation since the handshake. Reconnect to compare again.
-            self._session.drop("a copy changed its generation while it was being chosen")
+            self._peer.drop("a copy changed its generation while it was being chosen")
             return
         bar = self._bar_to_giving_up() if keep_it else self._bar_to_keeping()
         if bar is not None:
@@ -252,15 +254,15 @@ class SplitBrain:
     def _send_answer(self, number: int, verdict: Verdict) -> None:
         body: dict[str, Any] = {"number": number, "agree": verdict.ok, "code": verdict.code}
         body |= {"reason": verdict.reason, "next": verdict.next_step}
-        self._session.send_control(Type.RESOLVE_ANSWER, body)
+        self._peer.send_control(Type.RESOLVE_ANSWER, body)
 
     def _bar_to_giving_up(self) -> Verdict | None:
         """Return why this replica cannot be discarded, or None if it can."""
-        volume, peer, name = self._volume, self._session.name, self._volume.name
+        volume, peer_name, name = self._volume, self._peer.name, self._volume.name
         if self.kept:
             return refused(
                 "RESOLVE_DECIDED",
-                f"{volume.node} was chosen to be kept already, and {peer} to be given up",
+                f"{volume.node} was chosen to be kept already, and {peer_name} to be given up",
                 f"replctl splitbrain resolve {name} --keep {volume.node}",
             )
         if volume.is_primary:
@@ -271,11 +273,11 @@ class SplitBrain:
                 f"{name} is primary on {volume.node}{held if clients else ''}; "
                 "a copy in use is not given up",
                 f"on {volume.node}: replctl demote {name} --drop-clients   "
-                f"(then again: replctl splitbrain resolve {name} --keep {peer})",
+                f"(then again: replctl splitbrain resolve {name} --keep {peer_name})",
             )
-        if volume.changes.busy or volume.roles.busy or self.step is Step.GIVING_UP:
+        if volume.is_changing_generation or volume.is_changing_role or self.step is Step.GIVING_UP:
             return refused("VOLUME_BUSY", f"another change of {name} is in progress")
-        if self.step is Step.ASKING and volume.facts.node_id < self._session.node_id:
+        if self.step is Step.ASKING and volume.facts.node_id < self._peer.node_id:
             return self._raced(volume.node)
         return None
 
@@ -283,7 +285,7 @@ class SplitBrain:
         """Return why a forwarded command to keep this replica must be refused, or None."""
         if self.step in (Step.AGREED, Step.GIVING_UP):
             return refused("VOLUME_BUSY", f"{self._volume.node} is being given up already")
-        if self.step is Step.FORWARDED and self._volume.facts.node_id < self._session.node_id:
+        if self.step is Step.FORWARDED and self._volume.facts.node_id < self._peer.node_id:
             return self._raced(self._volume.node)
         return None
 
@@ -296,7 +298,7 @@ class SplitBrain:
 
     def _lose_race(self) -> None:
         """Fail the local command: the peer got the opposite one and has the lower node id."""
-        self._answer(self._raced(self._session.name))
+        self._answer(self._raced(self._peer.name))
 
     # The discarded node.
 
@@ -305,24 +307,24 @@ class SplitBrain:
 
         From then on only `--lose-data`, which creates a new generation, can promote it.
         """
-        volume, session = self._volume, self._session
+        volume, peer = self._volume, self._peer
         if self.step is Step.ASKING:
             self._lose_race()
         self._go(Step.AGREED)
-        volume.roles.resume_pending = False
-        volume.change_facts(outdated=True, is_primary=False)
+        volume.cancel_resume()
+        volume.facts = volume.facts.mark_outdated()
 
         def agree() -> None:
             self._send_answer(number, granted(f"{volume.node} agrees to be given up"))
             volume.send_status()
 
-        volume.commits.when_stored(volume.facts, session.on_this_connection(agree))
+        volume.commits.when_stored(volume.facts, peer.on_this_connection(agree))
 
     def on_discard(self, generation_id: int) -> None:
         """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
-        volume, peer = self._volume, self._session.name
+        volume, peer_name = self._volume, self._peer.name
         bar: Verdict | None = None
-        if generation_id != volume.facts.generation.id or volume.changes.busy:
+        if generation_id != volume.facts.generation.id or volume.is_changing_generation:
             bar = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
         elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
             # A replica discards its writes only if its own stored record shows that it agreed. A
@@ -330,30 +332,30 @@ class SplitBrain:
             bar = self._bar_to_giving_up() or refused(
                 "RESOLVE_PEER_REFUSED",
                 f"{volume.node} does not remember that it agreed to be given up",
-                f"replctl splitbrain resolve {volume.name} --keep {peer}",
+                f"replctl splitbrain resolve {volume.name} --keep {peer_name}",
             )
         if bar is not None:
             self._send_answer(0, bar)
             return
         if self.step is Step.ASKING:
-            self._answer(self._raced(peer))
+            self._answer(self._raced(peer_name))
         self._go(Step.GIVING_UP)
-        text = f"{peer} is kept: what only {volume.node} has is given up"
-        volume.tell("COPY_GIVEN_UP", text, peer=peer)
-        take_back(self._session)
+        text = f"{peer_name} is kept: what only {volume.node} has is given up"
+        volume.tell("COPY_GIVEN_UP", text, peer=peer_name)
+        take_back(self._peer)
         volume.commits.request(lambda: self._given_up(generation_id), with_maps=True)
 
     def _given_up(self, generation_id: int) -> None:
-        peer = self._session.name
+        peer_name = self._peer.name
         self._answer(
             granted(
-                f"{peer} is kept; what only {self._volume.node} has is given up, and the blocks "
-                f"that differ are copied from {peer}"
+                f"{peer_name} is kept; what only {self._volume.node} has is given up, and the blocks "
+                f"that differ are copied from {peer_name}"
             )
         )
         if self._alive:
             # The kept node then disconnects. The next handshake finds this replica an ancestor.
-            self._session.send(Type.DISCARDED, generation_id)
+            self._peer.send(Type.DISCARDED, generation_id)
             self._volume.send_status()
 
     # The kept node.
@@ -369,14 +371,14 @@ class SplitBrain:
         if number > self._asks:
             raise PeerError("RESOLVE_ANSWER: nothing was asked")
         if number == self._asks:
-            self._session.live.unagreed_since_s = None
+            self._peer.live.unagreed_since_s = None
         refusal = refused(
             code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", reason, next_step
         )
         if number == 0 and self.step is Step.TELLING and not agree:
             self._go(Step.NONE)
             self.disobeyed = refusal
-            self._volume.note("warning", f"{self._session.name} is not given up: {reason}")
+            self._volume.note("warning", f"{self._peer.name} is not given up: {reason}")
             self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
         elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
             if agree and self.step is Step.ASKING:
@@ -394,17 +396,13 @@ class SplitBrain:
         volume, given_up = self._volume, self._their_generation
         self._go(Step.KEEPING)
         older = [known for known in volume.facts.discarded if known != given_up]
-        volume.change_facts(
-            discarded=(given_up, *older)[:DISCARDED_KEPT],
-            # Cancel any agreement to an earlier, opposite command that the peer never stored.
-            outdated=False,
-        )
+        volume.facts = volume.facts.win_split_brain((given_up, *older)[:DISCARDED_KEPT])
         volume.commits.request(self._stored)
 
     def _stored(self) -> None:
-        volume, peer = self._volume, self._session.name
-        text = f"{volume.node} is kept; {peer} is to give up what only it has"
-        volume.tell("COPY_KEPT", text, peer=peer)
+        volume, peer_name = self._volume, self._peer.name
+        text = f"{volume.node} is kept; {peer_name} is to give up what only it has"
+        volume.tell("COPY_KEPT", text, peer=peer_name)
         if self._alive and not volume.failed:
             self._tell()
             volume.send_status()
@@ -414,78 +412,89 @@ class SplitBrain:
     def _tell(self) -> None:
         assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
         self._go(Step.TELLING)
-        self._session.send(Type.DISCARD, self._their_generation)
+        self._peer.send(Type.DISCARD, self._their_generation)
 
     def _kept_sentence(self, more: str) -> str:
-        node, peer = self._volume.node, self._session.name
-        return f"{node} is kept; {peer} is to give up what only it has ({more})"
+        node, peer_name = self._volume.node, self._peer.name
+        return f"{node} is kept; {peer_name} is to give up what only it has ({more})"
 
     def on_discarded(self, generation_id: int) -> None:
         """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
         if self.step is not Step.TELLING or generation_id != self._their_generation:
             raise PeerError("DISCARDED: nothing was told")
-        node, peer = self._volume.node, self._session.name
+        node, peer_name = self._volume.node, self._peer.name
         self._answer(
             granted(
-                f"{node} is kept; {peer} has given up what only it had, and the blocks that differ "
+                f"{node} is kept; {peer_name} has given up what only it had, and the blocks that differ "
                 f"are copied to it"
             )
         )
         # The command has its result. Reset the step so that `ended` reports nothing more.
         self.step = Step.NONE
-        self._session.drop(f"{peer} gave up its own writes and shakes hands again")
+        self._peer.drop(f"{peer_name} gave up its own writes and shakes hands again")
 
 
-def order(volume: Volume, number: int, keep: str) -> None:
-    """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`."""
-    if keep != volume.node and keep not in volume.sessions:
-        known = ", ".join((volume.node, *volume.sessions))
+def order(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
+    """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`.
+
+    `splits` are the open split-brains, by peer name.
+    """
+    if keep != volume.node and keep not in volume.peers:
+        known = ", ".join((volume.node, *volume.peers))
         volume.answer(
             number,
             refused("NO_SUCH_PEER", f"the volume has no copy on {keep}", f"name one of: {known}"),
         )
         return
-    sessions = [s for s in volume.sessions.values() if keep in (volume.node, s.name)]
-    for session in sessions:
-        if session.split is not None:
-            session.split.order(number, keep == volume.node)
+    peers = [s for s in volume.peers.values() if keep in (volume.node, s.name)]
+    for peer in peers:
+        if peer.name in splits:
+            splits[peer.name].order(number, keep == volume.node)
             return
-    volume.answer(number, not_split(volume, sessions))
+    volume.answer(number, not_split(volume, peers))
 
 
-def not_split(volume: Volume, sessions: list[Session], cut_by: str = "") -> Verdict:
+def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdict:
     """Return the refusal that explains why there is no split-brain to resolve with these peers.
 
     `cut_by` describes the operator who disconnected this node, or is empty.
     """
     name = volume.name
-    if not sessions:
+    if not peers:
         return refused("NOT_SPLIT", f"{name} has no peer", f"replctl status {name}")
-    session = sessions[0]
-    peer, decision = session.name, session.decision
-    if session.phase is Phase.GREETING:
-        return refused("VOLUME_BUSY", f"the handshake with {peer} goes on", "try again in a moment")
-    if session.phase is Phase.DOWN:
-        away = f"{cut_by} disconnected {name} from {peer}" if cut_by else f"{peer} is not connected"
-        mend = (
-            f"replctl connect {name}" if cut_by else f"start repld on {peer} or look at the network"
+    peer = peers[0]
+    peer_name, decision = peer.name, peer.decision
+    if peer.phase is Phase.GREETING:
+        return refused(
+            "VOLUME_BUSY", f"the handshake with {peer_name} goes on", "try again in a moment"
         )
-        if session.refusal and not cut_by:
-            away, mend = identity.refusal_and_mend(session)
+    if peer.phase is Phase.DOWN:
+        away = (
+            f"{cut_by} disconnected {name} from {peer_name}"
+            if cut_by
+            else f"{peer_name} is not connected"
+        )
+        mend = (
+            f"replctl connect {name}"
+            if cut_by
+            else f"start repld on {peer_name} or look at the network"
+        )
+        if peer.refusal and not cut_by:
+            away, mend = identity.refusal_and_mend(peer)
         return refused(
             "NOT_SPLIT",
             f"{away.rstrip('.')}: whether the copies went apart shows at contact, and both sides "
             "take part in choosing",
             f"{mend}, then: replctl status {name}",
         )
-    if session.phase is Phase.ESTABLISHED:
+    if peer.phase is Phase.ESTABLISHED:
         return refused(
-            "NOT_SPLIT", f"both copies hold the same writes ({peer})", f"replctl status {name}"
+            "NOT_SPLIT", f"both copies hold the same writes ({peer_name})", f"replctl status {name}"
         )
-    if session.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
+    if peer.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
         return refused("NOT_SPLIT", decision.sentence.rstrip("."), decision.next_step)
     return refused(
         "NOT_SPLIT",
-        f"the copies here and on {peer} are being made equal already",
+        f"the copies here and on {peer_name} are being made equal already",
         f"replctl wait {name} --for in-sync",
     )

@@ -18,14 +18,12 @@ the old token stays valid.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from repl.core.cluster import identity
 from repl.core.model.states import Phase
+from repl.core.replication.receiver import Receiver
+from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
 
 #: The shortest time between two renewals. Each costs three metadata commits for the pair.
 RENEWAL_INTERVAL_S = 2.0
@@ -37,8 +35,9 @@ _TAKING: Final = frozenset({Phase.ESTABLISHED, Phase.JOINING, Phase.TARGET})
 class TokenRenewal:
     """The renewals of one connection."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, peer: Peer, receiver: Receiver) -> None:
+        self._receiver = receiver
+        self._peer = peer
         #: The count of numbered frames, sent plus applied, at the last renewal.
         self._frames = 0
         self._due_s = 0.0
@@ -47,34 +46,34 @@ class TokenRenewal:
 
     def tick(self) -> None:
         """Start a renewal if this node is the maker and data was replicated since the last one."""
-        session, volume = self._session, self._session.volume
-        if not session.settled or not self._is_maker or self._offered or volume.failed:
+        peer, volume = self._peer, self._peer.volume
+        if not peer.settled or not self._is_maker or self._offered or volume.failed:
             return
-        frames = session.sent_seq + session.receiver.applied_seq
-        known = volume.facts.peer(session.name)
+        frames = peer.sent_seq + self._receiver.applied_seq
+        known = volume.facts.peer(peer.name)
         if frames == self._frames or volume.now < self._due_s or len(known.tokens) != 1:
             return
         self._frames, self._due_s = frames, volume.now + RENEWAL_INTERVAL_S
         self._offered = volume.random_id()
-        volume.change_peer(replace(known, tokens=(self._offered, *known.tokens)))
+        volume.update_peer(replace(known, tokens=(self._offered, *known.tokens)))
         self._send_when_stored("token", self._offered)
 
     def on_status(self, fields: Fields) -> None:
         """Store a token that the maker offers, or finish the renewal that the peer confirms."""
-        session, volume = self._session, self._session.volume
-        if fields.has("token") and session.phase in _TAKING and not self._is_maker:
+        peer, volume = self._peer, self._peer.volume
+        if fields.has("token") and peer.phase in _TAKING and not self._is_maker:
             token = fields.number("token")
-            volume.change_peer(replace(volume.facts.peer(session.name), tokens=(token,)))
+            volume.update_peer(replace(volume.facts.peer(peer.name), tokens=(token,)))
             self._send_when_stored("token_stored", token)
         if fields.has("token_stored") and 0 < fields.number("token_stored") == self._offered:
             self._offered = 0
-            identity.trust_newest_only(session)
+            peer.trust_newest_only()
 
     @property
     def _is_maker(self) -> bool:
-        return self._session.volume.facts.node_id < self._session.node_id
+        return self._peer.volume.facts.node_id < self._peer.node_id
 
     def _send_when_stored(self, key: str, token: int) -> None:
-        session = self._session
-        send = session.on_this_connection(lambda: session.send_status({key: token}))
-        session.volume.commits.request(send)
+        peer = self._peer
+        send = peer.on_this_connection(lambda: peer.send_status({key: token}))
+        peer.volume.commits.request(send)

@@ -8,10 +8,11 @@ field means.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Container
+from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, BlockMap
-from repl.core.model.lineage import Generation, Lineage
+from repl.core.model.lineage import Generation, Lineage, mark_answered
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
 DIRTY_MAP_BYTES_MAX = 32 << 20
@@ -118,6 +119,171 @@ class Facts:
     def peer(self, name: str) -> PeerRecord:
         """Return the record of a configured peer. Passing an unknown name is a bug."""
         return next(record for record in self.peers if record.name == name)
+
+    # Transitions. Each returns a new record, which takes effect on disk with the next commit.
+    # Opening and closing.
+
+    def open(self, boot_id: str, configured_peers: Container[str]) -> Facts:
+        """Mark the volume as open, and record what an unclean close may have lost.
+
+        No dirty bits are kept for a peer that was removed from the configuration, so its bitmap
+        base is voided. If it is added again, the bitmap-base rule then forces a full comparison.
+        """
+        rebooted = not boot_id or (not self.fresh and self.boot_id != boot_id)
+        peers = tuple(
+            known if known.name in configured_peers else replace(known, base_from=0, base_to=0)
+            for known in self.peers
+        )
+        return replace(
+            self,
+            clean=False,
+            boot_id=boot_id,
+            cache_lost=self.cache_lost or (rebooted and not self.clean),
+            crashed=self.crashed or not (self.clean or self.fresh),
+            peers=peers,
+        )
+
+    def close(self, *, resume: bool) -> Facts:
+        """Mark a clean close. With `resume`, the next start asks for the primary role again."""
+        return replace(self, clean=True, is_primary=resume)
+
+    def with_peer(self, known: PeerRecord) -> Facts:
+        """Replace the record of one peer."""
+        peers = tuple(known if old.name == known.name else old for old in self.peers)
+        return replace(self, peers=peers)
+
+    # Generations.
+
+    def create(self, volume_id: int, first: Generation) -> Facts:
+        """Give a fresh replica its volume id and its first generation."""
+        return replace(self, volume_id=volume_id, lineage=(first,), known_zeroes=False)
+
+    def start_generation(self, lineage: Lineage) -> Facts:
+        """Take a lineage that this node has extended.
+
+        A promotion grant is valid only for the in-sync set in which it was given, so it ends.
+        """
+        return replace(self, lineage=lineage, holds_release=False)
+
+    def set_answered(self, answered: bool) -> Facts:
+        """Set or remove the `answered` mark of the current generation."""
+        return replace(self, lineage=mark_answered(self.lineage, answered))
+
+    def join(self, volume_id: int, lineage: Lineage, *, released: bool) -> Facts:
+        """Take the peer's lineage as a member of its newest generation, and become up-to-date.
+
+        `released` keeps a handover in force, and with it the `outdated` flag.
+        """
+        return replace(
+            self,
+            lineage=lineage,
+            volume_id=volume_id,
+            is_primary=False,
+            inconsistent=False,
+            everything_suspect=False,
+            source_generation=0,
+            outdated=self.outdated and released,
+            released=released,
+            cache_lost=False,
+            crashed=False,
+            known_zeroes=False,
+        )
+
+    def confirm_join(self) -> Facts:
+        """Record on the resync source that the peer has stored its join."""
+        return replace(self, cache_lost=False, crashed=False, outdated=False, released=False)
+
+    # Roles and promotion grants.
+
+    def become_primary(self) -> Facts:
+        """Take the primary role, which uses up a promotion grant."""
+        return replace(
+            self, is_primary=True, outdated=False, holds_release=False, known_zeroes=False
+        )
+
+    def become_secondary(self) -> Facts:
+        """Give up the primary role, and with it the right to resume that role."""
+        return replace(self, is_primary=False)
+
+    def give_grant(self, *, outdated: bool) -> Facts:
+        """Hand over: this node will not be promoted before its next contact with the peer."""
+        return replace(self, released=True, is_primary=False, outdated=outdated)
+
+    def end_handover(self) -> Facts:
+        """Record that the peer no longer holds the promotion grant that this node gave it."""
+        return replace(self, released=False)
+
+    def take_grant(self) -> Facts:
+        """Hold the promotion grant from the peer's handover."""
+        return replace(self, holds_release=True)
+
+    def void_grant(self) -> Facts:
+        """Drop the promotion grant that this node holds."""
+        return replace(self, holds_release=False)
+
+    # The state of the replica.
+
+    def mark_failed(self) -> Facts:
+        """Record a disk error, after which no block can be trusted."""
+        return replace(
+            self, inconsistent=True, everything_suspect=True, is_primary=False, source_generation=0
+        )
+
+    def invalidate(self) -> Facts:
+        """Distrust every block, so that the next handshake starts a full comparison."""
+        return replace(
+            self,
+            inconsistent=True,
+            everything_suspect=True,
+            source_generation=0,
+            holds_release=False,
+        )
+
+    def mark_outdated(self) -> Facts:
+        """Record that the peer may have newer data, and give up the primary role."""
+        return replace(self, outdated=True, is_primary=False)
+
+    def become_target(self, source_generation: int) -> Facts:
+        """Become the inconsistent target of a resync."""
+        return replace(
+            self,
+            inconsistent=True,
+            source_generation=source_generation,
+            is_primary=False,
+            known_zeroes=False,
+        )
+
+    def follow_source(self, source_generation: int) -> Facts:
+        """Record on a resync target that the source has started a generation without it."""
+        return replace(self, source_generation=source_generation)
+
+    def finish_crash_recovery(self) -> Facts:
+        """Record that a crash-recovery resync has made the replicas identical."""
+        return replace(self, cache_lost=False, crashed=False, outdated=False)
+
+    def accept_data_loss(self) -> Facts:
+        """Declare this replica authoritative as it is, for `--lose-data`."""
+        return replace(
+            self,
+            inconsistent=False,
+            everything_suspect=False,
+            source_generation=0,
+            cache_lost=False,
+            crashed=False,
+        )
+
+    def roll_back(self, lineage: Lineage, source_generation: int) -> Facts:
+        """Return to an earlier lineage. The replica is inconsistent until it is resynced."""
+        return replace(
+            self, lineage=lineage, inconsistent=True, source_generation=source_generation
+        )
+
+    def win_split_brain(self, discarded: tuple[int, ...]) -> Facts:
+        """Record that this replica is kept and that the `discarded` generations are not.
+
+        This cancels any agreement to an earlier, opposite command that the peer never stored.
+        """
+        return replace(self, discarded=discarded, outdated=False)
 
 
 def block_shift_for(size_bytes: int) -> int:

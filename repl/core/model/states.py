@@ -54,6 +54,15 @@ class Task(enum.Enum):
     COMPARING = "giving up its copy for a full comparison"
 
 
+class ChangeKind(enum.Enum):
+    """The kind of generation change in progress."""
+
+    LOSE = "losing a peer"
+    JOIN = "adding a peer"
+    PROMOTE = "promotion"
+    CREATE = "first generation"
+
+
 class Phase(enum.Enum):
     """The state of one connection to a peer."""
 

@@ -11,13 +11,9 @@ The settings outlive a connection. `repl.node` passes them on to the next worker
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from repl.core.model.verdict import granted, operator
 from repl.core.wire import Fields, PeerError
-
-if TYPE_CHECKING:
-    from repl.core.volume import Volume
 
 #: A rate-limited resync may save up at most this many seconds of unused budget.
 BURST_S = 0.25
@@ -93,35 +89,3 @@ def wish_from(fields: Fields) -> Wish:
     return Wish(
         fields.flag("paused"), rate, fields.text("paused_by", 200), fields.number("paused_since_s")
     )
-
-
-def order(volume: Volume, number: int, wish: Wish) -> None:
-    """Apply an operator's new throttle settings and send them to the connected peers."""
-    before, volume.pacing.own = volume.pacing.own, wish
-    name, who = volume.name, operator(wish.by)
-    if wish.paused != before.paused:
-        code = "RESYNC_PAUSED" if wish.paused else "RESYNC_RESUMED"
-        text = f"{who} {'paused' if wish.paused else 'resumed'} the copies of {name}"
-        volume.tell(code, text, by=wish.by)
-    elif wish.rate_bytes_per_s != before.rate_bytes_per_s:
-        limit = f"{wish.rate_bytes_per_s} bytes/s" if wish.rate_bytes_per_s else "no limit"
-        text = f"{who} set the rate limit of the copies of {name}: {limit}"
-        volume.tell("RESYNC_LIMITED", text, by=wish.by, rate_bytes_per_s=wish.rate_bytes_per_s)
-    else:
-        text = "nothing changes: that was ordered before"
-    volume.outbox.changed = True
-    volume.send_status()
-    volume.answer(number, granted(text + _stricter(volume)))
-
-
-def _stricter(volume: Volume) -> str:
-    """Describe the peers' settings that are stricter than ours, for the command's result."""
-    own, said = volume.pacing.own, ""
-    for session in volume.sessions.values():
-        theirs = session.their_wish
-        if theirs.paused and not own.paused:
-            said += f"; {session.name} still pauses them"
-        limit = volume.pacing.limit(theirs)
-        if limit != own.rate_bytes_per_s:
-            said += f"; {session.name} limits them to {limit} bytes/s"
-    return said

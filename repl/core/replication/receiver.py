@@ -4,29 +4,22 @@ Frames are processed strictly in arrival order. Some frames need a metadata comm
 an extent without a write intent, a new generation, or the start of a resync. Such a frame holds
 back all later ones until the commit is durable.
 
-This module is also the target side of every resync; `Source` is the other side. In identifiers,
-"settle" means a crash-recovery resync, whose target is not marked inconsistent.
+The data of a resync arrives in the same stream. The frames that start and end a resync, announce a
+generation or concern the roles go up through `Hooks.on_control_frame`, in their place in the order.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from repl.core.cluster import identity
-from repl.core.handshake import hello as hellos
-from repl.core.model import lineage
 from repl.core.model.intents import AHEAD_EXTENTS, AHEAD_OF_A_COPY_EXTENTS
-from repl.core.model.lineage import Lineage, Relation
-from repl.core.model.outbox import ApplyJob, MapName
+from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
-from repl.core.state import events
-from repl.core.state.unsynced import Unsynced
-from repl.core.wire import DIGEST_BYTES, PAYLOAD_BYTES_MAX, Fields, Frame, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
+from repl.core.state.durability import Unsynced
+from repl.core.state.volume_state import Peer
+from repl.core.wire import DIGEST_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError, Type
 
 #: Start a background sync after this many unsynced frames, whatever their size. The sender
 #: remembers each frame until it is durable here, and this many take 20 MiB of its memory.
@@ -45,9 +38,9 @@ _TARGET: Final = Phase.TARGET
 class Receiver:
     """The incoming stream of one connection. Each connection gets a new receiver."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._volume = session.volume
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._volume = peer.volume
         self._inbox: deque[Frame] = deque()
         self._held = False
         #: The held frame whose write intents are to be committed at the end of this turn.
@@ -55,7 +48,8 @@ class Receiver:
         #: While a frame waits for that commit: how many inbox frames have their intents marked too.
         self._marked_ahead = 0
         self._awaits_intents = False
-        self._started = False
+        #: START has arrived on this connection.
+        self.resync_started = False
         self._last_seq = 0
         #: Sequence number of the last frame given to the data path. A sync requested now covers it.
         self._queued_seq = 0
@@ -72,10 +66,7 @@ class Receiver:
         self._brought: deque[tuple[int, int, int]] = deque()
         #: Resynced bytes that have become durable since write intents were last cleared in full.
         self._unrested_bytes = 0
-        #: START announced a full resync, so no bitmap pages are sent back to the source.
-        self._whole = False
         self._ended = False
-        self._settling = False
 
     # Input.
 
@@ -93,10 +84,10 @@ class Receiver:
         Return the index after the last accepted frame, or `first` if none was accepted. The caller
         passes any unusual frame to `frame`, which processes it or reports what is wrong.
         """
-        session, volume = self._session, self._volume
-        if self._held or self._inbox or not session.receiving:
+        peer, volume = self._peer, self._volume
+        if self._held or self._inbox or not peer.receiving:
             return first
-        generation, size_bytes, name = self._generation(), volume.size_bytes, session.name
+        generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
         intents, jobs = volume.intents, volume.outbox.apply
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
@@ -130,7 +121,7 @@ class Receiver:
     def brought(self, seq: int, offset: int, length: int) -> None:
         """Record a resynced range, to be cleared from the resync bitmap once `seq` is durable."""
         self._brought.append((seq, offset, length))
-        self._session.progress.moved(self._volume.now)
+        self._peer.progress.moved(self._volume.now)
 
     def ended(self) -> None:
         """Discard queued frames and disable pending callbacks, because the connection has ended."""
@@ -138,11 +129,11 @@ class Receiver:
         self._inbox.clear()
         if self._cold is not None:
             self._volume.commit_intents(_nobody_waits)  # its intents are already marked
-        if (self._started or self._last_seq) and not self._volume.is_primary:
+        if (self.resync_started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
 
     @property
-    def _alive(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether pending callbacks may still act.
 
         After a disk failure they must not, because they could record the replica as up-to-date.
@@ -166,7 +157,7 @@ class Receiver:
         news = (self.applied_seq, self._durable_seq)
         if news != self._acked:
             self._acked = news
-            self._session.send(Type.ACK, self.applied_seq, self._durable_seq)
+            self._peer.send(Type.ACK, self.applied_seq, self._durable_seq)
         if self._sync_is_due:
             self.sync()
 
@@ -174,7 +165,7 @@ class Receiver:
     def _sync_is_due(self) -> bool:
         if self._queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
             return True
-        if self._session.phase is _TARGET:
+        if self._peer.phase is _TARGET:
             return self._unsynced.is_much_for_a_copy
         return self._unsynced.is_much
 
@@ -191,20 +182,20 @@ class Receiver:
         return self._durable_seq < self.applied_seq
 
     def _synced(self, seq: int) -> None:
-        if not self._alive or seq <= self._durable_seq:
+        if not self.is_alive or seq <= self._durable_seq:
             return
         self._durable_seq = seq
         volume, remaining = self._volume, self._volume.maps.remaining
         before_bytes = remaining.set_bytes
-        if self._session.phase is Phase.TARGET:
+        if self._peer.phase is Phase.TARGET:
             # The source sends no data until it has stored this handshake's contact token.
-            identity.trust_newest_only(self._session)
+            self._peer.trust_newest_only()
         while self._brought and self._brought[0][0] <= seq:
             _, offset, length = self._brought.popleft()
             remaining.clear(offset, length)
             self._unrested_bytes += length
-        self._session.progress.done(before_bytes - remaining.set_bytes, volume.now)
-        if self._session.phase is Phase.TARGET and volume.facts.inconsistent:
+        self._peer.progress.done(before_bytes - remaining.set_bytes, volume.now)
+        if self._peer.phase is Phase.TARGET and volume.facts.inconsistent:
             self._rest_at(seq)
 
     def _rest_at(self, seq: int) -> None:
@@ -227,7 +218,7 @@ class Receiver:
     # Frames, in order.
 
     def _process(self) -> None:
-        while self._inbox and not self._held and self._alive:
+        while self._inbox and not self._held and self.is_alive:
             frame = self._inbox.popleft()
             self._marked_ahead = max(0, self._marked_ahead - 1)
             kind = frame[0]
@@ -238,10 +229,10 @@ class Receiver:
 
     def _numbered(self, frame: Frame) -> None:
         kind, seq, offset, length, generation, flags, payload = frame
-        session = self._session
-        if not session.receiving:
-            raise PeerError(f"{kind.name}: this node is not a receiver ({session.phase.value})")
-        if kind in _RESYNC and session.phase is not Phase.TARGET:
+        peer = self._peer
+        if not peer.receiving:
+            raise PeerError(f"{kind.name}: this node is not a receiver ({peer.phase.value})")
+        if kind in _RESYNC and peer.phase is not Phase.TARGET:
             raise PeerError(f"{kind.name}: no resync is going on")
         if seq != self._last_seq + 1:
             raise PeerError(f"{kind.name}: number {seq} does not follow {self._last_seq}")
@@ -249,7 +240,7 @@ class Receiver:
             raise PeerError(f"{kind.name}: it belongs to another generation")
         self._check_range(frame)
         self._last_seq = seq
-        job = (session.name, kind, seq, offset, length, flags, payload)
+        job = (peer.name, kind, seq, offset, length, flags, payload)
         if kind is Type.DIGEST:
             self._queue(job)
             return
@@ -262,7 +253,7 @@ class Receiver:
 
     def _hold_for_intents(self, job: ApplyJob) -> None:
         """Hold this frame and all later ones until the write intents of its extents are durable."""
-        self._hold()
+        self.hold()
         self._awaits_intents = True
         self._cold = job
 
@@ -325,195 +316,48 @@ class Receiver:
 
     def _go_on(self, job: ApplyJob) -> None:
         self._awaits_intents = False
-        if self._alive:
+        if self.is_alive:
             self._queue(job)
-            self._release()
+            self.release()
 
-    def _hold(self) -> None:
+    def on_resync_start(self) -> None:
+        """Record that START has arrived."""
+        self.resync_started = True
+
+    def expect_generation(self, generation_id: int) -> None:
+        """Set the generation that numbered frames must carry; 0 means the record's current one."""
+        self._generation_id = generation_id
+
+    def hold(self) -> None:
+        """Hold back all later frames until `release`."""
         self._held = True
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """Process the frames that were held back."""
         self._held = False
         try:
             self._process()
         except PeerError as error:
             # This runs in a commit's callback, where no caller knows which peer to disconnect.
-            self._session.broke_protocol(error)
+            self._peer.broke_protocol(error)
 
     def _unnumbered(self, frame: Frame) -> None:
-        kind, seq, _offset, _length, _generation, _flags, payload = frame
-        session = self._session
+        kind, seq, _offset, _length, _generation, _flags, _payload = frame
         if kind is Type.SYNC:
             if seq > self._last_seq:
                 raise PeerError("SYNC: it names a frame that was not sent")
             self.sync()
         elif kind is Type.CLEAR_INTENTS:
             self._clear_intents(seq)
-        elif kind is Type.MAP:
-            self._map_page(frame)
-        elif kind is Type.START:
-            self._start(Fields("START", _object(payload)))
-        elif kind is Type.GENERATION:
-            self._generation_announced(Fields("GENERATION", _object(payload)))
-        elif kind is Type.PROMOTE_ASK:
-            self._volume.roles.on_ask(session, Fields("PROMOTE_ASK", _object(payload)))
-        elif kind is Type.LEAVE:
-            self._volume.roles.departure.on_leave(session, Fields("LEAVE", _object(payload)))
-        elif kind is Type.SETTLED:
-            if session.phase is not Phase.TARGET or not self._settling:
-                raise PeerError("SETTLED: no settle is going on")
-            self._settled()
         else:
-            raise PeerError(f"{kind.name}: not a frame of the stream")
+            self._volume.hooks.on_control_frame(self._peer, frame)
 
     def _clear_intents(self, seq: int) -> None:
         # Clear an intent only if its writes are durable on this disk as well as on the primary's.
         if self._volume.is_primary or seq > self._durable_seq:
             return
-        if self._session.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
+        if self._peer.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
             self._volume.commits.request()
-
-    # The target side of a resync.
-
-    def _map_page(self, frame: Frame) -> None:
-        _kind, _seq, page_no, _length, _generation, _flags, payload = frame
-        remaining = self._volume.maps.remaining
-        if self._session.phase is not Phase.TARGET_STARTING or self._started:
-            raise PeerError("MAP: no map is expected now")
-        bits = bytes(payload)  # type: ignore[call-overload]
-        if page_no >= remaining.page_count or len(bits) != remaining.page_bytes:
-            raise PeerError("MAP: the page does not fit the volume")
-        remaining.load_page(page_no, bits)
-
-    def _start(self, fields: Fields) -> None:
-        session, volume = self._session, self._volume
-        if session.phase is not Phase.TARGET_STARTING or self._started:
-            raise PeerError("START: not expected now")
-        self._started = True
-        self._generation_id = fields.number("generation")
-        settle, self._whole = fields.flag("settle"), fields.flag("whole")
-        self._settling = settle
-        remaining = volume.maps.remaining
-        if self._whole:
-            remaining.mark_all()
-        remaining.merge(volume.maps.dirty[session.name])
-        volume.intents.mark_suspects_in(remaining)
-        self._hold()
-        if not settle:
-            self._volume.roles.resume_pending = False
-        if not settle and self._generation_id:
-            # The replica is inconsistent from now on, and that must be durable before any frame is
-            # applied. At first contact START names no generation: both replicas are new and equal.
-            volume.change_facts(
-                inconsistent=True,
-                source_generation=self._generation_id,
-                is_primary=False,
-                known_zeroes=False,
-            )
-        volume.commits.request(self._ready, with_maps=True)
-
-    def _ready(self) -> None:
-        if not self._alive:
-            return
-        session, remaining = self._session, self._volume.maps.remaining
-        if not self._whole:
-            for page_no in remaining.set_pages():
-                session.send(Type.MAP, offset=page_no, source=remaining.page(page_no))
-        # Send STATUS before READY, so that the source knows of a pause before the resync begins.
-        self._volume.send_status()
-        session.send_control(Type.READY, {"whole": self._whole})
-        session.progress.begin(self._volume.now)
-        session.move(Phase.TARGET)
-        if remaining.count:
-            events.copy_started(session, remaining.set_bytes, source=False)
-        self._release()
-
-    def _settled(self) -> None:
-        volume, name = self._volume, self._session.name
-        volume.change_facts(cache_lost=False, crashed=False, outdated=False)
-        volume.intents.clear_suspects()
-        volume.commits.empty(MapName.REMAINING)
-        volume.commits.empty(MapName.DIRTY, name)
-        volume.set_base(name, volume.facts.generation.id)
-        self._hold()
-        volume.commits.request(self._joined)
-
-    def _generation_announced(self, fields: Fields) -> None:
-        session, volume = self._session, self._volume
-        if not session.receiving:
-            raise PeerError("GENERATION: this node receives none now")
-        entries = hellos.lineage_from_fields(fields)
-        self._check_lineage(entries)
-        volume_id = fields.number("volume_id")
-        if not volume_id or volume.facts.volume_id not in (0, volume_id):
-            raise PeerError("GENERATION: it belongs to another volume")
-        self._hold()
-        self._generation_id = entries[0].id
-        volume.roles.resume_pending = False
-        if volume.facts.node_id not in entries[0].members:
-            volume.change_facts(source_generation=entries[0].id)
-            volume.commits.request(self._noted)
-            return
-        # Our LEAVE may have crossed this announcement on the wire. Keep `released` set, because the
-        # peer will still act on that LEAVE.
-        released = volume.facts.released and volume.roles.stands_back
-        volume.change_facts(
-            lineage=entries,
-            volume_id=volume_id,
-            is_primary=False,
-            inconsistent=False,
-            everything_suspect=False,
-            source_generation=0,
-            outdated=volume.facts.outdated and released,
-            released=released,
-            cache_lost=False,
-            crashed=False,
-            known_zeroes=False,
-        )
-        if session.phase is Phase.TARGET:
-            # By the join rule, the source announces this only when all it sent is durable here.
-            volume.intents.clear_suspects()
-            volume.commits.empty(MapName.REMAINING)
-            volume.commits.empty(MapName.DIRTY, session.name)
-        volume.set_base(session.name, entries[0].id)
-        volume.commits.request(lambda: self._generation_stored(entries[0].id))
-
-    def _check_lineage(self, entries: Lineage) -> None:
-        mine = self._volume.facts.lineage
-        if not entries:
-            raise PeerError("GENERATION: the lineage is empty")
-        if not mine:
-            return
-        known = next((entry for entry in entries if entry.id == mine[0].id), mine[0])
-        if (known.members, known.primary) != (mine[0].members, mine[0].primary):
-            raise PeerError("GENERATION: it changes the set or the primary of a known one")
-        if self._session.phase is Phase.ESTABLISHED:
-            if len(entries) < 2 or entries[1].id != mine[0].id:
-                raise PeerError("GENERATION: it does not follow the current one")
-        elif lineage.relate(mine, entries) not in (Relation.ANCESTOR, Relation.EQUAL):
-            raise PeerError("GENERATION: its lineage does not hold this copy's generation")
-
-    def _generation_stored(self, generation_id: int) -> None:
-        if not self._alive:
-            return
-        self._session.send(Type.GENERATION_STORED, generation_id)
-        self._joined()
-
-    def _joined(self) -> None:
-        if not self._alive:
-            return
-        if self._session.phase is Phase.TARGET:
-            self._generation_id = 0
-            self._session.established()
-        else:
-            self._volume.roles.followed_generation(self._session)
-        self._release()
-
-    def _noted(self) -> None:
-        """Resume the stream after storing the id of a generation that this node has yet to join."""
-        if self._alive:
-            self._volume.roles.agreement_ended(self._session)
-            self._release()
 
 
 def _nobody_waits() -> None:
@@ -522,8 +366,3 @@ def _nobody_waits() -> None:
 
 def _size(payload: object) -> int:
     return memoryview(payload).nbytes  # type: ignore[arg-type]
-
-
-def _object(payload: object) -> dict[str, object]:
-    assert isinstance(payload, dict)
-    return payload

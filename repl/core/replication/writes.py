@@ -18,51 +18,24 @@ sees data. The rules that comments name are defined in `docs/internals/replicati
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from repl.core.model.lineage import mark_answered
+from repl.core.model.intents import Intents
 from repl.core.model.outbox import Op, WriteKind
 from repl.core.model.ranges import Spans
 from repl.core.model.record import Facts
-from repl.core.replication.intent_slots import Room
-from repl.core.state.barrier import Barrier, Waiter
-from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.model.write import Write
+from repl.core.state.durability import Barrier, Waiter
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, PeerError, Type
 
 #: Aliases for use in every write: looking up an enum member is several times slower.
 _WRITE: Final = WriteKind.WRITE
 _WRITE_FRAME: Final = Type.WRITE
 
-#: A `sync_first` value above every sequence number: the end of the peer's resync is not sent yet.
-END_NOT_TOLD = 1 << 62
-
-
-class Write:
-    """One client write in flight.
-
-    `waiting` counts the replicas that have not applied it yet. `sync_first` means that a peer which
-    may have applied it has disconnected, so the write is synced locally before it is acknowledged
-    (see `ClientWrites.lost`).
-    """
-
-    __slots__ = (
-        *("fua", "kind", "launched", "length", "number", "offset", "op", "sync_first", "waiting"),
-    )
-
-    def __init__(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
-        self.op = op
-        self.kind = kind
-        self.offset = offset
-        self.length = length
-        self.fua = fua
-        self.number = 0
-        self.waiting = 0
-        self.launched = False
-        self.sync_first = False
+#: Above every sequence number. In `_recovering_members`: the end of the resync is not sent yet.
+_END_NOT_SENT = 1 << 62
 
 
 class Reservation:
@@ -77,16 +50,66 @@ class Reservation:
         self.epoch = -1
 
 
+class Room:
+    """The queue of writes that wait for intent slots, in arrival order.
+
+    At most `HOT_EXTENTS_MAX` extents are hot, that is, hold a write intent for recent writes. A
+    write that needs more slots than are free waits here until other intents are cleared. A waiting
+    write has only claimed its byte range, so that overlapping writes queue behind it.
+
+    A write whose extents are all hot normally bypasses the queue. Such writes could starve the
+    first waiter. So if a round of clearing frees too few slots for it, all new writes wait. The
+    writes in flight then finish, and every intent can be cleared.
+    """
+
+    def __init__(self, intents: Intents) -> None:
+        self._intents = intents
+        self.waiting: deque[Write] = deque()
+        self._closed = False
+
+    @property
+    def wanted(self) -> int:
+        """The number of slots that the first waiting write needs, or 0 if the queue is empty."""
+        return self._missing(self.waiting[0]) if self.waiting else 0
+
+    def takes(self, write: Write) -> bool:
+        """Return True if a new write is admitted now. Otherwise queue it and return False."""
+        missing = self._missing(write)
+        if missing:
+            admitted = not self.waiting and self._intents.has_room(missing)
+        else:
+            admitted = not self._closed
+        if not admitted:
+            self.waiting.append(write)
+        return admitted
+
+    def made(self, admit: Callable[[Write], None]) -> None:
+        """Admit waiting writes while slots are free. Call once cleared intents are durable."""
+        while self.waiting:
+            missing = self._missing(self.waiting[0])
+            if missing and not self._intents.has_room(missing):
+                self._closed = True
+                return
+            admit(self.waiting.popleft())
+        self._closed = False
+
+    def clear(self) -> None:
+        """Drop all waiting writes."""
+        self.waiting.clear()
+        self._closed = False
+
+    def _missing(self, write: Write) -> int:
+        return self._intents.missing(write.offset, write.length)
+
+
 class ClientWrites:
     """All client requests of a volume that have not had their reply yet."""
 
-    def __init__(self, volume: Volume) -> None:
+    def __init__(self, volume: VolumeState) -> None:
         self._volume = volume
         self.in_flight: dict[Op, Write] = {}
         #: Writes that are launched but have not reached the local backing yet.
         self._applying: dict[Op, Write] = {}
-        #: All clients were disconnected. Their requests in flight finish, but get no reply.
-        self.silent = False
         #: The number of the last admitted write. Each hot extent records that of its last write.
         self.number = 0
         self.spans = Spans()
@@ -103,10 +126,8 @@ class ClientWrites:
         #: now, its replica would overwrite theirs, so each write is synced locally before it is
         #: acknowledged. Maps the peer's name to a sequence number; an ACK above it proves that the
         #: peer has stored the end of its recovery.
-        self.sync_first: dict[str, int] = {}
+        self._recovering_members: dict[str, int] = {}
         self._flushes: dict[Op, None] = {}
-        #: Abandoned writes that the local disk still works on.
-        self._abandoned: set[Op] = set()
         #: Incremented by `abandon`, so that late callbacks for abandoned requests do nothing.
         self._epoch = 0
         #: Cache for `_may_answer`: the volume record in memory, the stored record, and the result.
@@ -152,14 +173,6 @@ class ClientWrites:
         return min(waiting) - 1 if waiting else self.number
 
     @property
-    def disk_owes(self) -> bool:
-        """Whether the local disk is still working on an abandoned write.
-
-        No handshake starts meanwhile, because that write could overwrite data from the peer.
-        """
-        return bool(self._abandoned)
-
-    @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self._held) + len(self.room.waiting)
@@ -190,6 +203,31 @@ class ClientWrites:
             return
         self._flush(op, Waiter.FLUSH)
 
+    def refuse(self, op: Op) -> None:
+        """Drop a request that arrives while this node is not serving, and close the clients.
+
+        Never reply with an error: that would turn the client's filesystem read-only, whereas a
+        closed connection makes the client send the request again.
+        """
+        self._volume.outbox.abandon_clients = True
+        self._volume.outbox.forget.append(op)
+
+    def resubmit(self, replies: Iterable[Op], reads: Iterable[Op]) -> None:
+        """Check again the replies and reads that were approved before a process pause."""
+        volume = self._volume
+        for op in replies:
+            self.reply(op)
+        for op in reads:
+            if volume.is_primary and not volume.failed:
+                self.read(op)
+            else:
+                self.refuse(op)
+
+    def thaw(self, reason: str) -> None:
+        """Lift the freeze for `reason`. Held requests continue when no freeze is left."""
+        self._volume.lift_freeze(reason)
+        self.release_held()
+
     def release_held(self) -> None:
         """Resubmit the requests held by a freeze, in arrival order, while the volume is thawed."""
         while self._held and not self._volume.frozen:
@@ -201,7 +239,7 @@ class ClientWrites:
 
         A generation that is created only to finish those requests is then never marked `answered`.
         """
-        self.silent = True
+        self._volume.suppress_replies()
         self._volume.outbox.forget += self._unanswered
         self._unanswered.clear()
         self.take_back_mark()
@@ -214,11 +252,11 @@ class ClientWrites:
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
         volume = self._volume
-        for session in volume.sessions.values():
-            session.forget_waiters()
+        for peer in volume.peers.values():
+            peer.forget_waiters()
         # Writes that the local disk is still working on are released later, in `disk_done`.
-        self._abandoned |= self._applying.keys()
-        elsewhere = [op for op in self.in_flight if op not in self._abandoned]
+        volume.abandon_writes(self._applying)
+        elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
         waiting = (*self.room.waiting, *self._blocked)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
         volume.outbox.forget += [*elsewhere, *blocked, *self._unanswered, *self._flushes]
@@ -230,7 +268,7 @@ class ClientWrites:
         self.room.clear()
         self._unanswered.clear()
         self._flushes.clear()
-        self.silent = False
+        volume.allow_replies()
         self._epoch += 1
 
     def reserve(self, reservation: Reservation) -> None:
@@ -256,21 +294,64 @@ class ClientWrites:
         """Record that a write has reached the local backing. It is not durable yet."""
         write = self.in_flight.get(op)
         if write is None:
-            if op in self._abandoned:
-                self._abandoned.discard(op)
-                self._volume.forget(op)
-                if not self._abandoned:
-                    for session in self._volume.sessions.values():
-                        session.greet()
+            volume = self._volume
+            if op in volume.abandoned_writes:
+                volume.end_abandoned_writes([op])
+                volume.outbox.forget.append(op)
+                if not volume.abandoned_writes:
+                    volume.hooks.on_handshakes_unblocked()
             return
         self._applying.pop(op, None)
         self._volume.syncs.unsynced.add(write.offset, write.length)
         self.one_done(write)
 
-    def applied_there(self, peer: str, seq: int) -> None:
-        """Remove a peer from `sync_first` if its ACK of `seq` proves its recovery is stored."""
-        if seq > self.sync_first.get(peer, seq):
-            del self.sync_first[peer]
+    def on_ack(self, peer: Peer, applied: int, durable: int) -> None:
+        """Handle a cumulative ACK with the peer's applied and durable watermarks.
+
+        Raises `PeerError` if one moves backwards, or unless `durable <= applied <= sent_seq`.
+        """
+        if not (peer.acked_seq <= applied <= peer.sent_seq) or not (
+            peer.durable_seq <= durable <= applied
+        ):
+            raise PeerError(f"ACK: {applied}/{durable} does not follow from what was sent")
+        if applied > peer.acked_seq:
+            peer.acked_seq = applied
+            recovering = self._recovering_members
+            if recovering and applied > recovering.get(peer.name, applied):
+                del recovering[peer.name]
+            left = applied < peer.sent_seq
+            peer.live.unapplied_since_s = self._volume.now if left else None
+            awaiting = peer.awaiting
+            while awaiting and awaiting[0][0] <= applied:
+                self.one_done(awaiting.popleft()[1])
+        if durable > peer.durable_seq:
+            peer.on_durable(durable)
+        if peer.source is not None:
+            peer.source.acked(applied, durable)
+
+    def release_waiting(self, peer: Peer) -> None:
+        """Release the writes and barriers that wait for a peer that is in sync or left the set."""
+        peer.needed_since_s = None
+        waiting, peer.orphans = peer.orphans, []
+        for write in waiting:
+            self.one_done(write)
+        peer.release_barriers()
+
+    def on_recovery_started(self, peer: Peer) -> None:
+        """Sync each write locally before it is acknowledged, until this member has recovered."""
+        self._recovering_members[peer.name] = _END_NOT_SENT
+
+    def on_recovery_end_sent(self, peer: Peer) -> None:
+        """Let the ACK of the next frame end those syncs.
+
+        The peer has not stored the end of its recovery yet, but will before it applies that frame.
+        """
+        if peer.name in self._recovering_members:
+            self._recovering_members[peer.name] = peer.sent_seq
+
+    def on_recovery_ended(self, peer: Peer) -> None:
+        """End those syncs, because the peer has recovered or is no longer a member."""
+        self._recovering_members.pop(peer.name, 0)
 
     def lost(self, peer: str) -> None:
         """Require a local sync before acknowledging writes that a disconnected peer has applied.
@@ -278,14 +359,14 @@ class ClientWrites:
         The peer may lose or discard those writes before this node has stored the generation without
         it.
         """
-        self.sync_first.pop(peer, 0)
+        self._recovering_members.pop(peer, 0)
         for write in self._applying.values():
-            write.sync_first = True
+            write.needs_local_sync = True
         self._sync_unanswered = bool(self._unanswered)
 
     def never_done(self, ops: list[Op]) -> None:
         """Release abandoned writes that were never submitted to the local disk."""
-        self._abandoned.difference_update(ops)
+        self._volume.end_abandoned_writes(ops)
         self._volume.outbox.forget += ops
 
     def one_done(self, write: Write) -> None:
@@ -300,10 +381,10 @@ class ClientWrites:
         This is the all-members rule for flushes. If a member is not established, a checkpoint
         barrier (`Waiter.UPKEEP`) is abandoned and never calls `then`.
         """
-        members = self._volume.member_sessions()
-        barrier = Barrier({session.name for session in members}, waiter, then)
-        for session in members:
-            session.require_durable(barrier)
+        members = self._volume.members()
+        barrier = Barrier({peer.name for peer in members}, waiter, then)
+        for peer in members:
+            peer.require_durable(barrier)
         self._volume.syncs.request(barrier.local_done)
 
     def _claim(self, entry: Write | Reservation) -> bool:
@@ -349,9 +430,11 @@ class ClientWrites:
         write.launched = True
         self._applying[write.op] = write
         write.waiting = 1
-        for session in volume.sessions.values():
-            replicate(session, write)
-        assert write.waiting >= len(volume.facts.lineage[0].members), "G2: one is not waited for"
+        for peer in volume.peers.values():
+            replicate(peer, write)
+        assert write.waiting >= len(volume.facts.lineage[0].members), (
+            "all-members rule: one is not waited for"
+        )
         assert volume.intents.durable(write.offset, write.length), "data before its intent"
         volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
 
@@ -360,7 +443,7 @@ class ClientWrites:
         self.spans.remove(write.offset)
         if write.fua:
             self._flush(write.op, Waiter.WRITE)
-        elif self.sync_first or write.sync_first:
+        elif self._recovering_members or write.needs_local_sync:
             self._reply_synced(write.op)
         else:
             self.reply(write.op)
@@ -394,14 +477,14 @@ class ClientWrites:
 
     def reply(self, op: Op, waiter: Waiter = Waiter.WRITE) -> None:
         """Reply to a finished request, now or as soon as `_may_answer` allows it."""
-        if self.silent:
-            self._volume.forget(op)
+        if self._volume.replies_suppressed:
+            self._volume.outbox.forget.append(op)
             return
         if self._may_answer() or (waiter is Waiter.FLUSH and self._set_is_stored()):
             self._volume.outbox.replies.append(op)
             return
         self._unanswered.append(op)
-        if len(self._unanswered) == 1 and not self._volume.absence.doubtful:
+        if len(self._unanswered) == 1 and not self._volume.unconfirmed_peers:
             # During revalidation after a process pause, leave this to `answer_waiting`. The
             # generation may have been superseded, and can be discarded only while it is unmarked.
             self.mark_answered()
@@ -413,7 +496,7 @@ class ClientWrites:
         this node's place has every write that the flush covers.
         """
         stored, facts = self._volume.commits.stored, self._volume.facts
-        return not self._volume.absence.doubtful and stored.generation.id == facts.generation.id
+        return not self._volume.unconfirmed_peers and stored.generation.id == facts.generation.id
 
     def _may_answer(self) -> bool:
         """Return whether writes may be acknowledged now.
@@ -422,7 +505,7 @@ class ClientWrites:
         the peer-loss rule). No revalidation after a process pause may be pending.
         """
         volume = self._volume
-        if volume.absence.doubtful:
+        if volume.unconfirmed_peers:
             return False
         facts, stored = volume.facts, volume.commits.stored
         if facts is not self._judged[0] or stored is not self._judged[1]:
@@ -441,12 +524,22 @@ class ClientWrites:
         generation.
         """
         facts = self._volume.facts
-        if self._volume.absence.doubtful:
+        if self._volume.unconfirmed_peers:
             return  # `answer_waiting` retries after the revalidation
         if not facts.generation.answered:
-            self._volume.change_facts(lineage=mark_answered(facts.lineage))
+            self._volume.facts = self._volume.facts.set_answered(True)
             self.marked_ahead = facts.generation.id
         self._volume.commits.request(self._answer)
+
+    def on_created_with_mark(self) -> None:
+        """Record that the current generation was created `answered`, ahead of its first reply."""
+        self.marked_ahead = self._volume.facts.generation.id
+
+    def make_mark_final(self) -> None:
+        """Keep a stored `answered` mark for good, because a reply is about to leave under it."""
+        stored = self._volume.commits.stored.generation
+        if stored.answered and stored.id == self.marked_ahead:
+            self.marked_ahead = 0
 
     def take_back_mark(self) -> None:
         """Remove the `answered` mark if this process set it and has sent no reply under it.
@@ -459,7 +552,7 @@ class ClientWrites:
         if marked and marked == facts.generation.id:
             self.marked_ahead = 0
             self.taking_back += 1
-            volume.change_facts(lineage=mark_answered(facts.lineage, False))
+            volume.facts = volume.facts.set_answered(False)
             volume.commits.request(self._taken_back)
 
     def _taken_back(self) -> None:
@@ -471,13 +564,13 @@ class ClientWrites:
         self._answer()
 
     def _answer(self) -> None:
-        if not self._unanswered or self._volume.absence.doubtful:
+        if not self._unanswered or self._volume.unconfirmed_peers:
             return
         if not self._may_answer():
             self.mark_answered()  # a new generation was created meanwhile, and needs its mark
             return
         unanswered, self._unanswered = self._unanswered, []
-        sync, self._sync_unanswered = self._sync_unanswered or bool(self.sync_first), False
+        sync, self._sync_unanswered = self._sync_unanswered or bool(self._recovering_members), False
         if sync:
             for op in unanswered:
                 self._reply_synced(op)
@@ -485,49 +578,49 @@ class ClientWrites:
             self._volume.outbox.replies += unanswered
 
 
-def replicate(session: Session, write: Write) -> None:
+def replicate(peer: Peer, write: Write) -> None:
     """Send a launched write to a peer, or mark it dirty if the peer does not receive it."""
-    if not session.mirroring:
-        _mark_for_absent(session, write)
+    if not peer.mirroring:
+        _mark_for_absent(peer, write)
         return
     offset, length = write.offset, write.length
     if write.kind is _WRITE and length <= PAYLOAD_BYTES_MAX:
-        seq = session.send_numbered(_WRITE_FRAME, offset, length, 0, write.op)
+        seq = peer.send_numbered(_WRITE_FRAME, offset, length, 0, write.op)
     else:
-        seq = _send_pieces(session, write)
-    session.recent.append((seq, offset, length))
-    if session.source is not None:
-        session.source.write_launched(offset, length)
-    if session.is_member:
+        seq = _send_pieces(peer, write)
+    peer.recent.append((seq, offset, length))
+    if peer.source is not None:
+        peer.source.write_launched(offset, length)
+    if peer.is_member:
         write.waiting += 1
-        session.awaiting.append((seq, write))
+        peer.awaiting.append((seq, write))
 
 
-def _mark_for_absent(session: Session, write: Write) -> None:
+def _mark_for_absent(peer: Peer, write: Write) -> None:
     """Mark a write dirty for a peer that cannot receive it. The write still waits for a member."""
-    session.volume.maps.dirty[session.name].mark(write.offset, write.length)
-    if session.is_member:
+    peer.volume.maps.dirty[peer.name].mark(write.offset, write.length)
+    if peer.is_member:
         write.waiting += 1
-        session.orphans.append(write)
-        session.need()
+        peer.orphans.append(write)
+        peer.need()
 
 
-def _send_pieces(session: Session, write: Write) -> int:
+def _send_pieces(peer: Peer, write: Write) -> int:
     """Send a trim, a zeroing or a write too large for one frame. Return the last frame's number."""
     if write.kind is not _WRITE:
         flags = FLAG_PUNCH if write.kind is WriteKind.TRIM else 0
-        return send_zeroes(session, Type.ZERO, write.offset, write.length, flags)
+        return send_zeroes(peer, Type.ZERO, write.offset, write.length, flags)
     op, offset, end = write.op, write.offset, write.offset + write.length
     while end - offset > PAYLOAD_BYTES_MAX:
-        session.send_numbered(_WRITE_FRAME, offset, PAYLOAD_BYTES_MAX, 0, op)
+        peer.send_numbered(_WRITE_FRAME, offset, PAYLOAD_BYTES_MAX, 0, op)
         offset += PAYLOAD_BYTES_MAX
-    return session.send_numbered(_WRITE_FRAME, offset, end - offset, 0, op)
+    return peer.send_numbered(_WRITE_FRAME, offset, end - offset, 0, op)
 
 
-def send_zeroes(session: Session, kind: Type, offset: int, length: int, flags: int) -> int:
+def send_zeroes(peer: Peer, kind: Type, offset: int, length: int, flags: int) -> int:
     """Queue a range of zeroes as frames of the stream; return the last one's number."""
     end = offset + length
     while end - offset > ZERO_BYTES_MAX:
-        session.send_numbered(kind, offset, ZERO_BYTES_MAX, flags, None)
+        peer.send_numbered(kind, offset, ZERO_BYTES_MAX, flags, None)
         offset += ZERO_BYTES_MAX
-    return session.send_numbered(kind, offset, end - offset, flags, None)
+    return peer.send_numbered(kind, offset, end - offset, flags, None)

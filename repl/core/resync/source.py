@@ -17,19 +17,15 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from repl.core.cluster import identity
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import BlockMap, runs_of
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
-from repl.core.replication.writes import END_NOT_TOLD, Reservation, send_zeroes
+from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
 from repl.core.state import events, invariants
+from repl.core.state.volume_state import Peer
 from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, Fields, PeerError, Type
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
 
 #: Bytes that may be read or sent and not yet acknowledged.
 WINDOW_BYTES = 4 << 20
@@ -70,14 +66,15 @@ class _Chunk:
 class Source:
     """One resync to one peer, on one connection."""
 
-    def __init__(self, session: Session, action: Action) -> None:
-        self._session = session
-        self._volume = session.volume
+    def __init__(self, peer: Peer, action: Action, writes: ClientWrites) -> None:
+        self._writes = writes
+        self._peer = peer
+        self._volume = peer.volume
         self.action = action
         blank = self._volume.maps.remaining
         self._copy = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._compare = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
-        self._dirty = self._volume.maps.dirty[session.name]
+        self._dirty = self._volume.maps.dirty[peer.name]
         self._chunks: dict[int, _Chunk] = {}
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
@@ -113,18 +110,18 @@ class Source:
 
     def start(self) -> None:
         """Send START. For a resync by dirty bitmap, first send the bitmap's pages."""
-        session, volume = self._session, self._volume
-        their_hello = session.their_hello
+        peer, volume = self._peer, self._volume
+        their_hello = peer.their_hello
         assert their_hello is not None
         half_copied = self.action is not Action.SETTLE_SOURCE
-        if session.is_member and (their_hello.cache_lost or half_copied):
-            volume.writes.sync_first[session.name] = END_NOT_TOLD
+        if peer.is_member and (their_hello.cache_lost or half_copied):
+            self._writes.on_recovery_started(peer)
         if self.action is Action.RESYNC_SOURCE:
-            invariants.map_covers(volume.facts, session.name, their_hello)
+            invariants.map_covers(volume.facts, peer.name, their_hello)
             for page_no in self._dirty.set_pages():
-                session.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
+                peer.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
         facts = volume.facts
-        session.send_control(
+        peer.send_control(
             Type.START,
             {
                 "settle": self.action is Action.SETTLE_SOURCE,
@@ -143,18 +140,18 @@ class Source:
 
     def ready(self, fields: Fields) -> None:
         """Handle READY: the target has stored its state. Begin once our record is stored too."""
-        session, volume = self._session, self._volume
-        if session.phase is not Phase.SOURCE_STARTING or self._answered:
+        peer, volume = self._peer, self._volume
+        if peer.phase is not Phase.SOURCE_STARTING or self._answered:
             raise PeerError("READY: not expected now")
         if fields.flag("whole") != (self.action is Action.FULL_SOURCE):
             raise PeerError("READY: it does not answer what was started")
         self._answered = True
-        identity.trust_newest_only(session)
-        volume.commits.when_stored(volume.facts, session.on_this_connection(self._begin))
+        peer.trust_newest_only()
+        volume.commits.when_stored(volume.facts, peer.on_this_connection(self._begin))
 
     def _begin(self) -> None:
-        session, volume = self._session, self._volume
-        their_hello = session.their_hello
+        peer, volume = self._peer, self._volume
+        their_hello = peer.their_hello
         assert their_hello is not None
         volume.intents.mark_suspects_in(self._compare)
         if self.action is Action.FULL_SOURCE:
@@ -170,13 +167,13 @@ class Source:
         self._dirty.merge(self._copy)
         self.total_bytes = self._dirty.set_bytes
         self._working = True
-        session.progress.begin(volume.now)
-        session.move(Phase.SOURCE)
+        peer.progress.begin(volume.now)
+        peer.move(Phase.SOURCE)
         volume.send_status()
         if self.total_bytes:
-            events.copy_started(session, self.total_bytes, source=True)
+            events.copy_started(peer, self.total_bytes, source=True)
         self.advance()
-        volume.roles.try_resume(session)
+        volume.hooks.on_resync_started(peer)
 
     # Work.
 
@@ -208,13 +205,13 @@ class Source:
         Only such a resync obeys an operator's pause or rate limit. A crash-recovery resync does
         not, because client writes wait for it.
         """
-        working = self._session.phase is Phase.SOURCE
+        working = self._peer.phase is Phase.SOURCE
         return working and self.action in (Action.RESYNC_SOURCE, Action.FULL_SOURCE)
 
     def _may_read(self) -> bool:
         if not self.target_is_incomplete:
             return True
-        return self._volume.pacing.may_read(self._session.their_wish, self._volume.now)
+        return self._volume.pacing.may_read(self._peer.their_wish, self._volume.now)
 
     def _comparing_pays(self) -> bool:
         if self._differing_share <= DIFFERING_SHARE_MAX:
@@ -229,7 +226,7 @@ class Source:
         if self.target_is_incomplete:
             self._volume.pacing.spent(chunk.length)
         self._volume.outbox.copies.append(
-            (number, chunk.offset, chunk.length, chunk.compare, self._session.name)
+            (number, chunk.offset, chunk.length, chunk.compare, self._peer.name)
         )
 
     def _next_chunk(self, todo: BlockMap, compare: bool) -> _Chunk | None:
@@ -240,12 +237,12 @@ class Source:
             start = first << shift
             reach = min(last << shift, todo.size_bytes)
             end = min(start + self._chunk_bytes, reach)
-            if self._volume.writes.applying(start, end):
+            if self._writes.applying(start, end):
                 # A client write is in flight here. Skip the range; a later call picks it up.
                 position = (end + (1 << shift) - 1) >> shift
                 continue
             todo.clear(start, end - start)
-            reach = self._volume.writes.applying_from(end, reach)
+            reach = self._writes.applying_from(end, reach)
             return _Chunk(start, end - start, reach, compare)
         return None
 
@@ -277,17 +274,15 @@ class Source:
             self._send_hole(chunk, min(hole_end, chunk.reach))
         elif chunk.compare:
             assert digests is not None
-            seq = self._session.send_numbered(Type.DIGEST, chunk.offset, chunk.length, 0, digests)
+            seq = self._peer.send_numbered(Type.DIGEST, chunk.offset, chunk.length, 0, digests)
             self._sent(seq, chunk.length, len(digests))
             self._asked[seq] = (chunk.offset, chunk.length)
         else:
-            seq = self._session.send_numbered(
-                Type.RESYNC_WRITE, chunk.offset, chunk.length, 0, number
-            )
+            seq = self._peer.send_numbered(Type.RESYNC_WRITE, chunk.offset, chunk.length, 0, number)
             self._sent(seq, chunk.length, chunk.length)
             self._equal.append((seq, chunk.offset, chunk.length))
         if chunk.reservation is not None:
-            self._volume.writes.release(chunk.reservation)
+            self._writes.release(chunk.reservation)
         elif not chunk.stale:
             self._chunk_bytes = min(CHUNK_BYTES, self._chunk_bytes * 2)
         self.advance()
@@ -298,20 +293,20 @@ class Source:
         todo = self._compare if chunk.compare else self._copy
         # A write that waits for this peer holds its range until the resync ends. A reservation
         # queued behind it would deadlock, so make none while such writes exist.
-        if chunk.length > block_bytes or self._session.orphans:
+        if chunk.length > block_bytes or self._peer.orphans:
             self._chunk_bytes = max(block_bytes, chunk.length // 4 // block_bytes * block_bytes)
             todo.mark(chunk.offset, chunk.length)
             return
         retry = _Chunk(chunk.offset, chunk.length, chunk.offset + chunk.length, chunk.compare)
         retry.reservation = Reservation(chunk.offset, chunk.length, lambda: self._read(retry))
         self._reserved.append(retry.reservation)
-        self._volume.writes.reserve(retry.reservation)
+        self._writes.reserve(retry.reservation)
 
     def ended(self) -> None:
         """Release all reservations, because the connection has ended."""
         reserved, self._reserved = self._reserved, []
         for reservation in reserved:
-            self._volume.writes.release(reservation)
+            self._writes.release(reservation)
 
     def _send_hole(self, chunk: _Chunk, end: int) -> None:
         length = max(chunk.length, end - chunk.offset)
@@ -326,7 +321,7 @@ class Source:
             # Refund the chunk. The rate limit protects the disks and the link, and a hole loads
             # neither.
             self._volume.pacing.spent(-chunk.length)
-        hello = self._session.their_hello
+        hello = self._peer.their_hello
         assert hello is not None
         if self.action is Action.FULL_SOURCE and hello.known_zeroes:
             # The target's backing is new and reads as zeroes there already.
@@ -334,13 +329,13 @@ class Source:
             self._done(chunk.offset, length)
             self._dirty.merge(self._kept)
             return
-        seq = send_zeroes(self._session, Type.RESYNC_ZERO, chunk.offset, length, FLAG_PUNCH)
+        seq = send_zeroes(self._peer, Type.RESYNC_ZERO, chunk.offset, length, FLAG_PUNCH)
         self._sent(seq, chunk.length, 0)
         self._equal.append((seq, chunk.offset, length))
 
     def _sent(self, seq: int, window_bytes: int, payload_bytes: int) -> None:
         self._window.append((seq, window_bytes))
-        self._session.resync_sent_bytes += payload_bytes
+        self._peer.resync_sent_bytes += payload_bytes
         self._persist_bytes += window_bytes
 
     def different(self, seq: int, bits: bytes) -> None:
@@ -370,7 +365,7 @@ class Source:
         window = self._window
         while window and window[0][0] <= applied:
             self._window_bytes -= window.popleft()[1]
-            self._session.progress.moved(self._volume.now)
+            self._peer.progress.moved(self._volume.now)
         if self._kept.count and durable >= self._kept_seq:
             self._kept.clear_all()
         # Replies to digests interleave with copied chunks, so `_equal` is not sorted. Scan it all.
@@ -395,17 +390,17 @@ class Source:
         Call this before clearing intents without waiting for the target's sync, since the target
         could still lose those writes. The blocks are compared before the resync ends.
         """
-        for _seq, offset, length in self._session.recent:
+        for _seq, offset, length in self._peer.recent:
             self._kept.mark(offset, length)
-        self._kept_seq = self._session.sent_seq
+        self._kept_seq = self._peer.sent_seq
         self._dirty.merge(self._kept)
 
     def _done(self, offset: int, length: int) -> None:
         before_bytes = self._dirty.set_bytes
         self._dirty.clear(offset, length)
-        self._session.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
+        self._peer.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
 
-    # Wait states that `why_stalled` cannot see from the session.
+    # Wait states that `why_stalled` cannot see from the `Peer`.
 
     @property
     def reading(self) -> bool:
@@ -427,11 +422,11 @@ class Source:
     def _finish(self) -> None:
         """Request a sync on both nodes, now that no work is left. `try_end` does the rest."""
         self._finishing = True
-        session = self._session
-        self._target_durable = session.sent_seq
+        peer = self._peer
+        self._target_durable = peer.sent_seq
         self._here_durable = False
-        if session.durable_seq < session.sent_seq:
-            session.ask_sync()
+        if peer.durable_seq < peer.sent_seq:
+            peer.ask_sync()
         self._volume.syncs.request(self._synced_here)
 
     def _synced_here(self) -> None:
@@ -439,10 +434,10 @@ class Source:
 
     def try_end(self) -> None:
         """End the resync if both nodes have synced and no dirty bit is left. Called every turn."""
-        session = self._session
-        if not self._finishing or not self._here_durable or session.phase is not Phase.SOURCE:
+        peer = self._peer
+        if not self._finishing or not self._here_durable or peer.phase is not Phase.SOURCE:
             return
-        if session.durable_seq < self._target_durable:
+        if peer.durable_seq < self._target_durable:
             return
         if self._dirty.count:
             # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
@@ -452,25 +447,23 @@ class Source:
             return
         if self.action is Action.SETTLE_SOURCE:
             self._end_settle()
-        elif session.probation.over(self._volume.now) or session.is_member:
-            self._volume.changes.join(session)
+        elif peer.probation.over(self._volume.now) or peer.is_member:
+            self._volume.hooks.on_resync_done(peer)
 
     def _end_settle(self) -> None:
-        session, volume = self._session, self._volume
-        volume.change_facts(cache_lost=False, crashed=False, outdated=False)
+        peer, volume = self._peer, self._volume
+        volume.facts = volume.facts.finish_crash_recovery()
         volume.intents.clear_suspects()
-        volume.commits.empty(MapName.DIRTY, session.name)
+        volume.commits.empty(MapName.DIRTY, peer.name)
         volume.commits.empty(MapName.REMAINING)
-        volume.set_base(session.name, volume.facts.generation.id)
-        session.move(Phase.JOINING)
+        volume.set_base(peer.name, volume.facts.generation.id)
+        peer.move(Phase.JOINING)
         volume.commits.request(self._settle_stored)
 
     def _settle_stored(self) -> None:
-        session, sync_first = self._session, self._volume.writes.sync_first
-        if session.source is self and session.phase is Phase.JOINING:
-            session.send(Type.SETTLED)
-            if session.name in sync_first:
-                # The peer has not stored the end yet, but will before it applies any later frame.
-                sync_first[session.name] = session.sent_seq
-            session.established()
-            session.clear_intents_there(self._target_durable)
+        peer = self._peer
+        if peer.source is self and peer.phase is Phase.JOINING:
+            peer.send(Type.SETTLED)
+            self._writes.on_recovery_end_sent(peer)
+            self._volume.hooks.on_peer_in_sync(peer)
+            peer.clear_intents_there(self._target_durable)

@@ -1,4 +1,4 @@
-"""The wording of the core's events, and the state that suppresses repeats.
+"""The wording of the core's events, and the suppression of repeats.
 
 Each function is called where something happened and reports it once. For example, a peer that
 refuses every connection attempt causes an event the first time and at most a log line after that.
@@ -7,21 +7,15 @@ Nothing here affects replication. Event codes and severities are defined in `rep
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from repl.core.handshake.decision import Action, Decision
 from repl.core.model.lineage import Generation, Origin
+from repl.core.model.liveness import Debt
+from repl.core.model.progress import Progress
 from repl.core.model.record import Facts
 from repl.core.model.states import Phase
-from repl.core.resync.stalls import why_stalled
-
-if TYPE_CHECKING:
-    from repl.core.cluster.promotion import PromoteRequest
-    from repl.core.model.liveness import Debt
-    from repl.core.model.progress import Progress
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.state.volume_state import Peer, VolumeState
 
 _ORIGINS: dict[Origin, str] = {
     Origin.FIRST_CONTACT: "first contact of two new copies",
@@ -34,22 +28,10 @@ _ORIGINS: dict[Origin, str] = {
 }
 
 
-@dataclass(slots=True)
-class Told:
-    """The events already emitted about one peer."""
-
-    #: The last reported refusal, or the rule of a handshake that ended in refusal or split-brain.
-    refusal: str = ""
-    split: bool = False
-    stalled: bool = False
-    #: Start time of the running resync, if RESYNC_STARTED was emitted for it.
-    copy_began_s: float | None = None
-
-
 # Changes to the stored volume record.
 
 
-def stored(volume: Volume, old: Facts, new: Facts) -> None:
+def stored(volume: VolumeState, old: Facts, new: Facts) -> None:
     """Emit events for the changes that a commit has just made durable."""
     if new.lineage and (old.lineage[:1] or (None,))[0] != new.generation:
         before = old.lineage[0] if old.lineage else None
@@ -65,7 +47,7 @@ def stored(volume: Volume, old: Facts, new: Facts) -> None:
         )
 
 
-def _set_changed(volume: Volume, before: Generation | None, new: Facts) -> None:
+def _set_changed(volume: VolumeState, before: Generation | None, new: Facts) -> None:
     names = {record.node_id: record.name for record in new.peers} | {new.node_id: volume.node}
 
     def named(members: set[int]) -> list[str]:
@@ -92,30 +74,14 @@ def _set_changed(volume: Volume, before: Generation | None, new: Facts) -> None:
     )
 
 
-def promoted(volume: Volume, request: PromoteRequest, evidence: str) -> None:
-    """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
-    fields: dict[str, Any] = {
-        "evidence": evidence,
-        "generation": volume.facts.generation.counter,
-        "by": request.by,
-    }
-    if request.peer_dead:
-        fields["peer_dead"] = request.peer_dead
-        fields["contact_lost_s"] = volume.facts.peer(request.peer_dead).contact_lost_s or None
-    if request.lose_data:
-        fields["lose_data"] = True
-        fields["accept_half_copied"] = request.accept_half_copied
-    volume.tell("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)
-
-
 # Peer connections.
 
 
-def decided(session: Session, decision: Decision) -> None:
+def decided(peer: Peer, decision: Decision) -> None:
     """Report a handshake's decision. A repeated refusal or split-brain is only logged."""
-    volume, told = session.volume, session.told
-    text = f"handshake with {session.name}: {decision.rule}: {decision.sentence}"
-    fields = {"peer": session.name, "rule": decision.rule, "action": decision.action.value}
+    volume, told = peer.volume, peer.told
+    text = f"handshake with {peer.name}: {decision.rule}: {decision.sentence}"
+    fields = {"peer": peer.name, "rule": decision.rule, "action": decision.action.value}
     fruitless = decision.action in (Action.REFUSE, Action.SPLIT_BRAIN)
     repeated, told.refusal = told.refusal == decision.rule, decision.rule if fruitless else ""
     if fruitless and repeated:
@@ -129,22 +95,22 @@ def decided(session: Session, decision: Decision) -> None:
         volume.tell("PEER_CONNECTED", text, **fields)
 
 
-def refused(session: Session) -> None:
+def refused(peer: Peer) -> None:
     """Report that the peer refused the connection with GOODBYE, unless the reason is unchanged."""
-    if session.told.refusal != session.refusal:
-        session.told.refusal = session.refusal
-        text = f"{session.name} refuses the connection: {session.refusal}"
-        session.volume.tell("PEER_REFUSED", text, peer=session.name, rule="goodbye")
+    if peer.told.refusal != peer.refusal:
+        peer.told.refusal = peer.refusal
+        text = f"{peer.name} refuses the connection: {peer.refusal}"
+        peer.volume.tell("PEER_REFUSED", text, peer=peer.name, rule="goodbye")
 
 
 def connection_ended(
-    session: Session, was: Phase, reason: str, progress: Progress, *, broken: bool
+    peer: Peer, was: Phase, reason: str, progress: Progress, *, broken: bool
 ) -> None:
     """Report the end of a connection, and of any resync that was running on it.
 
     `broken` means that the peer's data was corrupt or violated the protocol.
     """
-    volume, name, told = session.volume, session.name, session.told
+    volume, name, told = peer.volume, peer.name, peer.told
     text = f"connection to {name} ended ({was.value}): {reason}"
     if broken:
         volume.tell("PEER_BROKE_PROTOCOL", text, peer=name, phase=was.value, reason=reason)
@@ -166,13 +132,13 @@ def connection_ended(
     told.stalled = False
 
 
-def in_sync(session: Session) -> None:
+def in_sync(peer: Peer) -> None:
     """Report that the replicas are identical and that both nodes have stored this."""
-    volume, name, told = session.volume, session.name, session.told
+    volume, name, told = peer.volume, peer.name, peer.told
     if told.copy_began_s is not None:
         took_s = round(volume.now - told.copy_began_s, 1)
         told.copy_began_s = None
-        done_bytes = session.progress.done_bytes
+        done_bytes = peer.progress.done_bytes
         volume.tell(
             "RESYNC_FINISHED",
             f"the copy between {volume.node} and {name} is complete: {done_bytes} bytes in "
@@ -189,10 +155,10 @@ def in_sync(session: Session) -> None:
     volume.tell("PEER_IN_SYNC", f"{name} has every write", peer=name)
 
 
-def slowness_changed(session: Session, debt: Debt) -> None:
+def slowness_changed(peer: Peer, debt: Debt) -> None:
     """Report that the peer has become slow, or has recovered."""
-    volume, name = session.volume, session.name
-    if not session.live.said_slow:
+    volume, name = peer.volume, peer.name
+    if not peer.live.said_slow:
         volume.tell("PEER_PROMPT", f"{name} answers as it should again", peer=name)
         return
     for_s, limit_s = round(debt.for_s, 1), debt.limit_s
@@ -203,11 +169,11 @@ def slowness_changed(session: Session, debt: Debt) -> None:
 # Resyncs.
 
 
-def copy_started(session: Session, total_bytes: int, *, source: bool) -> None:
+def copy_started(peer: Peer, total_bytes: int, *, source: bool) -> None:
     """Report the start of a resync or comparison that covers `total_bytes`."""
-    volume, name = session.volume, session.name
-    session.told.copy_began_s = volume.now
-    decision = session.decision
+    volume, name = peer.volume, peer.name
+    peer.told.copy_began_s = volume.now
+    decision = peer.decision
     here, there = (volume.node, name) if source else (name, volume.node)
     fields: dict[str, Any] = {"peer": name, "bytes": total_bytes, "source": here, "target": there}
     if decision is not None:
@@ -216,17 +182,18 @@ def copy_started(session: Session, total_bytes: int, *, source: bool) -> None:
     volume.tell("RESYNC_STARTED", text, **fields)
 
 
-def look_at_copy(session: Session) -> None:
+def look_at_copy(peer: Peer, why: str) -> None:
     """Report when a resync stalls and when it moves again. Called on every tick.
 
-    An operator's pause is not reported as a stall, because the command has its own event.
+    `why` is the reason for the stall, or empty. An operator's pause is not reported as a stall,
+    because the command has its own event.
     """
-    why, told = why_stalled(session), session.told
+    told = peer.told
     stalled = bool(why) and not why.startswith("paused")
     if stalled == told.stalled:
         return
     told.stalled = stalled
-    volume, name = session.volume, session.name
+    volume, name = peer.volume, peer.name
     if stalled:
         text = f"the copy between {volume.node} and {name} is stalled: {why}"
         volume.tell("RESYNC_STALLED", text, peer=name, why=why)

@@ -24,7 +24,7 @@ def record_may_follow(stored: Facts, next_record: Facts) -> None:
     for entry in next_record.lineage:
         if entry.id == old.id:
             same = entry.members == old.members and entry.primary == old.primary
-            assert same, f"G1: generation {old.id:x} changed its set or its primary"
+            assert same, f"constant-set rule: generation {old.id:x} changed its set or primary"
 
 
 def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
@@ -33,7 +33,7 @@ def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
     covered = known.node_id == theirs.node_id and within(
         facts.lineage, shown, known.base_from, known.base_to
     )
-    assert covered or shown == facts.generation.id, f"G7: {peer}'s map does not reach back so far"
+    assert covered or shown == facts.generation.id, f"bitmap-base rule: {peer} is too old"
 
 
 def replies_may_leave(box: Outbox, stored: Facts) -> None:
@@ -41,5 +41,5 @@ def replies_may_leave(box: Outbox, stored: Facts) -> None:
     if not box.replies:
         return
     serves = stored.is_primary and stored.lineage[0].primary == stored.node_id
-    assert serves, "the ordering law: an answer before the role is stored"
-    assert not stored.inconsistent, "the ordering law: an answer from half a copy"
+    assert serves, "the ordering law: a reply before the role is stored"
+    assert not stored.inconsistent, "the ordering law: a reply from an inconsistent replica"

@@ -11,13 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from repl.core.cluster.promotion import PromoteRequest, awaits_handshake
-from repl.core.cluster.splitbrain import not_split
-from repl.core.model.states import Phase
+from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
-from repl.core.state.peer import Session
-from repl.core.status import split_brain_snapshot
-from repl.core.volume import Volume
 from repl.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.loop import Engine
@@ -49,24 +44,24 @@ async def promote(engine: Engine, args: Args) -> Verdict:
     timeouts = engine.volume.timeouts
     patience_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, HEARING_S_MAX))
     patience_s += HANDSHAKE_MARGIN_S
-    before = engine.demotions_ordered, engine.volume.hearing.meetings
+    before = engine.demotions_ordered, engine.volume.handshakes_decided
 
     def stands() -> bool:
         # A new handshake disproves `peer_dead`, even if that connection is lost again.
         demotions, meetings = before
         if engine.demotions_ordered != demotions or not wanted(args)():
             return False
-        return not request.peer_dead or engine.volume.hearing.meetings == meetings
+        return not request.peer_dead or engine.volume.handshakes_decided == meetings
 
     if (request.peer_dead or request.lose_data) and not engine.volume.is_primary:
         await _probe_peers(engine, stands)
         if not stands():
             raise _overtaken(engine)
     if request.lose_data and not engine.volume.is_primary:
-        _refuse_beside_a_primary(engine)
+        settled(f"Cannot promote {here(engine)}", engine.volume.judge_data_loss())
 
     def passes(code: str) -> bool:
-        return code in TRANSIENT_CODES or awaits_handshake(engine.volume, code)
+        return code in TRANSIENT_CODES or engine.volume.awaits_handshake(code)
 
     verdict = await insist(
         lambda answer: engine.promote(request, answer), patience_s, stands, passes
@@ -79,13 +74,12 @@ async def _probe_peers(engine: Engine, stands: Callable[[], bool]) -> None:
 
     A peer that lost power still counts as connected for up to `peer_timeout_s`.
     """
-    for session in engine.volume.sessions.values():
-        if session.phase in (Phase.DOWN, Phase.GREETING):
+    for name in engine.volume.peer_names:
+        is_over = engine.volume.probe_peer(name)
+        if is_over is None:
             continue  # the promotion itself waits for a handshake
-        live, ping = session.live, session.ping()
         engine.run()
-        # Each connection has its own `live` object, so a different one means that it has ended.
-        while session.live is live and not live.has_answered(ping) and stands():
+        while not is_over() and stands():
             await asyncio.sleep(TRANSIENT_STEP_S)
 
 
@@ -97,27 +91,6 @@ def _overtaken(engine: Engine) -> Refused:
         f"replctl status {engine.volume.name}",
         code="PEER_IS_CONNECTED",
     )
-
-
-def _refuse_beside_a_primary(engine: Engine) -> None:
-    """Raise Refused if a connected peer is primary and up-to-date.
-
-    Promoting this node would needlessly give up that peer's writes and cause an immediate
-    split-brain. An operator who wants exactly that can disconnect the volume first.
-    """
-    volume = engine.volume
-    for session in volume.sessions.values():
-        status = session.peer_status
-        served = (status.get("role"), status.get("disk_state")) == ("primary", "up-to-date")
-        if session.connected and served:
-            raise Refused(
-                f"Cannot promote {here(engine)}.",
-                f"{session.name} is connected and primary, and its copy is whole: there would be "
-                "two, written apart",
-                f"on {session.name}: replctl demote {volume.name}; to make two all the same, "
-                f"first: replctl disconnect {volume.name}",
-                code="PROMOTE_PEER_REFUSED",
-            )
 
 
 async def demote(engine: Engine, args: Args) -> Verdict:
@@ -144,8 +117,10 @@ def _holders(count: int) -> str:
 
 async def go_on(engine: Engine, args: Args) -> Verdict:
     """Permit a frozen primary to continue degraded, without its peer."""
-    alone, by = engine.volume.alone, giver(args)
-    verdict = await ask(lambda answer: engine.ask(lambda n: alone.give(n, by), answer))
+    volume, by = engine.volume, giver(args)
+    verdict = await ask(
+        lambda answer: engine.ask(lambda n: volume.continue_degraded(n, by), answer)
+    )
     return settled(f"Cannot continue {here(engine)}", verdict)
 
 
@@ -159,22 +134,20 @@ async def resolve(engine: Engine, args: Args) -> Verdict:
     cut_by = str(args.get("cut_by") or "")
     if verdict.code == "NOT_SPLIT" and cut_by:
         # The core does not know that an operator disconnected the peer. Add that to the reason.
-        verdict = not_split(engine.volume, list(engine.volume.sessions.values()), cut_by)
+        verdict = engine.volume.explain_not_split(cut_by)
     return settled(f"Cannot resolve the split-brain of {engine.volume.name}", verdict)
-
-
-def split_brain(volume: Volume, cut_by: str) -> dict[str, Any]:
-    """Return the result of `splitbrain show`. `cut_by` names who disconnected the peer, if any."""
-    shown = split_brain_snapshot(volume)
-    if cut_by and not shown["split_brain"]:
-        bar = not_split(volume, list(volume.sessions.values()), cut_by)
-        shown |= {"why": bar.reason, "next": bar.next_step}
-    return shown
 
 
 async def adopt(engine: Engine) -> Verdict:
     """Declare the local replica to be the volume's data."""
     return settled(f"Cannot adopt {here(engine)}", await ask(engine.adopt))
+
+
+def check_discard(engine: Engine) -> None:
+    """Raise Refused unless the core allows the local replica to be discarded."""
+    verdict = engine.volume.judge_discard()
+    primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
+    settled(f"Cannot discard the copy of {here(engine)}{primary}", verdict)
 
 
 ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
@@ -183,37 +156,6 @@ ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
     "continue": go_on,
     "splitbrain-resolve": resolve,
 }
-
-
-def may_be_last_copy(volume: Volume) -> bool:
-    """Return whether the local replica may be the only one that has every write.
-
-    That can be true of an outdated replica too. It may have agreed to be left behind, after which
-    the peer that took over lost its unsynced writes.
-    """
-    facts = volume.facts
-    if facts.fresh or facts.inconsistent or volume.failed:
-        return False
-    # Never discard the replica chosen to survive a split-brain: the peer may already be rolling
-    # back its own.
-    splits = [session.split for session in volume.sessions.values() if session.split is not None]
-    if any(split.kept for split in splits):
-        return True
-    return not any(_may_stand_in(session) for session in volume.sessions.values())
-
-
-def _may_stand_in(session: Session) -> bool:
-    """Return whether the peer's replica can replace the local one.
-
-    It can if it is complete. After a split-brain or a refused handshake it may differ from the
-    local one, and discarding the local replica is then the operator's choice between the two.
-    """
-    if session.phase is Phase.REFUSED:
-        # The handshake may have been refused precisely because the peer's replica is inconsistent
-        # or its disk failed.
-        theirs = session.their_hello
-        return theirs is not None and not (theirs.fresh or theirs.inconsistent)
-    return session.phase in (Phase.ESTABLISHED, Phase.TARGET, Phase.SPLIT_BRAIN)
 
 
 def wanted(args: Args) -> Callable[[], bool]:

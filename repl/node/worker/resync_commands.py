@@ -10,10 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from repl.core.cluster import full_resync
 from repl.core.cluster.full_resync import Ordered
-from repl.core.model import throttle
-from repl.core.model.states import Phase
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX, Wish
 from repl.core.model.verdict import Verdict, granted
 from repl.errors import Refused, UsageError
@@ -33,7 +30,7 @@ def wish_of(volume: Mapping[str, Any]) -> Wish:
 async def pause(engine: Engine, args: Args) -> Verdict:
     """Pause the volume's resyncs. If they are already paused, keep the recorded caller and time."""
     volume = engine.volume
-    wish = volume.pacing.own
+    wish = volume.throttle_settings
     if not wish.paused:
         wish = Wish(True, wish.rate_bytes_per_s, giver(args), volume.wall_clock_s)
     return await _order(engine, wish)
@@ -41,7 +38,7 @@ async def pause(engine: Engine, args: Args) -> Verdict:
 
 async def resume(engine: Engine, args: Args) -> Verdict:
     """Resume the volume's resyncs."""
-    wish = engine.volume.pacing.own
+    wish = engine.volume.throttle_settings
     return await _order(engine, replace(wish, paused=False, by=giver(args), since_s=0))
 
 
@@ -54,7 +51,7 @@ async def limit(engine: Engine, args: Args) -> Verdict:
             f"it must be 0 (none) to {RATE_BYTES_PER_S_MAX}",
             f"replctl resync {volume.name} limit 100MB/s",
         )
-    wish = volume.pacing.own
+    wish = volume.throttle_settings
     by = wish.by if wish.paused else giver(args)
     return await _order(engine, replace(wish, rate_bytes_per_s=rate, by=by))
 
@@ -75,7 +72,7 @@ async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
         )
 
     def look(answer: Answer) -> None:
-        found = full_resync.judge(volume, source)
+        found = volume.judge_full_resync(source)
         answer(granted(found.name) if isinstance(found, Ordered) else found)
 
     verdict = settled(f"{what} with {source}'s", await insist(look))
@@ -85,7 +82,7 @@ async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
     def order(number: int) -> None:
         # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
         engine.forget_cached()
-        full_resync.order(volume, number, source, giver(args))
+        volume.start_full_resync(number, source, giver(args))
 
     return settled(what, await ask(lambda answer: engine.ask(order, answer)))
 
@@ -93,21 +90,15 @@ async def compare(engine: Engine, args: Args) -> Ordered | Verdict:
 async def leave_to_peer(engine: Engine, by: str) -> None:
     """Make sure that an in-sync peer no longer needs the local replica, before discarding it.
 
-    The session's phase does not prove that. Writes that the peer acknowledged may be only in its
-    cache, or already lost in a power failure. The local replica would then be the only one that has
-    them. So use the procedure of a full comparison: it marks the local replica inconsistent only
-    after the peer has everything on stable storage. Raises `Refused`.
+    Raises `Refused` if the peer does not prove that it has every write on stable storage.
     """
     volume = engine.volume
-    if volume.failed or volume.facts.fresh or volume.facts.inconsistent:
-        return
-    in_sync = (Phase.ESTABLISHED, Phase.TARGET)
-    peers = [name for name, session in volume.sessions.items() if session.phase in in_sync]
-    if not peers:
+    peer = volume.handover_peer()
+    if not peer:
         return
 
     def order(number: int) -> None:
-        full_resync.order(volume, number, peers[0], by)
+        volume.start_full_resync(number, peer, by)
 
     verdict = await insist(lambda answer: engine.ask(order, answer))
     if not verdict.ok:
@@ -126,7 +117,7 @@ async def _order(engine: Engine, wish: Wish) -> Verdict:
     volume = engine.volume
 
     def order(number: int) -> None:
-        throttle.order(volume, number, wish)
+        volume.set_throttle(number, wish)
 
     verdict = await ask(lambda answer: engine.ask(order, answer))
     return settled(f"Cannot hold back the copies of {here(engine)}", verdict)

@@ -15,7 +15,6 @@ from repl.core.cluster.divergence import (
     TELL_INTERVAL_S,
 )
 from repl.core.model.lineage import Origin
-from repl.core.status import split_brain_snapshot
 from repl.core.wire import PeerError, Type
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.every_phase import at, split_pair
@@ -30,7 +29,7 @@ def connected(pair: Pair) -> Pair:
 
 def shown(node: Node) -> dict[str, Any]:
     """The object as a client reads it: through strict JSON."""
-    read: dict[str, Any] = json.loads(json.dumps(split_brain_snapshot(node.volume)))
+    read: dict[str, Any] = json.loads(json.dumps(node.volume.split_brain_status()))
     assert read["split_brain"]
     return read
 
@@ -50,7 +49,7 @@ def test_both_nodes_show_the_same() -> None:
     fork = pair.alpha.volume.facts.lineage[1]
     facts = pair.alpha.begin_turn().facts
     marked = (facts.lineage[0], replace(fork, answered=True), *facts.lineage[2:])
-    pair.alpha.volume.change_facts(lineage=marked)
+    pair.alpha.volume.state.facts = replace(pair.alpha.volume.facts, lineage=marked)
     connected(pair)
     alpha, beta = shown(pair.alpha), shown(pair.beta)
     assert alpha["fork"]["answered"]
@@ -93,7 +92,7 @@ def test_what_is_written_meanwhile_is_shown_on_the_other_node_too() -> None:
     pair = connected(split_pair())
     before = side(shown(pair.beta), "alpha")["changed_bytes_at_most"]
     pair.alpha.write(100 * BLOCK, data(1))
-    pair.alpha.volume.client_names = ["10.0.0.9:1234"]
+    pair.alpha.volume.set_clients(["10.0.0.9:1234"])
     pair.run()
     pair.advance(2 * TELL_INTERVAL_S)
     found = side(shown(pair.beta), "alpha")
@@ -159,7 +158,7 @@ def test_a_long_history_is_shown_from_both_its_ends() -> None:
 
 def test_many_clients_with_long_names_are_cut_short_on_the_wire() -> None:
     pair = split_pair()
-    pair.beta.volume.client_names = ["x" * 500] * (CLIENTS_TOLD + 9)
+    pair.beta.volume.set_clients(["x" * 500] * (CLIENTS_TOLD + 9))
     connected(pair)
     found = side(shown(pair.alpha), "beta")
     assert found["clients"] == CLIENTS_TOLD + 9

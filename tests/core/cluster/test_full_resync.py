@@ -9,7 +9,6 @@ from repl.core.cluster.full_resync import Ordered
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict
-from repl.core.status import volume_snapshot
 from repl.core.wire import Type
 from repl.errors import CODES
 from tests.core.every_phase import at, behind_pair, split_pair
@@ -26,7 +25,7 @@ from tests.core.pair_of_cores import (
 
 
 def judged(node: Node) -> Ordered | Verdict:
-    return full_resync.judge(node.volume, node.peer_name)
+    return node.volume.judge_full_resync(node.peer_name)
 
 
 def refused(node: Node) -> str:
@@ -39,7 +38,7 @@ def refused(node: Node) -> str:
 def order(node: Node) -> int:
     """Give the order; the node stands back first, and nothing moves yet."""
     assert judged(node) is Ordered.GIVE_UP_CLAIM
-    return node.ask(lambda n: full_resync.order(node.volume, n, node.peer_name, "uid 0"))
+    return node.ask(lambda n: node.volume.start_full_resync(n, node.peer_name, "uid 0"))
 
 
 def carried_out(node: Node) -> None:
@@ -86,7 +85,7 @@ def test_only_what_differs_is_brought(primary: bool) -> None:
     before = resync_bytes(pair.alpha)
     carried_out(pair.beta)
     reconnect(pair)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
     assert resync_bytes(pair.alpha) - before == BLOCK
     assert not pair.beta.metadata.facts.inconsistent
@@ -103,7 +102,7 @@ def test_an_interrupted_comparison_is_taken_up_again_even_after_a_restart() -> N
     pair.run()
     pair.alpha.hold_copies = False
     reconnect(pair)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_primary_goes_on_while_its_peers_copy_is_compared() -> None:
@@ -117,7 +116,7 @@ def test_a_primary_goes_on_while_its_peers_copy_is_compared() -> None:
     assert op in pair.alpha.replies, "it has gone on alone before the copy gave up its claim"
     pair.alpha.hold_copies = False
     pair.advance(30.0)
-    assert pair.equal() and pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_copy_under_comparison_is_not_promotable() -> None:
@@ -126,7 +125,7 @@ def test_a_copy_under_comparison_is_not_promotable() -> None:
     number = pair.beta.promote(PromoteRequest(peer_dead="alpha"))
     pair.run()
     assert pair.beta.answers[number].code == "PROMOTE_INCONSISTENT"
-    assert volume_snapshot(pair.beta.volume)["disk_state"] == "inconsistent"
+    assert pair.beta.volume.status()["disk_state"] == "inconsistent"
 
 
 # The claim is given up only when the other node has everything on stable storage.
@@ -188,7 +187,7 @@ def test_a_secondary_that_is_the_source_syncs_before_the_claim_is_given_up() -> 
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
     reconnect(pair)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_cut_before_the_other_sides_answer_leaves_the_copy_as_it_was() -> None:
@@ -200,7 +199,7 @@ def test_a_cut_before_the_other_sides_answer_leaves_the_copy_as_it_was() -> None
     pair.alpha.hold_syncs = False
     reconnect(pair)
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
-    assert pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_crash_of_the_target_while_it_stands_back_loses_the_order_only() -> None:
@@ -211,7 +210,7 @@ def test_a_crash_of_the_target_while_it_stands_back_loses_the_order_only() -> No
     pair.restart(pair.beta)
     reconnect(pair)
     assert not gave_up(pair.beta)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_order_without_an_answer_is_refused_in_time() -> None:
@@ -220,7 +219,7 @@ def test_an_order_without_an_answer_is_refused_in_time() -> None:
     number = order(pair.beta)
     pair.run()
     # A peer that shows that it lives, and does not answer.
-    pair.beta.session.live.excuse(full_resync.PATIENCE_S)
+    pair.beta.peer_state.live.excuse(full_resync.PATIENCE_S)
     pair.now_s += full_resync.PATIENCE_S
     pair.beta.begin_turn()
     pair.run()
@@ -236,7 +235,7 @@ def test_two_orders_that_cross_give_up_neither_copy() -> None:
     reconnect(pair)
     for node, number in zip(pair.nodes, numbers, strict=True):
         assert not node.answers[number].ok and not gave_up(node)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert not any(node.broken for node in pair.nodes)
 
 
@@ -278,7 +277,7 @@ def test_an_order_during_a_settle_waits_for_its_end() -> None:
     pair.restart(pair.beta)
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.TARGET
+    assert pair.beta.peer_state.phase is Phase.TARGET
     number = order(pair.beta)
     pair.run()
     assert not gave_up(pair.beta) and number not in pair.beta.answers
@@ -294,7 +293,7 @@ def test_a_copy_that_claims_nothing_need_not_stand_back() -> None:
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.TARGET and pair.beta.metadata.facts.inconsistent
+    assert pair.beta.peer_state.phase is Phase.TARGET and pair.beta.metadata.facts.inconsistent
     number = order(pair.beta)
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
@@ -354,7 +353,7 @@ def test_a_source_must_be_connected_and_whole() -> None:
 
 def test_a_failed_source_is_no_source() -> None:
     pair = established_pair()
-    pair.beta.session.peer_status["disk_state"] = "failed"
+    pair.beta.peer_state.peer_status["disk_state"] = "failed"
     assert refused(pair.beta) == "RESYNC_SOURCE"
 
 
@@ -369,7 +368,7 @@ def test_a_split_brain_is_for_a_person_to_resolve() -> None:
 
 def test_an_unknown_peer_and_a_busy_volume_are_refused() -> None:
     pair = established_pair()
-    verdict = full_resync.judge(pair.beta.volume, "gamma")
+    verdict = pair.beta.volume.judge_full_resync("gamma")
     assert isinstance(verdict, Verdict) and verdict.code == "NO_SUCH_PEER"
     assert refused(at("greeting").other) == "VOLUME_BUSY"
 
@@ -409,9 +408,9 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
 
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     pair = restored_pair()
-    assert pair.beta.session.phase is Phase.REFUSED
+    assert pair.beta.peer_state.phase is Phase.REFUSED
     assert judged(pair.beta) is Ordered.BECOME_NEW
-    decision = pair.beta.session.decision
+    decision = pair.beta.peer_state.decision
     assert decision is not None
     assert "on beta: replctl resync r0 --full --from alpha" in decision.next_step
 
@@ -426,18 +425,18 @@ def test_the_newer_of_two_strangers_is_never_the_target() -> None:
     pair.run()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.REFUSED
+    assert pair.alpha.peer_state.phase is Phase.REFUSED
     assert refused(pair.alpha) == "RESYNC_NEWER"
     assert judged(pair.beta) is Ordered.BECOME_NEW
 
 
 def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     pair = restored_pair("alpha", in_use=True)
-    assert pair.beta.session.phase is Phase.REFUSED
+    assert pair.beta.peer_state.phase is Phase.REFUSED
     assert refused(pair.beta) == "RESYNC_NEWER"
     for node in pair.nodes:
-        assert node.session.decision is not None
-        assert node.session.decision.next_step.startswith("to keep beta's copy, on alpha: ")
+        assert node.peer_state.decision is not None
+        assert node.peer_state.decision.next_step.startswith("to keep beta's copy, on alpha: ")
     verdict = judged(pair.alpha)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_PRIMARY"
     assert verdict.next_step == "replctl demote r0, then: replctl resync r0 --full --from beta"

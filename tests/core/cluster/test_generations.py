@@ -6,8 +6,8 @@ import pytest
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
+from repl.core.model.liveness import JOIN_WAIT_S_MAX
 from repl.core.model.record import Facts, PeerRecord
-from repl.core.model.rejoin_backoff import JOIN_WAIT_S_MAX
 from repl.core.model.states import Phase
 from repl.core.wire import Type
 from tests.core.asking import nobody_speaks, promote
@@ -60,7 +60,7 @@ def test_an_interrupted_first_contact_goes_on_at_the_next_one() -> None:
     for _ in range(1000):
         pair.alpha.step()
         pair.beta.step()
-        if pair.alpha.session.phase is Phase.JOINING:
+        if pair.alpha.peer_state.phase is Phase.JOINING:
             break
     pair.beta.hold_commits = True
     pair.run()
@@ -70,7 +70,7 @@ def test_an_interrupted_first_contact_goes_on_at_the_next_one() -> None:
     assert pair.beta.volume.facts.fresh
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.metadata.facts.lineage == pair.beta.metadata.facts.lineage
 
 
@@ -146,7 +146,7 @@ def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
     pair.run()
     pair.alpha.hold_commits = True
     pair.advance(2.0)
-    assert pair.alpha.volume.changes.busy
+    assert pair.alpha.volume.state.is_changing_generation
     before = said(pair.alpha, Type.HELLO)
     pair.connect()
     pair.run()
@@ -154,7 +154,7 @@ def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
     pair.alpha.hold_commits = False
     pair.run()
     assert said(pair.alpha, Type.HELLO) == before + 1
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 # G4.
@@ -186,12 +186,12 @@ def test_a_peer_that_comes_back_during_the_loss_is_left_out_and_joins_again() ->
     op = pair.alpha.write(0, data(1))
     pair.alpha.hold_syncs = True
     pair.advance(2.0)
-    assert pair.alpha.volume.changes.busy
+    assert pair.alpha.volume.state.is_changing_generation
     pair.connect()
     pair.alpha.hold_syncs = False
     pair.run()
     assert op in pair.alpha.replies
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert members(pair.alpha) == members(pair.beta) == (ALPHA_ID, BETA_ID)
     assert [g.members for g in pair.alpha.metadata.facts.lineage[:2]] == [
         (ALPHA_ID, BETA_ID),
@@ -304,7 +304,7 @@ def test_reads_do_not_wait_for_the_confirmation() -> None:
     node = rejoining()
     read = node.read()
     node.pair.run()
-    assert not node.other.session.settled
+    assert not node.other.peer_state.settled
     assert read in node.reads
 
 
@@ -349,9 +349,9 @@ def test_interrupted_announcement_costs_no_full_copy() -> None:
     pair.run()
     pair.connect()
     pair.run()
-    assert node.session.decision is not None
-    assert node.session.decision.rule in ("ancestor", "equal", "equal-unsettled")
-    assert node.session.phase is Phase.ESTABLISHED
+    assert node.peer_state.decision is not None
+    assert node.peer_state.decision.rule in ("ancestor", "equal", "equal-unsettled")
+    assert node.peer_state.phase is Phase.ESTABLISHED
     assert members(node.other) == (ALPHA_ID, BETA_ID)
 
 
@@ -437,9 +437,9 @@ def test_lonely_restarts_keep_the_base() -> None:
         assert promote(pair.alpha) == ""
     pair.connect()
     pair.run()
-    assert pair.alpha.session.decision is not None
-    assert pair.alpha.session.decision.rule == "ancestor"
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.decision is not None
+    assert pair.alpha.peer_state.decision.rule == "ancestor"
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
 
 
@@ -453,7 +453,7 @@ def test_a_hello_fits_a_frame_however_often_a_lone_node_was_promoted(promotions:
         pair.run()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_peer_dropped_right_after_joining_waits_before_it_joins_again() -> None:
@@ -463,14 +463,14 @@ def test_a_peer_dropped_right_after_joining_waits_before_it_joins_again() -> Non
     pair.run()
     waits = []
     for fill in range(1, 4):
-        assert pair.alpha.session.phase is Phase.ESTABLISHED
+        assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
         pair.cut()
         pair.alpha.write(0, data(fill))
         pair.advance(2.0)
-        assert not pair.alpha.session.is_member
+        assert not pair.alpha.peer_state.is_member
         pair.connect()
         waited = 0.0
-        while pair.alpha.session.phase is not Phase.ESTABLISHED and waited < 60.0:
+        while pair.alpha.peer_state.phase is not Phase.ESTABLISHED and waited < 60.0:
             pair.advance(0.5)
             waited += 0.5
         waits.append(waited)

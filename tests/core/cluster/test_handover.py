@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from repl.core.cluster import full_resync
 from repl.core.model.states import Task
 from repl.core.wire import Type
 from tests.core.pair_of_cores import Node, Pair, data, established_pair
@@ -12,7 +11,7 @@ def promoting_pair() -> Pair:
     """alpha is being promoted, which its disk holds up; beta has agreed and knows no more of it."""
     pair = established_pair(primary=False)
     pair.alpha.promote()
-    while pair.alpha.volume.roles.task is not Task.PROMOTING:
+    while pair.alpha.volume.state.role_task is not Task.PROMOTING:
         pair.alpha.step()
         pair.beta.step()
     pair.alpha.hold_commits = pair.alpha.hold_syncs = True
@@ -40,8 +39,8 @@ def test_a_copy_is_given_up_amid_a_promotion_only_when_the_primary_goes_on_witho
     pair = promoting_pair()
     alpha, beta = pair.nodes
     # The end of a join may end what beta has agreed to, before the promotion has begun.
-    beta.begin_turn().roles.agreement_ended(beta.session)
-    number = beta.ask(lambda n: full_resync.order(beta.volume, n, "alpha", "uid 0"))
+    beta.begin_turn().state.end_agreement(beta.peer_state)
+    number = beta.ask(lambda n: beta.volume.start_full_resync(n, "alpha", "uid 0"))
     pair.run()
     alpha.hold_commits = alpha.hold_syncs = False
     pair.run()

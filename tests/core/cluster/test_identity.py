@@ -11,8 +11,7 @@ from repl.core.cluster.promotion import PromoteRequest, judge
 from repl.core.model.lineage import LINEAGE_KEPT
 from repl.core.model.record import Facts, PeerRecord
 from repl.core.model.states import Phase
-from repl.core.status import volume_snapshot
-from repl.core.timers import CHECKPOINT_INTERVAL_S
+from repl.core.replication.checkpoint import CHECKPOINT_INTERVAL_S
 from tests.core.asking import left, promote
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import (
@@ -35,7 +34,7 @@ WALL_S = 1000
 
 
 def shown(node: Node) -> dict[str, Any]:
-    [peer] = volume_snapshot(node.volume)["peers"]
+    [peer] = node.volume.status()["peers"]
     assert isinstance(peer, dict)
     return peer
 
@@ -69,7 +68,7 @@ def test_the_time_of_loss_is_that_of_the_last_contact_not_of_a_later_attempt() -
     pair.alpha.hold_incoming = pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.GREETING
+    assert pair.beta.peer_state.phase is Phase.GREETING
     assert lost(pair.beta) == (at_s, None), "a connection without a word is no contact"
     pair.cut()
     pair.run()
@@ -150,8 +149,8 @@ def test_an_image_of_a_copy_is_not_taken_for_the_one_that_was_made_anew_after_it
     pair.restart(pair.beta)
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.REFUSED
-    decision = pair.alpha.session.decision
+    assert pair.alpha.peer_state.phase is Phase.REFUSED
+    decision = pair.alpha.peer_state.decision
     assert decision and decision.rule == "no-common-contact"
 
 
@@ -172,7 +171,7 @@ def test_a_node_that_went_down_in_contact_says_that_it_does_not_know() -> None:
     pair.advance(10.0)
     pair.restart(pair.beta, power_loss=True)
     pair.run()
-    opened_s = pair.beta.volume.opened_wall_s
+    opened_s = pair.beta.volume.state.opened_wall_s
     assert lost(pair.beta) == (None, opened_s)
 
 
@@ -216,8 +215,8 @@ def test_a_peer_that_was_not_configured_for_a_while_is_compared_as_a_whole() -> 
     alpha.boot(alpha.boot_id)
     pair.connect()
     pair.run()
-    assert pair.beta.session.decision is not None
-    assert pair.beta.session.decision.rule == "ancestor-without-base"
+    assert pair.beta.peer_state.decision is not None
+    assert pair.beta.peer_state.decision.rule == "ancestor-without-base"
     assert pair.equal()
 
 
@@ -228,13 +227,13 @@ def test_a_volume_whose_peer_was_taken_out_asks_for_a_word_about_that_very_node(
     alpha.boot(alpha.boot_id, peers=())
     pair.run()
     assert not alpha.volume.is_primary
-    snapshot = volume_snapshot(alpha.volume)
+    snapshot = alpha.volume.status()
     assert "beta" in snapshot["why"]
     assert "replctl promote r0 --peer-dead beta" in snapshot["next"]
     assert [member["name"] for member in snapshot["removed_members"]] == ["beta"]
     assert promote(alpha) == "PROMOTE_NO_EVIDENCE"
     assert promote(alpha, VOUCH_BETA) == ""
-    assert volume_snapshot(alpha.volume)["removed_members"] == []
+    assert alpha.volume.status()["removed_members"] == []
 
 
 def name_gamma_in_betas_place(alpha: Node) -> None:
@@ -253,7 +252,7 @@ def test_a_member_that_goes_by_another_name_is_refused_with_a_way_on() -> None:
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        snapshot = volume_snapshot(node.volume)
+        snapshot = node.volume.status()
         assert "another name" in snapshot["why"]
         assert "on gamma: replctl resync r0 --full --from alpha" in snapshot["next"]
 
@@ -276,15 +275,15 @@ def test_a_node_in_a_members_place_is_no_evidence_about_that_member() -> None:
     pair.connect()
     pair.run()
     pair.advance(30.0)
-    assert alpha.session.phase is Phase.SOURCE, "gamma joins no set that beta may be primary of"
+    assert alpha.peer_state.phase is Phase.SOURCE, "gamma joins no set that beta may be primary of"
     assert promote(alpha) == "PROMOTE_NO_EVIDENCE"
     assert beta.volume.is_primary
-    [peer] = volume_snapshot(alpha.volume)["peers"]
+    [peer] = alpha.volume.status()["peers"]
     assert "beta" in peer["resync"]["stalled"]
 
     assert promote(alpha, VOUCH_BETA) == ""
     pair.run()
-    assert alpha.session.settled and gamma.session.settled
+    assert alpha.peer_state.settled and gamma.peer_state.settled
     assert pair.equal()
 
 
@@ -324,11 +323,11 @@ def test_a_primary_that_was_stopped_in_order_is_replaced_without_a_word_about_it
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.SOURCE
+    assert pair.alpha.peer_state.phase is Phase.SOURCE
     assert promote(pair.alpha) == "", "beta gave its right to alpha, and gamma knows nothing of it"
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.alpha.session.settled and gamma.session.settled
+    assert pair.alpha.peer_state.settled and gamma.peer_state.settled
 
 
 def test_a_release_to_a_removed_peer_is_not_forgotten_on_meeting_another_node() -> None:
@@ -340,7 +339,7 @@ def test_a_release_to_a_removed_peer_is_not_forgotten_on_meeting_another_node() 
     pair.run()
     assert promote(pair.alpha) == "PROMOTE_NO_EVIDENCE"
     lasting = "will not be promoted before the two have met again"
-    assert lasting in judge(pair.alpha.volume, PromoteRequest()).verdict.next_step
+    assert lasting in judge(pair.alpha.volume.state, PromoteRequest()).verdict.next_step
     assert promote(pair.alpha, VOUCH_BETA) == ""
     pair.cut()
     pair.connect()
@@ -353,12 +352,12 @@ def test_a_handshake_of_a_new_copy_may_break_off() -> None:
     pair.beta.adopt()
     pair.run()
     pair.alpha.hold_commits = True
-    pair.alpha.begin_turn().change_facts()
+    pair.alpha.begin_turn().state.facts = replace(pair.alpha.volume.facts)
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING and pair.alpha.session.shows_data
+    assert pair.alpha.peer_state.phase is Phase.GREETING and pair.alpha.peer_state.shows_data
     pair.cut()
-    assert not pair.alpha.session.connected
+    assert not pair.alpha.peer_state.connected
 
 
 def test_a_peer_that_is_lost_at_each_join_leaves_no_endless_history() -> None:
@@ -380,14 +379,14 @@ def test_a_peer_that_is_lost_at_each_join_leaves_no_endless_history() -> None:
     assert len(node.volume.facts.lineage) <= LINEAGE_KEPT + 3
     node.other.hold_commits = False
     pair.run()
-    assert node.session.settled and pair.equal()
+    assert node.peer_state.settled and pair.equal()
 
 
 def _until_it_joins(pair: Pair) -> None:
     for _ in range(1000):
         for node in pair.nodes:
             node.step()
-            if pair.alpha.session.phase is Phase.JOINING:
+            if pair.alpha.peer_state.phase is Phase.JOINING:
                 return
         pair.now_s += 0.05
         for node in pair.nodes:

@@ -10,7 +10,6 @@ from repl.core.cluster.permits import SHOWN_MAX, AskOperator, Manual, Question
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
-from repl.core.status import volume_snapshot
 from repl.errors import CODES
 from tests.core.every_phase import behind_pair
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
@@ -20,7 +19,7 @@ def asking_pair() -> Pair:
     """In sync, alpha primary; a primary that loses its peer has to ask."""
     pair = established_pair()
     for node in pair.nodes:
-        node.volume.alone.provider = AskOperator()
+        node.volume.parts.alone.provider = AskOperator()
     return pair
 
 
@@ -30,12 +29,12 @@ def frozen_pair() -> tuple[Pair, str]:
     pair.cut()
     op = pair.alpha.write(0, data(1))
     pair.advance(5.0)
-    assert pair.alpha.volume.alone.question is not None
+    assert pair.alpha.volume.parts.alone.question is not None
     return pair, op
 
 
 def go_on(node: Node, by: str = "uid 0") -> int:
-    number = node.ask(lambda n: node.volume.alone.give(n, by))
+    number = node.ask(lambda n: node.volume.continue_degraded(n, by))
     node.pair.run()
     return number
 
@@ -94,7 +93,7 @@ def test_the_permit_is_stored_with_its_generation_and_shown() -> None:
     assert generation.permit == (
         "an operator (uid 12) continued without beta, which did not answer"
     )
-    [permit] = volume_snapshot(pair.alpha.volume)["permits"]
+    [permit] = pair.alpha.volume.status()["permits"]
     assert permit == {
         "generation": generation.counter,
         "kind": "alone",
@@ -107,7 +106,7 @@ def test_the_permit_is_stored_with_its_generation_and_shown() -> None:
 
 def test_status_says_that_it_is_frozen_why_and_what_to_run() -> None:
     pair, _ = frozen_pair()
-    shown = volume_snapshot(pair.alpha.volume)
+    shown = pair.alpha.volume.status()
     assert shown["serving"] and shown["frozen"]
     assert shown["alone"]["peer"] == "beta"
     assert shown["alone"]["for_s"] > 0
@@ -115,7 +114,7 @@ def test_status_says_that_it_is_frozen_why_and_what_to_run() -> None:
     assert shown["next"].endswith("replctl continue r0")
     assert shown["frozen_s_total"] == shown["alone"]["for_s"]
     go_on(pair.alpha)
-    shown = volume_snapshot(pair.alpha.volume)
+    shown = pair.alpha.volume.status()
     assert shown["alone"] is None and not shown["frozen"]
     assert shown["frozen_s_total"] > 0
     codes = ("FROZEN", "ALONE_PERMITTED", "THAWED")
@@ -126,9 +125,9 @@ def test_a_peer_that_comes_back_ends_the_freeze_without_a_permit() -> None:
     pair, op = frozen_pair()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert op in pair.alpha.replies
-    assert pair.alpha.volume.alone.question is None
+    assert pair.alpha.volume.parts.alone.question is None
     assert "beta is back" in pair.alpha.event("THAWED").text
     assert pair.equal()
 
@@ -141,23 +140,23 @@ def test_a_permit_for_one_absence_does_not_count_for_the_next() -> None:
     pair.connect()
     pair.run()
     number = go_on(pair.alpha)
-    assert pair.alpha.session.phase is Phase.SOURCE and number not in pair.alpha.answers
+    assert pair.alpha.peer_state.phase is Phase.SOURCE and number not in pair.alpha.answers
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.beta.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.answers[number].reason == "beta is back"
     pair.cut()
     op = pair.alpha.write(0, data(9))
     pair.advance(10.0)
     assert op not in pair.alpha.replies
-    assert pair.alpha.volume.alone.question is not None
+    assert pair.alpha.volume.parts.alone.question is not None
 
 
 def test_an_idle_primary_that_loses_its_peer_is_not_frozen() -> None:
     pair = asking_pair()
     pair.cut()
     pair.advance(30.0)
-    assert pair.alpha.volume.alone.question is None
+    assert pair.alpha.volume.parts.alone.question is None
     read = pair.alpha.read()
     pair.run()
     assert read in pair.alpha.reads
@@ -196,7 +195,7 @@ def test_a_frozen_primary_can_be_demoted_and_acknowledges_nothing_by_that() -> N
     assert pair.alpha.answers[number].ok
     assert not pair.alpha.volume.is_primary
     assert op not in pair.alpha.replies
-    assert pair.alpha.volume.alone.question is None
+    assert pair.alpha.volume.parts.alone.question is None
     assert not pair.alpha.metadata.facts.generation.answered
 
 
@@ -210,10 +209,10 @@ def test_a_frozen_primary_can_be_stopped() -> None:
 
 def test_a_failed_disk_ends_the_freeze() -> None:
     pair, _ = frozen_pair()
-    waiting = pair.alpha.ask(lambda n: pair.alpha.volume.alone.give(n, "uid 0"))
+    waiting = pair.alpha.ask(lambda n: pair.alpha.volume.continue_degraded(n, "uid 0"))
     pair.alpha.begin_turn().disk_failed("test")
     pair.run()
-    assert pair.alpha.volume.alone.question is None
+    assert pair.alpha.volume.parts.alone.question is None
     assert waiting in pair.alpha.answers
 
 
@@ -233,7 +232,7 @@ def test_nothing_is_continued_where_nothing_waits() -> None:
 def test_two_permits_at_once_are_one_too_many() -> None:
     pair, _ = frozen_pair()
     pair.alpha.hold_syncs = True
-    first = pair.alpha.ask(lambda n: pair.alpha.volume.alone.give(n, "uid 0"))
+    first = pair.alpha.ask(lambda n: pair.alpha.volume.continue_degraded(n, "uid 0"))
     pair.run()
     second = go_on(pair.alpha)
     assert pair.alpha.answers[second].code == "VOLUME_BUSY"
@@ -247,13 +246,13 @@ def test_two_permits_at_once_are_one_too_many() -> None:
 
 def test_permits_are_shown_until_the_peer_is_a_member_again() -> None:
     pair = established_pair()
-    assert volume_snapshot(pair.alpha.volume)["permits"] == []
+    assert pair.alpha.volume.status()["permits"] == []
     pair = behind_pair()
-    assert [p["kind"] for p in volume_snapshot(pair.alpha.volume)["permits"]] == ["alone"]
+    assert [p["kind"] for p in pair.alpha.volume.status()["permits"]] == ["alone"]
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        assert volume_snapshot(node.volume)["permits"] == []
+        assert node.volume.status()["permits"] == []
 
 
 @pytest.mark.parametrize(
@@ -273,7 +272,7 @@ def test_an_operators_word_is_shown_with_who_and_when(
     pair.run()
     pair.restart(pair.beta)
     pair.run()
-    [permit] = volume_snapshot(pair.beta.volume)["permits"]
+    [permit] = pair.beta.volume.status()["permits"]
     assert (permit["kind"], permit["at_s"] > 0) == (kind, True)
     assert "uid 3" in permit["permit"]
 
@@ -285,13 +284,13 @@ def test_several_permits_are_shown_newest_first() -> None:
     pair.run()
     pair.alpha.promote(PromoteRequest(lose_data=True, by=f"uid {next(numbers)}"))
     pair.run()
-    kinds = [p["kind"] for p in volume_snapshot(pair.alpha.volume)["permits"]]
+    kinds = [p["kind"] for p in pair.alpha.volume.status()["permits"]]
     assert kinds == ["data-lost", "alone"]
     for _ in range(SHOWN_MAX + 5):
         pair.alpha.demote()
         pair.run()
         pair.alpha.promote(PromoteRequest(lose_data=True, by=f"uid {next(numbers)}"))
         pair.run()
-    shown = volume_snapshot(pair.alpha.volume)["permits"]
+    shown = pair.alpha.volume.status()["permits"]
     assert len(shown) == SHOWN_MAX
     assert f"uid {next(numbers) - 1}" in shown[0]["permit"]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import AWAY_S, Timeouts
-from repl.core.status import volume_snapshot
 from repl.core.wire import PeerError, Type
 from tests.core.asking import VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import behind_pair
@@ -29,7 +30,7 @@ def test_requests_wait_for_the_answer_to_a_ping_of_now() -> None:
     after_absence(pair)
     read, write = pair.alpha.read(), pair.alpha.write(0, data(1))
     pair.run()
-    assert pair.alpha.volume.frozen
+    assert pair.alpha.volume.state.frozen
     assert not pair.alpha.reads and not pair.alpha.replies
     pair.beta.hold_incoming = False
     pair.run()
@@ -48,7 +49,7 @@ def test_answers_from_before_the_absence_prove_nothing() -> None:
     read = pair.alpha.read()
     pair.alpha.hold_incoming = False
     pair.run()
-    assert pair.alpha.session.acked_seq == pair.alpha.session.sent_seq
+    assert pair.alpha.peer_state.acked_seq == pair.alpha.peer_state.sent_seq
     assert not pair.alpha.reads and not pair.alpha.replies
     pair.beta.hold_incoming = False
     pair.run()
@@ -60,9 +61,9 @@ def test_leave_to_resume_from_before_the_absence_serves_nobody() -> None:
     pair.restart(pair.alpha)
     pair.run()
     pair.connect()
-    while pair.alpha.volume.roles.task is None:
+    while pair.alpha.volume.state.role_task is None:
         pair.alpha.step()
-        if pair.alpha.volume.roles.task is None:
+        if pair.alpha.volume.state.role_task is None:
             pair.beta.step()
     pair.beta.step()
     pair.beta.hold_incoming = True
@@ -105,12 +106,12 @@ def test_handshake_of_before_the_absence_proves_nothing() -> None:
     while Type.DECISION not in [header.type for header in pair.beta.sent[told:]]:
         pair.alpha.step()
         pair.beta.step()
-    assert pair.alpha.incoming and pair.alpha.session.phase is Phase.GREETING
+    assert pair.alpha.incoming and pair.alpha.peer_state.phase is Phase.GREETING
     pair.beta.hold_incoming = True
     after_absence(pair)
     read = pair.alpha.read()
     pair.run()
-    assert pair.alpha.session.phase is not Phase.GREETING
+    assert pair.alpha.peer_state.phase is not Phase.GREETING
     assert not pair.alpha.reads
     pair.beta.hold_incoming = False
     pair.run()
@@ -126,15 +127,15 @@ def test_a_pong_amid_a_handshake_does_not_say_that_the_peer_still_follows() -> N
     after_absence(pair)
     # alpha's disk is slow: it cannot end the handshake, and stands still once more.
     pair.alpha.hold_commits = True
-    pair.alpha.begin_turn().change_facts()
+    pair.alpha.begin_turn().state.facts = replace(pair.alpha.volume.facts)
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.GREETING
     after_absence(pair)
     read = pair.alpha.read()
     pair.run()
     assert not pair.alpha.reads, "beta has newer data"
-    assert "whether a disk" in volume_snapshot(pair.alpha.volume)["next"], "it may last"
+    assert "whether a disk" in pair.alpha.volume.status()["next"], "it may last"
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
     assert not pair.alpha.volume.is_primary
@@ -198,14 +199,14 @@ def test_an_old_connection_that_nobody_answers_on_does_not_stand_for_the_peer() 
     pair.advance(1.0)
     assert not alpha.reads, "beta has newer data"
     contact_until_rest(pair)
-    assert alpha.session.settled and not alpha.volume.is_primary
+    assert alpha.peer_state.settled and not alpha.volume.is_primary
     assert alpha.forgotten == [read] and not alpha.reads
 
 
 def test_a_slow_member_has_all_of_its_time_after_an_absence() -> None:
     pair = established_pair()
     for node in pair.nodes:
-        node.volume.timeouts = Timeouts(peer_timeout_s=30.0)
+        node.volume.state.timeouts = Timeouts(peer_timeout_s=30.0)
     pair.beta.hold_incoming = True
     after_absence(pair)
     write = pair.alpha.write(0, data(1))
@@ -213,7 +214,7 @@ def test_a_slow_member_has_all_of_its_time_after_an_absence() -> None:
     assert pair.alpha.connected and not pair.alpha.replies
     pair.beta.hold_incoming = False
     pair.run()
-    assert pair.alpha.replies == [write] and pair.alpha.session.settled
+    assert pair.alpha.replies == [write] and pair.alpha.peer_state.settled
 
 
 def test_a_member_whose_hello_says_that_it_was_promoted_is_not_given_up() -> None:
@@ -227,7 +228,7 @@ def test_a_member_whose_hello_says_that_it_was_promoted_is_not_given_up() -> Non
     pair.run()
     write = pair.alpha.write(0, data(3))
     pair.alpha.hold_commits = True
-    pair.alpha.begin_turn().commits.request()
+    pair.alpha.begin_turn().state.commits.request()
     pair.connect()
     pair.advance(3.0)
     # beta begins the handshake anew when what it said has changed.
@@ -237,7 +238,7 @@ def test_a_member_whose_hello_says_that_it_was_promoted_is_not_given_up() -> Non
     pair.advance(3.0)
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
-    assert pair.alpha.session.settled and not pair.alpha.volume.is_primary
+    assert pair.alpha.peer_state.settled and not pair.alpha.volume.is_primary
     assert write not in pair.alpha.replies and pair.equal()
 
 
@@ -257,7 +258,7 @@ def test_lone_primary_that_has_answered_nobody_can_still_give_way() -> None:
     pair.run()
     assert pair.beta.replies == [theirs]
     # alpha went on alone, too, but nobody has got an answer under that generation.
-    pair.alpha.volume.changes.lose([pair.alpha.session], "a test")
+    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
     pair.run()
     assert pair.alpha.metadata.facts.alone
     after_absence(pair)
@@ -277,7 +278,7 @@ def alone_with_an_answer_on_its_way(pair: Pair, held: str) -> str:
     """alpha, alone, is about to mark that it has answered when it ceases to run; beta takes over,
     which is right, for nobody has got an answer; return alpha's write."""
     pair.cut()
-    pair.alpha.volume.changes.lose([pair.alpha.session], "a test")
+    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
     pair.run()
     assert pair.alpha.metadata.facts.alone
     setattr(pair.alpha, f"hold_{held}", True)
@@ -316,7 +317,7 @@ def test_loss_under_way_does_not_keep_a_lone_primary_from_giving_way(held: str) 
     setattr(pair.alpha, f"hold_{held}", True)
     write = pair.alpha.write(0, data(1))
     pair.advance(3.0)
-    assert pair.alpha.volume.changes.busy
+    assert pair.alpha.volume.state.is_changing_generation
     assert promote(pair.beta, VOUCH_ALPHA) == ""
     theirs = pair.beta.write(0, data(2))
     pair.run()
@@ -338,7 +339,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
     """The other one has decided to, and may answer its clients until it has done so."""
     pair = established_pair()
     pair.cut()
-    pair.alpha.volume.changes.lose([pair.alpha.session], "a test")
+    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
     pair.run()
     assert promote(pair.beta, VOUCH_ALPHA) == ""
     after_absence(pair)
@@ -349,7 +350,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
         assert pair.beta.step() or pair.alpha.step()
     pair.beta.hold_incoming = True
     pair.run()
-    assert pair.alpha.session.phase is Phase.IDLE and pair.beta.volume.is_primary
+    assert pair.alpha.peer_state.phase is Phase.IDLE and pair.beta.volume.is_primary
     assert write not in pair.alpha.replies
     pair.now_s += LONG_S
     pair.alpha.begin_turn()
@@ -368,7 +369,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
 def test_a_mark_that_was_taken_back_is_made_again_before_the_answer() -> None:
     pair = established_pair()
     pair.cut()
-    pair.alpha.volume.changes.lose([pair.alpha.session], "a test")
+    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
     pair.run()
     pair.alpha.hold_commits = True
     write = pair.alpha.write(0, data(1))
@@ -388,7 +389,7 @@ def test_answers_that_a_hung_disk_kept_back_are_decided_anew() -> None:
     assert (pair.alpha.reads, pair.alpha.replies) == ([read], [write])
     pair.beta.hold_incoming = True
     after_absence(pair)
-    pair.alpha.volume.absence.answer_late([write], [read])
+    pair.alpha.volume.resubmit([write], [read])
     pair.run()
     assert (pair.alpha.reads, pair.alpha.replies) == ([read], [write])
     pair.beta.hold_incoming = False
@@ -439,7 +440,7 @@ def test_a_peer_that_says_that_it_went_on_is_not_left_out_after_all() -> None:
     write = pair.alpha.write(0, data(1))
     pair.alpha.hold_syncs = True
     pair.advance(5.0)
-    assert pair.alpha.volume.changes.busy
+    assert pair.alpha.volume.state.is_changing_generation
     assert promote(pair.beta, VOUCH_ALPHA) == ""
     pair.beta.write(0, data(2))
     pair.run()
@@ -457,7 +458,7 @@ def test_status_says_whom_clients_wait_for() -> None:
     pair.beta.hold_incoming = True
     after_absence(pair)
     pair.run()
-    assert "clients wait for word of beta" in volume_snapshot(pair.alpha.volume)["why"]
+    assert "clients wait for word of beta" in pair.alpha.volume.status()["why"]
     assert any("clients wait for word of beta" in note for note in pair.alpha.notes)
 
 

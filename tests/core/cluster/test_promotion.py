@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from repl.core.cluster import full_resync
 from repl.core.cluster.promotion import PromoteRequest, judge
 from repl.core.model.record import Facts, PeerRecord
 from repl.core.model.states import Phase
@@ -43,11 +42,11 @@ def test_the_resync_target_of_this_node_may_agree_too() -> None:
     node.hold_copies = True
     pair.connect()
     pair.run()
-    assert node.session.phase is Phase.SOURCE
+    assert node.peer_state.phase is Phase.SOURCE
     assert promote(node) == ""
     node.hold_copies = False
     pair.run()
-    assert node.session.settled
+    assert node.peer_state.settled
     assert pair.equal()
 
 
@@ -68,7 +67,7 @@ def test_the_only_whole_copy_is_promoted_while_a_new_disk_is_filled_from_it() ->
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.SOURCE
+    assert pair.alpha.peer_state.phase is Phase.SOURCE
     assert promote(pair.alpha) == ""
     assert pair.alpha.metadata.facts.alone
     answered_by_its_end(pair)
@@ -76,13 +75,13 @@ def test_the_only_whole_copy_is_promoted_while_a_new_disk_is_filled_from_it() ->
 
 def test_the_only_whole_copy_is_promoted_while_an_incomplete_member_is_mended_from_it() -> None:
     pair = established_pair(primary=False)
-    number = pair.beta.ask(lambda n: full_resync.order(pair.beta.volume, n, "alpha", ""))
+    number = pair.beta.ask(lambda n: pair.beta.volume.start_full_resync(n, "alpha", ""))
     pair.run()
     assert pair.beta.answers[number].ok
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.SOURCE and pair.alpha.session.is_member
+    assert pair.alpha.peer_state.phase is Phase.SOURCE and pair.alpha.peer_state.is_member
     assert promote(pair.alpha) == ""
     assert pair.alpha.metadata.facts.alone
     answered_by_its_end(pair)
@@ -90,7 +89,7 @@ def test_the_only_whole_copy_is_promoted_while_an_incomplete_member_is_mended_fr
 
 def answered_by_its_end(pair: Pair) -> None:
     """alpha serves while the copy to beta goes on, and both are equal at its end."""
-    assert not pair.beta.volume.roles.busy, "what it agreed to has happened"
+    assert not pair.beta.volume.state.is_changing_role, "what it agreed to has happened"
     pair.alpha.hold_syncs = True
     during = pair.alpha.write(0, data(1))
     pair.run()
@@ -98,7 +97,7 @@ def answered_by_its_end(pair: Pair) -> None:
     pair.alpha.hold_syncs = False
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.alpha.session.settled and pair.beta.session.settled
+    assert pair.alpha.peer_state.settled and pair.beta.peer_state.settled
     assert pair.equal()
 
 
@@ -207,7 +206,7 @@ def split_connected() -> Pair:
     assert pair.beta.answers[number].ok
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.SPLIT_BRAIN
+    assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
     return pair
 
 
@@ -224,7 +223,7 @@ def test_a_refusal_has_its_code_its_reason_and_a_next_step(
     number = node.promote(request_)
     if code == "PROMOTE_PEER_REFUSED":
         node.pair.run()
-    verdict = node.answers.get(number) or dict(node.volume.outbox.answers)[number]
+    verdict = node.answers.get(number) or dict(node.volume.state.outbox.answers)[number]
     assert (verdict.ok, verdict.code) == (False, code)
     assert verdict.reason and verdict.next_step
     assert not node.volume.is_primary
@@ -264,7 +263,7 @@ def test_mark_lost_by_clean_stop() -> None:
     node.pair.restart(node)
     node.pair.run()
     assert node.metadata.facts.cache_lost
-    assert judge(node.volume, VOUCH_ALPHA).verdict.code == "PROMOTE_CACHE_LOST"
+    assert judge(node.volume.state, VOUCH_ALPHA).verdict.code == "PROMOTE_CACHE_LOST"
 
 
 def test_a_promoted_node_is_promoted_already() -> None:
@@ -341,12 +340,12 @@ def test_a_release_does_not_count_against_a_peer_that_runs_and_refuses_to_connec
     pair = released_and_superseded()
     pair.restart(pair.beta)
     pair.run()
-    session = pair.beta.session
+    session = pair.beta.peer_state
     session.refusal, session.refusal_code = "an operator disconnected it", "disconnected"
     pair.advance(10.0)
     assert promote(pair.beta) == "PROMOTE_PEER_REFUSED"
     # That may be old news: on the side that does not dial, nothing tells that the peer is gone.
-    verdict = judge(pair.beta.volume, PromoteRequest()).verdict
+    verdict = judge(pair.beta.volume.state, PromoteRequest()).verdict
     assert verdict.next_step.endswith("replctl promote r0 --peer-dead alpha")
 
 
@@ -364,3 +363,12 @@ def test_a_release_is_void_once_its_giver_shows_a_history_that_was_cut() -> None
     pair.run()
     assert not pair.beta.metadata.facts.holds_release
     assert promote(pair.beta) != ""
+
+
+def test_data_loss_is_refused_only_beside_a_connected_up_to_date_primary() -> None:
+    beta = at("established-secondary")
+    assert beta.volume.judge_data_loss().code == "PROMOTE_PEER_REFUSED"
+    assert beta.other.volume.judge_data_loss().ok
+    beta.pair.cut()
+    beta.pair.run()
+    assert beta.volume.judge_data_loss().ok

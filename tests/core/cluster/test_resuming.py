@@ -21,7 +21,7 @@ def test_a_primary_killed_and_restarted_resumes_with_its_peers_agreement() -> No
     pair.restart(pair.alpha)
     pair.run()
     assert not pair.alpha.volume.is_primary
-    assert pair.alpha.volume.roles.resume_pending
+    assert pair.alpha.volume.resume_pending
     pair.connect()
     pair.run()
     assert pair.alpha.volume.is_primary
@@ -68,7 +68,7 @@ def test_a_lone_survivor_waits_for_no_peer_that_hangs() -> None:
     pair.connect()
     pair.alpha.hold_incoming = True
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.GREETING
     assert not pair.alpha.volume.is_primary
     pair.advance(pair.alpha.volume.timeouts.meeting_s)
     assert pair.alpha.volume.is_primary
@@ -108,7 +108,7 @@ def test_primary_as_ancestor() -> None:
     if not pair.alpha.connected:
         pair.connect()
         pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.disk[0] == pair.beta.disk[0] == 5
 
 
@@ -126,7 +126,7 @@ def test_a_forced_step_down_blames_nobody() -> None:
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
     assert not pair.alpha.broken + pair.beta.broken
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def forked_pair() -> Pair:
@@ -149,7 +149,7 @@ def forked_pair() -> Pair:
 def test_unanswered_generation_forks() -> None:
     pair = forked_pair()
     contact_until_rest(pair)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.beta.volume.is_primary and not pair.alpha.volume.is_primary
     assert pair.alpha.disk[0] == 6
     assert pair.equal()
@@ -165,15 +165,15 @@ def test_a_write_answered_between_decision_and_yielding_is_not_given_up() -> Non
     pair.beta.step()
     late = pair.alpha.incoming.pop()
     pair.run()
-    assert pair.alpha.session.decision is not None
-    assert pair.alpha.session.decision.rule == "unanswered-fork"
+    assert pair.alpha.peer_state.decision is not None
+    assert pair.alpha.peer_state.decision.rule == "unanswered-fork"
     op = pair.alpha.write(EXTENT, data(7))
     pair.run()
     assert op in pair.alpha.replies
     pair.alpha.incoming.append(late)
     contact_until_rest(pair)
     assert pair.alpha.disk[EXTENT] == 7
-    assert pair.alpha.session.phase is Phase.SPLIT_BRAIN
+    assert pair.alpha.peer_state.phase is Phase.SPLIT_BRAIN
 
 
 def test_idle_double_power_cut() -> None:
@@ -185,7 +185,7 @@ def test_idle_double_power_cut() -> None:
     pair.connect()
     pair.run()
     assert pair.alpha.volume.is_primary, "the old primary resumes"
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_promoted_mid_settle() -> None:

@@ -35,11 +35,11 @@ def test_a_resume_and_a_promotion_at_once_break_no_protocol() -> None:
     pair.connect()
     for _ in range(1000):
         pair.alpha.step()
-        if pair.alpha.session.phase is Phase.ESTABLISHED:
+        if pair.alpha.peer_state.phase is Phase.ESTABLISHED:
             break
         pair.beta.step()
     pair.alpha.hold_incoming = True
-    while pair.beta.session.phase is not Phase.ESTABLISHED:
+    while pair.beta.peer_state.phase is not Phase.ESTABLISHED:
         pair.beta.step()
     number = pair.beta.promote()
     pair.alpha.hold_incoming = False
@@ -57,7 +57,7 @@ def test_a_connection_that_breaks_while_the_peer_is_asked_refuses() -> None:
     pair.cut()
     pair.run()
     assert pair.alpha.answers[number].code == "PROMOTE_PEER_REFUSED"
-    assert not pair.alpha.volume.roles.busy
+    assert not pair.alpha.volume.state.is_changing_role
 
 
 def test_a_node_that_was_primary_stores_that_it_is_not_before_it_agrees() -> None:
@@ -68,7 +68,7 @@ def test_a_node_that_was_primary_stores_that_it_is_not_before_it_agrees() -> Non
     pair.run()
     pair.connect()
     pair.beta.hold_incoming = False
-    pair.alpha.begin_turn().roles.resume_pending = False
+    pair.alpha.begin_turn().state.cancel_resume()
     pair.run()
     assert pair.alpha.metadata.facts.is_primary, "stored, not in force"
     pair.beta.promote()
@@ -85,7 +85,7 @@ def test_an_agreement_is_not_sent_on_a_later_connection() -> None:
     pair = established_pair(primary=False)
     pair.alpha.promote()
     pair.alpha.step()
-    pair.beta.volume.facts = replace(pair.beta.volume.facts)
+    pair.beta.volume.state.facts = replace(pair.beta.volume.facts)
     pair.beta.hold_commits = True
     pair.run()
     pair.cut()
@@ -93,7 +93,7 @@ def test_an_agreement_is_not_sent_on_a_later_connection() -> None:
     pair.beta.hold_commits = False
     pair.run()
     assert not pair.alpha.broken + pair.beta.broken
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_answer_to_nothing_is_the_peers_error() -> None:
@@ -129,7 +129,7 @@ def test_fork_on_quick_switch() -> None:
     pair.beta.step()
     pair.alpha.step()
     while not pair.beta.volume.is_primary:
-        pair.alpha.hold_incoming = pair.beta.volume.changes.busy
+        pair.alpha.hold_incoming = pair.beta.volume.state.is_changing_generation
         pair.beta.step()
         pair.alpha.step()
     pair.alpha.hold_incoming = False
@@ -187,7 +187,7 @@ def test_a_demotion_waits_for_no_handshake() -> None:
     pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.GREETING
     number = pair.alpha.demote()
     pair.advance(Timeouts().reconnect_grace_s)
     assert pair.alpha.answers[number].ok
@@ -198,11 +198,11 @@ def test_the_demotion_of_a_secondary_ends_a_pending_resume() -> None:
     pair = established_pair()
     pair.restart(pair.alpha)
     pair.run()
-    assert pair.alpha.volume.roles.resume_pending
+    assert pair.alpha.volume.resume_pending
     number = pair.alpha.demote()
     pair.run()
     assert pair.alpha.answers[number].ok
-    assert not pair.alpha.volume.roles.resume_pending
+    assert not pair.alpha.volume.resume_pending
     assert not pair.alpha.metadata.facts.is_primary
 
 
@@ -214,7 +214,7 @@ def test_a_step_down_in_the_middle_of_a_demotion_leaves_no_freeze_behind() -> No
     pair.alpha.write(0, data(1))
     number = pair.alpha.demote()
     pair.run()
-    pair.alpha.begin_turn().roles.step_down("test")
+    pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.beta.hold_syncs = False
     pair.run()
     assert number in pair.alpha.answers
@@ -232,7 +232,7 @@ def test_checkpoints_go_on_after_a_step_down_in_the_middle_of_one() -> None:
     pair.run()
     pair.beta.hold_syncs = True
     pair.advance(2.5)
-    pair.alpha.begin_turn().roles.step_down("test")
+    pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.beta.hold_syncs = False
     pair.run()
     pair.connect()
@@ -240,7 +240,7 @@ def test_checkpoints_go_on_after_a_step_down_in_the_middle_of_one() -> None:
     assert promote(pair.alpha) == ""
     pair.alpha.write(2 * EXTENT, data(1))
     pair.advance(10.0)
-    assert not pair.alpha.volume.intents.hot
+    assert not pair.alpha.volume.state.intents.hot
 
 
 def test_a_disk_failure_answers_an_operator_who_waits() -> None:
@@ -286,7 +286,7 @@ def test_a_release_is_void_at_the_next_contact() -> None:
     for node in pair.nodes:
         assert not node.metadata.facts.released
         assert not node.metadata.facts.holds_release
-        assert node.session.phase is Phase.ESTABLISHED
+        assert node.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_secondary_that_leaves_is_outdated_and_the_primary_goes_on_at_once() -> None:
@@ -320,7 +320,7 @@ def test_a_secondary_that_left_before_it_knew_the_primary_can_be_vouched_for() -
     pair.beta.write(0, data(5))
     pair.run()
     contact_until_rest(pair)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.disk[0] == 5
 
 
@@ -366,7 +366,7 @@ def test_both_leave_in_either_order_and_start_in_either_order() -> None:
                 pair.run()
             pair.connect()
             pair.run()
-            assert pair.alpha.session.phase is Phase.ESTABLISHED
+            assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
             assert promote(pair.beta) == ""
             assert pair.equal()
 
@@ -399,7 +399,7 @@ def test_a_demotion_that_a_forced_step_down_ended_does_nothing_more(held: str, a
     setattr(pair.alpha, held, True)
     number = getattr(pair.alpha, ask)()
     pair.run()
-    pair.alpha.begin_turn().roles.step_down("a peer has newer writes")
+    pair.alpha.begin_turn().parts.roles.step_down("a peer has newer writes")
     setattr(pair.alpha, held, False)
     pair.run()
     assert 0 not in pair.alpha.answers and number in pair.alpha.answers

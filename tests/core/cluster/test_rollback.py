@@ -21,7 +21,7 @@ def test_the_record_names_the_fork_and_everything_the_copy_changed() -> None:
     fork = volume.facts.lineage[1]
     dirty = [first for first, _ in volume.maps.dirty["alpha"].runs()]
     assert dirty
-    take_back(node.session)
+    take_back(node.peer_state)
     assert volume.facts.generation == fork
     assert volume.facts.inconsistent and not volume.facts.everything_suspect
     assert volume.facts.source_generation == node.other.volume.facts.generation.id
@@ -38,8 +38,8 @@ def test_the_record_covers_every_extent_with_an_intent() -> None:
     pair.run()
     pair.connect()
     pair.run()
-    assert node.session.phase is Phase.SPLIT_BRAIN
-    take_back(node.session)
+    assert node.peer_state.phase is Phase.SPLIT_BRAIN
+    take_back(node.peer_state)
     blocks = EXTENT // BLOCK
     assert all(node.volume.maps.remaining.is_set(n) for n in range(blocks, 2 * blocks))
 
@@ -47,16 +47,16 @@ def test_the_record_covers_every_extent_with_an_intent() -> None:
 def test_without_a_base_everything_counts_as_changed() -> None:
     node = beta_in_split_brain()
     volume = node.begin_turn()
-    volume.set_base("alpha", 0)
-    take_back(node.session)
+    volume.state.set_base("alpha", 0)
+    take_back(node.peer_state)
     assert volume.maps.remaining.set_bytes == volume.size_bytes
 
 
 def test_facts_and_map_go_into_one_commit() -> None:
     node = beta_in_split_brain()
     volume = node.begin_turn()
-    take_back(node.session)
-    volume.commits.request(with_maps=True)
+    take_back(node.peer_state)
+    volume.state.commits.request(with_maps=True)
     commit = volume.take().commit
     assert commit is not None and commit.facts is not None
     assert commit.facts.inconsistent
@@ -66,17 +66,17 @@ def test_facts_and_map_go_into_one_commit() -> None:
 def test_what_was_answered_is_never_given_up_without_a_person() -> None:
     node = beta_in_split_brain()
     before = node.volume.facts
-    give_up_unanswered(node.session)
+    give_up_unanswered(node.peer_state, node.volume.parts.roles)
     assert node.volume.facts is before
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
 
 
 @pytest.mark.parametrize("again", [1, 2])
 def test_the_record_survives_a_restart_at_any_time(again: int) -> None:
     node = beta_in_split_brain()
     fork = node.volume.facts.lineage[1]
-    take_back(node.session)
-    node.volume.commits.request(with_maps=True)
+    take_back(node.peer_state)
+    node.volume.state.commits.request(with_maps=True)
     node.pair.run()
     for _ in range(again):
         node.pair.restart(node)

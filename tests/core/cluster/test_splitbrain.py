@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from repl.core.cluster.splitbrain import DISCARDED_KEPT, STEPS, Step
 from repl.core.model.states import Phase
-from repl.core.status import split_brain_snapshot
 from repl.core.wire import Type
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import split_pair
@@ -98,7 +99,7 @@ def test_a_forced_stale_copy_is_compared_wholly() -> None:
     demoted(pair.alpha)
     pair.connect()
     pair.run()
-    found = split_brain_snapshot(pair.alpha.volume)
+    found = pair.alpha.volume.split_brain_status()
     assert not found["differing_known_from_maps"]
     assert found["differing_bytes_at_most"] == pair.alpha.volume.size_bytes
     resolve(pair.alpha, "beta")
@@ -159,7 +160,7 @@ def test_the_discarded_generation_is_listed_on_the_kept_side() -> None:
 def test_the_list_of_discarded_generations_has_an_end() -> None:
     pair = split()
     volume = pair.alpha.begin_turn()
-    volume.change_facts(discarded=tuple(range(1, DISCARDED_KEPT + 1)))
+    volume.state.facts = replace(volume.facts, discarded=tuple(range(1, DISCARDED_KEPT + 1)))
     resolve(pair.alpha, "alpha")
     pair.run()
     listed = pair.alpha.metadata.facts.discarded
@@ -190,7 +191,7 @@ def test_an_interruption_anywhere_ends_with_the_ordered_side_kept(
     pair.run()
     stored = named(pair, keep).metadata.facts.discarded
     contact_until_rest(pair)
-    if all(node.session.phase is Phase.SPLIT_BRAIN for node in pair.nodes):
+    if all(node.peer_state.phase is Phase.SPLIT_BRAIN for node in pair.nodes):
         # The choice had not been stored: both copies are kept still, and it is ordered again.
         assert not stored, "what was chosen durably is told again without a person"
         if dies not in (ordered_on, "both"):
@@ -237,7 +238,7 @@ def test_a_resync_interrupted_after_the_record_goes_on() -> None:
     pair.alpha.hold_copies = True
     resolve(pair.alpha, "alpha")
     contact_until_rest(pair)
-    assert pair.beta.session.phase is Phase.TARGET
+    assert pair.beta.peer_state.phase is Phase.TARGET
     pair.restart(pair.beta)
     pair.alpha.hold_copies = False
     pair.run()

@@ -6,7 +6,6 @@ import pytest
 
 from repl.core.cluster.splitbrain import not_split
 from repl.core.model.states import Phase
-from repl.core.status import split_brain_snapshot, volume_snapshot
 from repl.core.wire import PeerError, Type, encode_body
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import STAGES, at
@@ -80,8 +79,8 @@ def test_an_order_for_the_other_side_loses_against_a_stored_choice() -> None:
     pair.alpha.step()
     pair.alpha.hold_incoming = True
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING
-    assert pair.beta.session.phase is Phase.SPLIT_BRAIN
+    assert pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
     # alpha is about to tell beta again; now an operator on beta wants beta to be kept.
     number = resolve(pair.beta, "beta")
     pair.beta.step()
@@ -112,7 +111,7 @@ def test_an_agreement_that_was_never_taken_up_binds_nobody() -> None:
 @pytest.mark.parametrize("ordered_on", ["alpha", "beta"])
 def test_a_primary_is_not_given_up(ordered_on: str) -> None:
     pair = split(primaries=True)
-    pair.beta.volume.client_names = ["one", "two"]
+    pair.beta.volume.set_clients(["one", "two"])
     number = resolve(named(pair, ordered_on), "alpha")
     pair.run()
     assert code(named(pair, ordered_on), number) == "RESOLVE_PRIMARY"
@@ -135,7 +134,7 @@ def test_two_primaries_in_a_split_brain_both_go_on_and_status_says_so() -> None:
         op = node.write(0, data(9))
         pair.run()
         assert op in node.replies
-        shown = volume_snapshot(node.volume)
+        shown = node.volume.status()
         assert "Both are primary" in shown["why"]
         assert shown["next"] == "replctl splitbrain show r0"
 
@@ -164,7 +163,7 @@ def test_writes_made_after_the_choice_by_name_are_not_given_up_for_it() -> None:
     pair.connect()
     pair.run()
     # Another generation than the one that was discarded: a person looks again.
-    assert all(node.session.phase is Phase.SPLIT_BRAIN for node in pair.nodes)
+    assert all(node.peer_state.phase is Phase.SPLIT_BRAIN for node in pair.nodes)
     assert pair.beta.disk[3 * BLOCK] == 7
     number = resolve(pair.beta, "beta")
     pair.run()
@@ -185,9 +184,9 @@ def test_a_copy_that_remembers_no_agreement_obeys_nobody() -> None:
     pair.run()
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.SPLIT_BRAIN
+    assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
     assert not pair.beta.volume.facts.inconsistent
-    assert "does not remember" in volume_snapshot(pair.alpha.volume)["why"]
+    assert "does not remember" in pair.alpha.volume.status()["why"]
     number = resolve(pair.alpha, "alpha")
     pair.run()
     assert code(pair.alpha, number) == ""
@@ -206,14 +205,14 @@ def test_a_volume_that_is_not_split_refuses_with_the_way_on(stage: str, keep: st
     verdict = node.answers[number]
     assert verdict.code in ("NOT_SPLIT", "VOLUME_BUSY"), verdict
     assert verdict.reason and verdict.next_step
-    assert (verdict.code == "VOLUME_BUSY") == (node.session.phase is Phase.GREETING)
-    shown = split_brain_snapshot(node.volume)
+    assert (verdict.code == "VOLUME_BUSY") == (node.peer_state.phase is Phase.GREETING)
+    shown = node.volume.split_brain_status()
     assert not shown["split_brain"] and shown["why"] == verdict.reason
 
 
 def test_a_volume_that_an_operator_disconnected_is_to_be_connected_first() -> None:
     node = at("down")
-    bar = not_split(node.volume, [node.session], "an operator (uid 0)")
+    bar = not_split(node.volume.state, [node.peer_state], "an operator (uid 0)")
     assert bar.reason.startswith("an operator (uid 0) disconnected r0 from")
     assert bar.next_step == "replctl connect r0, then: replctl status r0"
 
@@ -241,8 +240,8 @@ def test_one_side_at_a_time_is_chosen() -> None:
 def test_a_peer_of_the_version_before_is_told_nothing_new() -> None:
     pair = split()
     split_side = pair.alpha.session.split
-    assert split_side is not None and pair.alpha.session.their_hello is not None
-    object.__setattr__(pair.alpha.session.their_hello, "protocol", 1)
+    assert split_side is not None and pair.alpha.peer_state.their_hello is not None
+    object.__setattr__(pair.alpha.peer_state.their_hello, "protocol", 1)
     pair.alpha.sent.clear()
     split_side.begin()
     pair.advance(10.0)
@@ -291,7 +290,7 @@ def test_nonsense_about_a_split_brain_drops_the_peer(
 def test_a_choice_about_another_generation_begins_the_handshake_anew() -> None:
     node = at("split-brain")
     node.feed_body(Type.RESOLVE_ASK, {"number": 1, "keep_me": True, "generation": 5})
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
     assert not node.volume.facts.outdated
 
 

@@ -47,7 +47,7 @@ def test_both_crash_at_a_step_of_the_renewal_and_meet_again(node, held):
     setattr(getattr(pair, node), held, False)
     pair.connect()
     pair.run()
-    assert pair.alpha.session.settled and pair.beta.session.settled
+    assert pair.alpha.peer_state.settled and pair.beta.peer_state.settled
 
 
 @pytest.mark.interpreted
@@ -60,4 +60,4 @@ def test_peer_that_ignores_renewals_is_still_recognised(monkeypatch):
     pair.cut()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.settled
+    assert pair.alpha.peer_state.settled

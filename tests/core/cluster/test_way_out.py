@@ -8,7 +8,6 @@ import pytest
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.record import Facts, PeerRecord
-from repl.core.status import volume_snapshot
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.lacking_copies import cache_lost, half_copied, outdated
 from tests.core.pair_of_cores import SIZE, Metadata, Node, Pair, established_pair
@@ -17,7 +16,7 @@ HALF_COPIED = PromoteRequest(lose_data=True, accept_half_copied=True)
 
 
 def next_step(node: Node) -> str:
-    return str(volume_snapshot(node.volume)["next"])
+    return str(node.volume.status()["next"])
 
 
 def failed_primary() -> Node:
@@ -73,13 +72,13 @@ def test_a_new_copy_of_the_peer_makes_no_whole_one_of_an_outdated_copy() -> None
     pair.connect()
     pair.run()
     pair.advance(30.0)
-    assert not beta.session.settled
+    assert not beta.peer_state.settled
     assert promote(beta) == "PROMOTE_OUTDATED"
     assert next_step(beta).endswith("replctl promote r0 --lose-data r0")
     assert promote(beta, LOSE_DATA) == ""
     pair.connect()
     pair.run()
-    assert beta.session.settled and pair.equal()
+    assert beta.peer_state.settled and pair.equal()
 
 
 def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
@@ -92,13 +91,13 @@ def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
     pair.connect()
     pair.run()
     pair.advance(30.0)
-    assert not alpha.session.settled and not alpha.volume.is_primary
+    assert not alpha.peer_state.settled and not alpha.volume.is_primary
     assert promote(alpha) == "PROMOTE_CACHE_LOST"
     assert next_step(alpha).endswith("replctl promote r0 --lose-data r0")
     assert promote(alpha, LOSE_DATA) == ""
     pair.connect()
     pair.run()
-    assert alpha.session.settled and pair.equal()
+    assert alpha.peer_state.settled and pair.equal()
 
 
 def with_a_new_disk(pair: Pair, node: Node, node_id: int, *, defers=False) -> None:
@@ -140,7 +139,7 @@ def test_a_half_copied_copy_beside_a_new_one_is_taken_as_it_is() -> None:
     assert promote(beta, HALF_COPIED) == ""
     pair.connect()
     pair.run()
-    assert beta.session.settled and pair.equal()
+    assert beta.peer_state.settled and pair.equal()
 
 
 def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None:
@@ -160,4 +159,4 @@ def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None
     with_a_new_disk(pair, pair.alpha, 33, defers=True)
     pair.connect()
     pair.run()
-    assert pair.beta.session.settled and pair.equal()
+    assert pair.beta.peer_state.settled and pair.equal()

@@ -7,7 +7,6 @@ import pytest
 from repl.core.model.liveness import PROMPT_S, SYNC_PATIENCE, Liveness
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
-from repl.core.status import volume_snapshot
 from repl.core.wire import PeerError
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Pair, data, established_pair
@@ -51,13 +50,13 @@ def test_slow_peer_is_shown_and_said_once_before_it_is_dropped() -> None:
     pair.alpha.write(0, data(1))
     pair.run()
     pair.advance(3.0)
-    shown = volume_snapshot(pair.alpha.volume)
+    shown = pair.alpha.volume.status()
     assert shown["peers"][0]["slow_s"] >= 2
     assert "beta is slow" in shown["why"]
     assert len([note for note in pair.alpha.notes if "beta is slow" in note]) == 1
-    assert pair.alpha.session.connected
+    assert pair.alpha.peer_state.connected
     pair.advance(4.0)
-    assert not pair.alpha.session.connected
+    assert not pair.alpha.peer_state.connected
 
 
 def test_what_used_up_most_of_its_time_is_named() -> None:
@@ -119,14 +118,14 @@ def test_syncs_that_each_end_in_time_never_drop_a_busy_peer() -> None:
         pair.beta.hold_syncs = True
         pair.alpha.step()
         pair.advance(1.0)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED, pair.alpha.drops
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED, pair.alpha.drops
 
 
 def slow_pair() -> Pair:
     pair = established_pair()
     pair.beta.hold_incoming = True
     # beta itself has patience: what it cannot read is its own doing here.
-    pair.beta.session.live.received_s += 1000
+    pair.beta.peer_state.live.received_s += 1000
     pair.alpha.write(0, data(3))
     pair.advance(3.0)
     return pair
@@ -134,7 +133,7 @@ def slow_pair() -> Pair:
 
 def test_status_shows_a_slow_peer_and_an_event_tells_it_once() -> None:
     pair = slow_pair()
-    [peer] = volume_snapshot(pair.alpha.volume)["peers"]
+    [peer] = pair.alpha.volume.status()["peers"]
     assert peer["connection_state"] == "connected"
     assert peer["dropped_after_s"] == 5.0
     assert peer["slow_why"] == "a write waits to be applied there"
@@ -145,7 +144,7 @@ def test_status_shows_a_slow_peer_and_an_event_tells_it_once() -> None:
     pair.beta.hold_incoming = False
     pair.advance(4.0)
     assert pair.alpha.codes[-1] == "PEER_PROMPT"
-    [peer] = volume_snapshot(pair.alpha.volume)["peers"]
+    [peer] = pair.alpha.volume.status()["peers"]
     assert (peer["slow_s"], peer["slow_why"], peer["dropped_after_s"]) == (None, "", None)
 
 
@@ -154,14 +153,14 @@ def test_no_phase_outlasts_a_peer_that_falls_silent(stage: str) -> None:
     node = at(stage)
     node.pair.nodes = (node,)
     node.pair.advance(TIMEOUTS.peer_timeout_s + 1)
-    assert node.session.phase is Phase.DOWN
+    assert node.peer_state.phase is Phase.DOWN
     assert "it has said nothing" in node.drops[-1]
 
 
 def test_a_dropped_peer_is_told_with_what_it_owed() -> None:
     pair = slow_pair()
     pair.advance(4.0)
-    assert pair.alpha.session.phase is Phase.DOWN
+    assert pair.alpha.peer_state.phase is Phase.DOWN
     assert "a write waits to be applied there" in pair.alpha.drops[-1]
     disconnected = pair.alpha.event("PEER_DISCONNECTED")
     assert "a write waits" in disconnected.fields["reason"]

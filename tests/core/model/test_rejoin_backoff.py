@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.model.rejoin_backoff import JOIN_PROBATION_S, JOIN_WAIT_S_MAX, Probation
+from repl.core.model.liveness import JOIN_PROBATION_S, JOIN_WAIT_S_MAX, Probation
 
 
 def test_a_peer_that_never_joined_waits_for_nothing() -> None:

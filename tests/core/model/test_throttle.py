@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.core.model import throttle
 from repl.core.model.states import Phase
 from repl.core.model.throttle import (
     BURST_S,
@@ -16,7 +15,6 @@ from repl.core.model.throttle import (
     wish_from,
     wish_to_json,
 )
-from repl.core.status import volume_snapshot
 from repl.core.wire import Fields, PeerError, Type
 from tests.core.every_phase import at, behind_pair
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
@@ -111,7 +109,7 @@ def test_a_wish_of_no_meaning_is_the_peers_error(odd: dict[str, object]) -> None
 
 
 def order(node: Node, wish: Wish) -> str:
-    number = node.ask(lambda n: throttle.order(node.volume, n, wish))
+    number = node.ask(lambda n: node.volume.set_throttle(n, wish))
     node.pair.run()
     assert node.answers[number].ok
     return node.answers[number].reason
@@ -134,10 +132,10 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
     for _ in range(2):
         pair.connect()
         pair.advance(3.0)
-        assert pair.alpha.session.phase is Phase.SOURCE
+        assert pair.alpha.peer_state.phase is Phase.SOURCE
         assert Type.RESYNC_WRITE not in [header.type for header in pair.alpha.sent]
         for each in pair.nodes:
-            shown = volume_snapshot(each.volume)
+            shown = each.volume.status()
             assert shown["peers"][0]["replication_state"] == "paused"
             stalled = shown["peers"][0]["resync"]["stalled"]
             assert stalled == f"paused by an operator (uid 7) on {side}"
@@ -147,7 +145,7 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
     pair.run()
     order(node, Wish())
     pair.advance(2.0)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
     assert [c for c in node.codes if c in ("RESYNC_PAUSED", "RESYNC_RESUMED")] == [
         "RESYNC_PAUSED",
@@ -166,7 +164,7 @@ def test_writes_flow_on_while_a_copy_is_paused() -> None:
     assert pair.beta.disk[0] == 99, "it was mirrored"
     order(pair.alpha, Wish())
     pair.advance(2.0)
-    assert pair.equal() and pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_settle_is_never_held_back() -> None:
@@ -176,8 +174,8 @@ def test_a_settle_is_never_held_back() -> None:
     order(pair.beta, Wish(True, 1))
     pair.alpha.hold_copies = False
     pair.advance(1.0)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
-    assert volume_snapshot(pair.alpha.volume)["resync_order"]["paused"], "it says so all the same"
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
+    assert pair.alpha.volume.status()["resync_order"]["paused"], "it says so all the same"
 
 
 def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
@@ -185,17 +183,17 @@ def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
     order(pair.beta, Wish(rate_bytes_per_s=64 << 10))
     pair.connect()
     pair.advance(5.0)
-    assert pair.alpha.session.phase is Phase.SOURCE
+    assert pair.alpha.peer_state.phase is Phase.SOURCE
     sent = sum(h.length for h in pair.alpha.sent if h.type is Type.RESYNC_WRITE)
     assert 0 < sent <= (64 << 10) * 6 + CHUNK
-    [peer] = volume_snapshot(pair.alpha.volume)["peers"]
+    [peer] = pair.alpha.volume.status()["peers"]
     assert peer["resync"]["rate_limit_bytes_per_s"] == 64 << 10
     assert peer["resync"]["stalled"] == ""
     reason = order(pair.alpha, Wish(rate_bytes_per_s=1 << 30))
     assert f"beta limits them to {64 << 10} bytes/s" in reason
     order(pair.beta, Wish())
     pair.advance(3.0)
-    assert pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_order_that_changes_nothing_says_so() -> None:

@@ -13,11 +13,11 @@ from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established
 def small(pair: Pair, limit: int = 2) -> Node:
     """alpha, with room for so many hot extents, all of which are in use."""
     node = pair.alpha
-    node.volume.intents.limit = limit
+    node.volume.state.intents.limit = limit
     for extent in range(limit):
         node.write(extent * EXTENT, data(extent + 1))
     pair.run()
-    assert len(node.volume.intents.hot) == limit
+    assert len(node.volume.state.intents.hot) == limit
     return node
 
 
@@ -49,8 +49,8 @@ def test_the_room_is_free_only_when_the_cleared_intents_are_durable() -> None:
     node.hold_commits = True
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
-    assert len(node.volume.intents.hot) < 2, "cleared in memory"
-    assert ("disk", cold) not in node.events and cold not in node.volume.writes.in_flight
+    assert len(node.volume.state.intents.hot) < 2, "cleared in memory"
+    assert ("disk", cold) not in node.events and cold not in node.volume.parts.writes.in_flight
     node.hold_commits = False
     pair.run()
     assert cold in node.replies
@@ -60,13 +60,13 @@ def test_what_is_being_cleared_takes_room_from_writes_that_come_meanwhile() -> N
     pair = established_pair()
     node = small(pair, limit=3)
     node.hold_commits = True
-    node.begin_turn().upkeep.make_room()
+    node.begin_turn().parts.checkpoints.make_room()
     pair.run()
-    intents = node.volume.intents
+    intents = node.volume.state.intents
     assert (len(intents.hot), intents.clearing) == (1, 2)
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
-    assert cold not in node.volume.writes.in_flight
+    assert cold not in node.volume.parts.writes.in_flight
     node.hold_commits = False
     pair.run()
     assert cold in node.replies
@@ -78,7 +78,7 @@ def test_intents_are_cleared_under_a_resync_too_and_nothing_is_forgotten() -> No
     node.hold_copies = True
     pair.connect()
     pair.run()
-    assert node.session.phase is Phase.SOURCE
+    assert node.peer_state.phase is Phase.SOURCE
     small(pair)
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
@@ -170,7 +170,7 @@ def test_suspects_take_no_room_from_writes() -> None:
     pair.beta.hold_incoming = False
     pair.run()
     node = small(pair)
-    node.volume.intents.suspect |= {0, 1}
+    node.volume.state.intents.suspect |= {0, 1}
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
     assert cold in node.replies
@@ -194,11 +194,11 @@ def test_what_waits_is_let_go_of_with_the_role(forced: bool) -> None:
     node.hold_syncs = True
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
-    assert node.volume.writes.pending == 1 and not node.volume.writes.drained
+    assert node.volume.parts.writes.pending == 1 and not node.volume.parts.writes.drained
     if forced:
-        node.begin_turn().roles.step_down("test")
+        node.begin_turn().parts.roles.step_down("test")
     else:
         node.begin_turn().disk_failed("test")
     pair.run()
     assert cold in node.forgotten and cold not in node.replies
-    assert node.volume.writes.drained
+    assert node.volume.parts.writes.drained

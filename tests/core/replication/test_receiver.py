@@ -7,7 +7,7 @@ import pytest
 from repl.core.handshake.hello import generation_to_json
 from repl.core.model.states import Phase
 from repl.core.replication import receiver
-from repl.core.state import unsynced
+from repl.core.state import durability
 from repl.core.timers import WATERMARK_INTERVAL_S
 from repl.core.wire import PAYLOAD_BYTES_MAX, PeerError, Type
 from tests.core.every_phase import at, behind_pair
@@ -144,7 +144,7 @@ def test_what_a_copy_brings_becomes_durable_unasked_in_smaller_parts(
     monkeypatch: pytest.MonkeyPatch, stage: str, durable: int
 ) -> None:
     """Else its disk has little to do for long, and then all at once."""
-    monkeypatch.setattr(unsynced, "COPY_SYNC_BYTES", BLOCK)
+    monkeypatch.setattr(durability, "COPY_SYNC_BYTES", BLOCK)
     node = at(stage)
     node.feed(Type.WRITE, 1, 0, BLOCK, generation_of(node.other), 0, data(1))
     run_alone(node)
@@ -177,7 +177,7 @@ def test_what_comes_before_a_wrong_frame_in_a_wake_up_counts() -> None:
     run_alone(node)
     with pytest.raises(PeerError, match="number 9 does not follow 3"):
         feed_writes(node, (2, 0), (3, BLOCK), (9, 0), (4, 0))
-    assert [job[2] for job in node.volume.outbox.apply] == [2, 3]
+    assert [job[2] for job in node.volume.state.outbox.apply] == [2, 3]
 
 
 # Frames that do not belong.
@@ -308,7 +308,7 @@ def test_a_settles_target_is_never_inconsistent() -> None:
     node = at("settle-target")
     assert not node.volume.facts.inconsistent
     assert not node.metadata.facts.inconsistent
-    assert node.volume.disk_state_text == "consistent"
+    assert node.volume.state.disk_state_text == "consistent"
 
 
 def test_the_remaining_map_is_cleared_only_when_the_blocks_are_durable() -> None:
@@ -323,7 +323,7 @@ def test_the_remaining_map_is_cleared_only_when_the_blocks_are_durable() -> None
     node.hold_syncs = False
     node.pair.run()
     assert remaining.count == 0
-    assert node.session.phase is Phase.ESTABLISHED
+    assert node.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_interrupted_target_stays_inconsistent_and_keeps_its_remaining_map() -> None:
@@ -336,7 +336,7 @@ def test_an_interrupted_target_stays_inconsistent_and_keeps_its_remaining_map() 
     pair.alpha.hold_copies = False
     pair.connect()
     pair.run()
-    assert node.session.phase is Phase.ESTABLISHED
+    assert node.peer_state.phase is Phase.ESTABLISHED
     assert not node.metadata.facts.inconsistent
     assert pair.equal()
 
@@ -374,7 +374,7 @@ def test_what_an_interrupted_copy_has_brought_durably_is_not_looked_at_again(cra
     assert looked_at == {EXTENT, 2 * EXTENT}
     alpha.hold_copies = False
     pair.run()
-    assert pair.equal() and beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_generation_is_confirmed_only_after_it_is_stored() -> None:
@@ -406,7 +406,7 @@ def test_a_generation_behind_a_frame_that_waits_does_not_make_a_failed_copy_whol
     pair.run()
     pair.beta.hold_syncs = False
     pair.run()
-    assert pair.alpha.session.phase is Phase.JOINING and pair.beta.session.receiver.backlog == 2
+    assert pair.alpha.peer_state.phase is Phase.JOINING and pair.beta.session.receiver.backlog == 2
     pair.beta.begin_turn().disk_failed("sync: the disk said no")
     pair.beta.hold_commits = False
     pair.run()

@@ -32,12 +32,12 @@ def test_intents_of_a_broken_connection_stay_until_a_settle() -> None:
     pair.alpha.write(0, data(1))
     pair.run()
     pair.cut()
-    assert node.volume.intents.suspect == {0}
+    assert node.volume.state.intents.suspect == {0}
     pair.connect()
     pair.run()
-    assert node.session.decision is not None
-    assert node.session.decision.rule == "equal-unsettled"
-    assert not node.volume.intents.suspect
+    assert node.peer_state.decision is not None
+    assert node.peer_state.decision.rule == "equal-unsettled"
+    assert not node.volume.state.intents.suspect
 
 
 def test_the_intents_of_a_finished_resync_are_cleared_while_nobody_writes() -> None:
@@ -46,7 +46,7 @@ def test_the_intents_of_a_finished_resync_are_cleared_while_nobody_writes() -> N
     node.other.hold_copies = False
     node.pair.run()
     node.pair.advance(10.0)
-    assert node.session.phase is Phase.ESTABLISHED
+    assert node.peer_state.phase is Phase.ESTABLISHED
     assert node.volume.maps.intents.count == 0
 
 
@@ -56,7 +56,7 @@ def test_intents_of_a_frame_whose_connection_ends_in_its_turn_are_committed() ->
     feed_writes(node, (1, 3 * EXTENT))
     node.volume.peer_down(node.peer_name, "test")
     run_alone(node)
-    assert not node.volume.intents.coming
+    assert not node.volume.state.intents.coming
     assert node.metadata.maps().intents.is_set(3)
 
 
@@ -81,7 +81,7 @@ def test_only_what_is_copied_where_nobody_may_serve_has_its_own_measure_ahead(
         node.feed(its_kind, seq, offset, BLOCK, generation, 0, data(seq))
         run_alone(node)
     assert bool(node.session.receiver.backlog) == waits
-    assert len(node.volume.intents.hot) == marked
+    assert len(node.volume.state.intents.hot) == marked
 
 
 @pytest.mark.parametrize(("rest_bytes", "marked"), [(BLOCK + 1, 2), (BLOCK, 1)])
@@ -101,14 +101,14 @@ def test_extents_stay_hot_beside_a_copy_until_much_of_it_is_durable(
     run_alone(node)
     node.hold_syncs = False
     run_alone(node)
-    assert len(node.volume.intents.hot) == marked
+    assert len(node.volume.state.intents.hot) == marked
 
 
 def test_hot_extents_are_bounded_beside_a_copy_that_is_held_back() -> None:
     """Clients write on for as long as an operator pauses it, and after a crash of this node all
     that is marked is looked at again."""
     node = at("target")
-    node.volume.intents.limit = 2
+    node.volume.state.intents.limit = 2
     generation = generation_of(node.other)
     node.feed(Type.WRITE, 1, 0, BLOCK, generation, 0, data(1))
     run_alone(node)
@@ -119,5 +119,5 @@ def test_hot_extents_are_bounded_beside_a_copy_that_is_held_back() -> None:
         run_alone(node)
         node.hold_syncs = False
         run_alone(node)
-        assert len(node.volume.intents.hot) <= 2
+        assert len(node.volume.state.intents.hot) <= 2
     assert node.metadata.maps().intents.count <= 2

@@ -259,7 +259,7 @@ def test_a_flush_during_a_settle_is_answered_only_after_its_durable_end() -> Non
     assert op not in primary.replies
     primary.hold_copies = False
     primary.pair.run()
-    assert primary.session.phase is Phase.ESTABLISHED
+    assert primary.peer_state.phase is Phase.ESTABLISHED
     assert op in primary.replies
 
 
@@ -368,13 +368,13 @@ def test_what_the_peer_made_durable_is_not_dirty_when_it_drops() -> None:
 def test_a_frozen_volume_keeps_requests_in_their_order() -> None:
     pair = established_pair()
     warm(pair)
-    pair.alpha.volume.freeze("test")
+    pair.alpha.volume.state.freeze("test")
     first, second = pair.alpha.write(0, data(1)), pair.alpha.write(0, data(2))
     read = pair.alpha.read()
     pair.run()
     assert not pair.alpha.replies and not pair.alpha.reads
-    assert pair.alpha.volume.writes.pending == 3
-    pair.alpha.begin_turn().thaw("test")
+    assert pair.alpha.volume.parts.writes.pending == 3
+    pair.alpha.begin_turn().parts.writes.thaw("test")
     pair.run()
     assert pair.alpha.replies == [first, second]
     assert pair.alpha.reads == [read]
@@ -388,7 +388,7 @@ def test_abandoned_requests_are_never_answered_and_never_applied() -> None:
     cold = pair.alpha.write(2 * EXTENT, data(1))
     blocked = pair.alpha.write(2 * EXTENT, data(2))
     pair.run()
-    pair.alpha.begin_turn().roles.step_down("test")
+    pair.alpha.begin_turn().parts.roles.step_down("test")
     late = pair.alpha.write(0, data(3))
     pair.alpha.hold_commits = False
     pair.run()
@@ -409,7 +409,7 @@ def test_every_request_in_flight_at_a_forced_step_down_is_let_go_of_exactly_once
     flush = pair.alpha.flush()
     pair.run()
     assert [job[0] for job in pair.alpha.disk_jobs] == [launched]
-    pair.alpha.begin_turn().roles.step_down("test")
+    pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.run()
     assert not pair.alpha.replies
     pair.alpha.hold_disk = False
@@ -426,7 +426,7 @@ def test_a_write_that_waits_only_for_its_peer_is_let_go_of_at_a_forced_step_down
     op = pair.alpha.write(0, data(1))
     pair.run()
     assert ("disk", op) in pair.alpha.events
-    pair.alpha.begin_turn().roles.step_down("test")
+    pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.run()
     assert not pair.alpha.replies
     assert pair.alpha.forgotten == [op]
@@ -434,11 +434,11 @@ def test_a_write_that_waits_only_for_its_peer_is_let_go_of_at_a_forced_step_down
 
 def test_too_many_hot_extents_start_a_checkpoint_at_once() -> None:
     pair = established_pair()
-    pair.alpha.volume.intents.limit = 2
+    pair.alpha.volume.state.intents.limit = 2
     pair.advance(2.5)
     for extent in (0, 2):
         pair.alpha.write(extent * EXTENT, data(1))
     pair.run()
-    assert len(pair.alpha.volume.intents.hot) == 2
+    assert len(pair.alpha.volume.state.intents.hot) == 2
     pair.advance(0.5)
-    assert list(pair.alpha.volume.intents.hot) == [2], "the one written last is kept"
+    assert list(pair.alpha.volume.state.intents.hot) == [2], "the one written last is kept"

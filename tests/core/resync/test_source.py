@@ -25,7 +25,7 @@ def resyncing() -> Node:
 def finish(node: Node) -> None:
     node.hold_copies = False
     node.pair.run()
-    assert node.session.phase is Phase.ESTABLISHED, node.session.phase
+    assert node.peer_state.phase is Phase.ESTABLISHED, node.peer_state.phase
     assert node.pair.equal()
     assert not node.broken and not node.other.broken
 
@@ -48,7 +48,7 @@ def test_a_finished_copy_leaves_two_equal_members_and_an_empty_map() -> None:
 def test_only_what_changed_is_looked_at() -> None:
     node = resyncing()
     finish(node)
-    assert node.session.resync_sent_bytes <= EXTENT
+    assert node.peer_state.resync_sent_bytes <= EXTENT
 
 
 def test_what_differs_everywhere_is_copied_and_hardly_compared(
@@ -208,7 +208,7 @@ def test_a_write_that_waits_only_for_the_peer_does_not_hold_up_the_copy() -> Non
     pair.run()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert op in pair.alpha.replies
     assert pair.equal()
 
@@ -274,7 +274,7 @@ def test_a_hole_does_not_reach_over_a_write_that_was_in_flight_when_it_was_asked
     pair.run()
     pair.connect()
     pair.run()
-    assert node.session.phase is Phase.SOURCE
+    assert node.peer_state.phase is Phase.SOURCE
     node.hold_copies = False
     pair.run()
     node.hold_disk = False
@@ -311,9 +311,9 @@ def test_a_dirty_bit_is_cleared_only_at_the_targets_durable_watermark() -> None:
     node.other.hold_syncs = True
     node.hold_copies = False
     node.pair.run()
-    assert node.session.acked_seq == node.session.sent_seq > 0, "everything is applied"
+    assert node.peer_state.acked_seq == node.peer_state.sent_seq > 0, "everything is applied"
     assert dirty(node) == before
-    assert node.session.phase is Phase.SOURCE, "and the copy has not ended"
+    assert node.peer_state.phase is Phase.SOURCE, "and the copy has not ended"
     node.other.hold_syncs = False
     finish(node)
     assert dirty(node) == 0
@@ -365,8 +365,8 @@ def test_an_interrupted_copy_goes_on_by_the_map() -> None:
     node.pair.run()
     node.pair.connect()
     finish(node)
-    assert node.session.decision is not None
-    assert node.session.decision.rule == "ancestor"
+    assert node.peer_state.decision is not None
+    assert node.peer_state.decision.rule == "ancestor"
 
 
 # The end.
@@ -378,7 +378,7 @@ def test_a_copy_does_not_end_before_this_node_is_durable_too() -> None:
     node.hold_syncs = True
     node.hold_copies = False
     node.pair.run()
-    assert node.session.phase is Phase.SOURCE
+    assert node.peer_state.phase is Phase.SOURCE
     node.hold_syncs = False
     finish(node)
 
@@ -407,7 +407,7 @@ def test_a_settle_ends_with_the_marks_cleared_on_both_sides() -> None:
     assert pair.equal()
     for node in pair.nodes:
         assert not node.metadata.facts.cache_lost
-        assert not node.volume.intents.suspect
+        assert not node.volume.state.intents.suspect
 
 
 def test_wrong_crash_mark() -> None:
@@ -422,7 +422,7 @@ def test_wrong_crash_mark() -> None:
     pair.connect()
     pair.run()
     assert pair.alpha.disk[0] == pair.beta.disk[0] == 5
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_join_without_sync() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from repl.core.model.progress import STALLED_AFTER_S
 from repl.core.model.states import Phase
-from repl.core.resync.stalls import why_stalled
+from repl.core.stalls import why_stalled
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Node
 
@@ -14,13 +14,13 @@ LONG_S = STALLED_AFTER_S + 2
 def stalled(node: Node) -> str:
     """Let time pass in which nothing of the copy moves, while the connection lives."""
     node.pair.advance(LONG_S)
-    assert node.session.phase in (Phase.SOURCE, Phase.TARGET), node.drops
-    return why_stalled(node.session)
+    assert node.peer_state.phase in (Phase.SOURCE, Phase.TARGET), node.drops
+    return why_stalled(node.peer_state)
 
 
 def test_nothing_is_stalled_where_nothing_is_copied_or_time_has_not_passed() -> None:
     for stage in STAGES:
-        assert why_stalled(at(stage).session) == "", stage
+        assert why_stalled(at(stage).peer_state) == "", stage
 
 
 def test_a_source_that_waits_for_its_own_disk_says_so() -> None:
@@ -49,7 +49,7 @@ def test_a_source_that_waits_for_the_local_sync_at_the_end_says_so() -> None:
 
 def test_a_peer_that_waits_before_it_joins_again_is_named() -> None:
     node = at("source")
-    node.session.probation._wait_s = 1e6
+    node.peer_state.probation._wait_s = 1e6
     node.hold_copies = False
     assert stalled(node).startswith("beta was lost right after it joined, and waits before it")
 
@@ -62,7 +62,7 @@ def test_a_stall_and_its_end_are_told_once_each() -> None:
     assert node.event("RESYNC_STALLED").fields["why"].startswith("waiting for this node's disk")
     node.hold_copies = False
     node.pair.run()
-    assert node.session.phase is Phase.ESTABLISHED
+    assert node.peer_state.phase is Phase.ESTABLISHED
     assert node.codes.count("RESYNC_FINISHED") == 1
 
 

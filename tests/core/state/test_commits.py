@@ -8,8 +8,7 @@ import pytest
 
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Facts, Maps, PeerRecord
-from repl.core.state.commits import Commits, Syncs
-from repl.core.state.unsynced import BACKGROUND_SYNC_BYTES
+from repl.core.state.durability import BACKGROUND_SYNC_BYTES, Commits, Syncs
 
 SIZE = 64 << 20
 FACTS = Facts(11, SIZE, peers=(PeerRecord("beta"),))

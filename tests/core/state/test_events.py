@@ -125,12 +125,12 @@ def test_a_split_brain_is_told_once_and_its_end_too() -> None:
         pair.cut()
     for each in pair.nodes:
         assert each.codes.count("SPLIT_BRAIN_FOUND") == 1
-        assert each.session.told.split
+        assert each.peer_state.told.split
 
 
 def test_copies_with_one_history_after_a_split_are_told() -> None:
     pair = behind_pair()
-    pair.alpha.session.told.split = True
+    pair.alpha.peer_state.told.split = True
     pair.connect()
     pair.run()
     assert pair.alpha.codes.count("SPLIT_BRAIN_RESOLVED") == 1
@@ -165,6 +165,6 @@ def test_roles_are_told_when_they_change() -> None:
 def test_a_peer_that_breaks_the_protocol_is_told() -> None:
     pair = established_pair()
     pair.alpha.begin_turn()
-    pair.alpha.session.broke_protocol(PeerError("WRITE: nonsense"))
+    pair.alpha.peer_state.broke_protocol(PeerError("WRITE: nonsense"))
     pair.run()
     assert "nonsense" in pair.alpha.event("PEER_BROKE_PROTOCOL").text

@@ -42,31 +42,33 @@ def test_a_generation_never_changes_its_set() -> None:
     pair = established_pair()
     volume = pair.alpha.volume
     newest, *older = volume.facts.lineage
-    volume.change_facts(lineage=(replace(newest, members=(ALPHA_ID,)), *older))
-    volume.commits.request()
-    with pytest.raises(AssertionError, match="G1"):
+    volume.state.facts = replace(
+        volume.facts, lineage=(replace(newest, members=(ALPHA_ID,)), *older)
+    )
+    volume.state.commits.request()
+    with pytest.raises(AssertionError, match="constant-set rule"):
         pair.run()
 
 
 def test_no_write_goes_out_that_a_member_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     pair = established_pair()
     monkeypatch.setattr("repl.core.replication.writes.replicate", lambda _session, _write: None)
-    with pytest.raises(AssertionError, match="G2"):
+    with pytest.raises(AssertionError, match="all-members rule"):
         write(pair)
 
 
 def test_no_write_goes_to_the_disk_before_its_intent(monkeypatch: pytest.MonkeyPatch) -> None:
     pair = established_pair()
     volume = pair.alpha.volume
-    monkeypatch.setattr(volume, "commit_intents", lambda then: then())
+    monkeypatch.setattr(volume.state, "commit_intents", lambda then: then())
     with pytest.raises(AssertionError, match="intent"):
         write(pair)
 
 
 def test_no_generation_is_made_before_own_data_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     pair = established_pair(primary=False)
-    monkeypatch.setattr(pair.alpha.volume.syncs, "request", lambda then: then())
-    with pytest.raises(AssertionError, match="G3"):
+    monkeypatch.setattr(pair.alpha.volume.state.syncs, "request", lambda then: then())
+    with pytest.raises(AssertionError, match="sync-first rule"):
         promote(pair)
 
 
@@ -74,7 +76,7 @@ def test_nothing_is_answered_before_the_loss_of_a_member_is_stored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pair = established_pair()
-    commits = pair.alpha.volume.commits
+    commits = pair.alpha.volume.state.commits
     request = commits.request
 
     def at_once(then: Any = None, *, with_maps: bool = False) -> None:
@@ -83,22 +85,22 @@ def test_nothing_is_answered_before_the_loss_of_a_member_is_stored(
             then()
 
     monkeypatch.setattr(commits, "request", at_once)
-    with pytest.raises(AssertionError, match="G4"):
+    with pytest.raises(AssertionError, match="peer-loss rule"):
         write_alone(pair)
 
 
 def test_no_generation_is_announced_to_a_peer_that_is_being_settled() -> None:
-    changes = at("settle-target").other.volume.changes
-    with pytest.raises(AssertionError, match="settle's end"):
+    changes = at("settle-target").other.volume.parts.changes
+    with pytest.raises(AssertionError, match="promotion-set rule"):
         changes._promote_stored([], lambda: None)
 
 
 def test_only_a_join_adds_a_member() -> None:
     pair = established_pair()
     write_alone(pair)
-    changes = pair.alpha.volume.changes
+    changes = pair.alpha.volume.parts.changes
     assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
-    with pytest.raises(AssertionError, match="G5"):
+    with pytest.raises(AssertionError, match="join rule"):
         changes._extend((ALPHA_ID, BETA_ID), ALPHA_ID, Origin.PROMOTED, "", False)
 
 
@@ -107,9 +109,9 @@ def test_a_map_without_a_valid_base_is_not_enough_for_a_copy(
 ) -> None:
     pair = established_pair()
     write_alone(pair)
-    pair.alpha.volume.set_base("beta", 0)
+    pair.alpha.volume.state.set_base("beta", 0)
     monkeypatch.setattr("repl.core.handshake.decision.base_is_valid", lambda _source, _target: True)
-    with pytest.raises(AssertionError, match="G7"):
+    with pytest.raises(AssertionError, match="bitmap-base rule"):
         meet(pair)
 
 
@@ -117,7 +119,7 @@ def test_a_map_without_a_valid_base_is_not_enough_for_a_copy(
 def test_no_answer_leaves_before_what_it_rests_on_is_stored(wrong: dict[str, bool]) -> None:
     pair = established_pair()
     write(pair)
-    commits = pair.alpha.volume.commits
+    commits = pair.alpha.volume.state.commits
     stored: Facts = replace(commits.stored, **wrong)  # type: ignore[arg-type]
     commits.stored = stored
     with pytest.raises(AssertionError, match="ordering law"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.state.unsynced import BACKGROUND_SYNC_BYTES, COPY_SYNC_BYTES, Unsynced
+from repl.core.state.durability import BACKGROUND_SYNC_BYTES, COPY_SYNC_BYTES, Unsynced
 
 MIB = 1 << 20
 

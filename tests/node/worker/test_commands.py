@@ -1,25 +1,21 @@
-"""Orders to a volume's core: asked again while a refusal passes, worded, never for a last copy."""
+"""Orders to a volume's core: asked again while a refusal passes, and worded."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from types import MappingProxyType, SimpleNamespace
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.state.peer import Session
-from repl.core.volume import Volume
 from repl.errors import Refused
 from repl.node.worker import commands
-from repl.node.worker.commands import ORDERS, may_be_last_copy
+from repl.node.worker.commands import ORDERS
 from repl.node.worker.datapath.loop import Engine
-from tests.core.every_phase import STAGES, at, behind_pair
-from tests.core.split_pairs import resolve, split, until
+from tests.core.every_phase import at
 
 BUSY = refused("VOLUME_BUSY", "another change is in progress")
 
@@ -28,22 +24,18 @@ class CoreWithAnswers:
     """A core that gives one verdict after the other, the last one for ever."""
 
     name, node, is_primary = "r0", "alpha", True
-    sessions: Mapping[str, Session] = MappingProxyType({})
-    #: No request waits for a permit.
-    question = None
+    peer_names: tuple[str, ...] = ()
     timeouts = Timeouts(peer_timeout_s=0.2)
 
     def __init__(self, verdicts: list[Verdict]) -> None:
         self.verdicts = verdicts
         self.asked: list[Any] = []
-        self.hearing = SimpleNamespace(meetings=0)
+        self.handshakes_decided = 0
 
-    @property
-    def alone(self) -> CoreWithAnswers:
-        """The part that gives leave to go on alone."""
-        return self
+    def awaits_handshake(self, code: str) -> bool:
+        return False
 
-    def give(self, number: int, by: str) -> None:
+    def continue_degraded(self, number: int, by: str) -> None:
         self.asked.append(by)
 
     def resolve(self, number: int, keep: str) -> None:
@@ -114,7 +106,7 @@ def test_an_operators_word_that_a_peer_is_dead_ends_when_the_two_meet() -> None:
         waiting = asyncio.create_task(commands.promote(cast(Engine, engine), args))
         while not engine.volume.asked:
             await asyncio.sleep(0)
-        engine.volume.hearing.meetings += 1
+        engine.volume.handshakes_decided += 1
         engine.volume.verdicts = [granted("promoted")]
         with pytest.raises(Refused):
             await waiting
@@ -189,10 +181,21 @@ def test_a_demotion_names_the_clients_that_bar_it() -> None:
     assert carried_out("demote", engine, drop_clients=True).ok
 
 
+@pytest.mark.parametrize(
+    ("stage", "code"), [("established-primary", "ADOPT_PRIMARY"), ("source", "ADOPT_")]
+)
+def test_a_discard_that_the_core_refuses_is_an_error(stage: str, code: str) -> None:
+    with pytest.raises(Refused) as caught:
+        commands.check_discard(cast(Engine, SimpleNamespace(volume=at(stage).volume)))
+    assert caught.value.code.startswith(code)
+
+
 def test_a_whole_copy_that_is_served_in_reach_is_not_given_up_for_another() -> None:
     beta = at("established-secondary")
     engine = EngineWithAnswers(granted("promoted"))
-    engine.volume.is_primary, engine.volume.sessions = False, beta.volume.sessions
+    engine.volume.is_primary, engine.volume.peer_names = False, beta.volume.peer_names
+    engine.volume.probe_peer = beta.volume.probe_peer
+    engine.volume.judge_data_loss = beta.volume.judge_data_loss
     engine.run = beta.pair.run
     with pytest.raises(Refused) as caught:
         carried_out("promote", engine, lose_data=True)
@@ -203,44 +206,3 @@ def test_a_whole_copy_that_is_served_in_reach_is_not_given_up_for_another() -> N
     beta.pair.cut()
     beta.pair.run()
     assert carried_out("promote", engine, lose_data=True).ok
-
-
-def volume_of(stage: str) -> Volume:
-    return at(stage).volume
-
-
-@pytest.mark.parametrize("stage", STAGES)
-def test_a_copy_is_the_last_one_unless_another_is_known_to_be_complete(stage: str) -> None:
-    elsewhere = {
-        "refused",
-        "split-brain",
-        "target",
-        "settle-target",
-        "first-copy-target",
-        "established-primary",
-        "established-secondary",
-    }
-    # A copy that is fresh or half copied is nobody's last one.
-    worthless = {"idle", "target-starting", "target", "first-copy-target"}
-    assert may_be_last_copy(volume_of(stage)) == (stage not in elsewhere | worthless)
-
-
-def test_the_whole_copy_is_not_discarded_for_one_whose_disk_failed() -> None:
-    pair = behind_pair()
-    pair.alpha.begin_turn().disk_failed("test")
-    pair.run()
-    pair.restart(pair.alpha)
-    pair.connect()
-    pair.run()
-    assert pair.beta.session.phase is Phase.REFUSED
-    assert may_be_last_copy(pair.beta.volume)
-    assert not may_be_last_copy(pair.alpha.volume)
-
-
-def test_a_copy_that_was_chosen_to_be_kept_is_never_discarded() -> None:
-    pair = split()
-    resolve(pair.alpha, "alpha")
-    assert not may_be_last_copy(pair.alpha.volume)
-    until(pair, "DISCARD")
-    assert may_be_last_copy(pair.alpha.volume)
-    assert not may_be_last_copy(pair.beta.volume)

@@ -12,7 +12,6 @@ from repl.core.cluster.full_resync import PATIENCE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import Refused
-from repl.node.worker.commands import may_be_last_copy
 from repl.node.worker.datapath.loop import Engine
 from repl.node.worker.resync_commands import leave_to_peer
 from tests.core.every_phase import at
@@ -75,7 +74,8 @@ def test_a_copy_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> Non
     assert caught.value.code == "RESYNC_SOURCE" and "--for in-sync" in caught.value.next_step
     assert not pair.beta.metadata.facts.inconsistent
     # It has agreed to be left behind, and yet it is the one that has everything.
-    assert pair.beta.metadata.facts.outdated and may_be_last_copy(pair.beta.volume)
+    assert pair.beta.metadata.facts.outdated
+    assert pair.beta.volume.judge_discard().code == "ADOPT_LAST_COPY"
 
 
 @pytest.mark.parametrize("stage", ["idle", "target", "first-copy-target", "split-brain", "refused"])

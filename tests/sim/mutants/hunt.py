@@ -27,8 +27,8 @@ ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 1200
 #: The first seed of every hunt: seeds of their own, so that no fixed one is made for a mutant.
 FIRST_SEED = 700_000
-#: Where a record that no start would take is refused.
-_READING = "(at metadata.py:"
+#: The places where a record that no start would take is refused.
+_READING = tuple(f"(at {path.name}:" for path in (ROOT / "repl/store/metadata").glob("*.py"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +44,8 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     """Run seeds on the mutated product until one fails."""
     with tempfile.TemporaryDirectory(prefix="repl-mutant-") as folder:
         shutil.copytree(ROOT / "repl", Path(folder, "repl"), ignore=_caches)
-        path = Path(folder, mutant.file)
-        path.write_text(mutant.apply(path.read_text()))
+        path, text = mutant.apply(Path(folder))
+        path.write_text(text)
         done = subprocess.run(
             [
                 *(sys.executable, "-O", "-m", "tests.sim", "--json"),
@@ -67,7 +67,7 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
         return Kill("", "", found["seeds"])
     first = found["failures"][0]
     rule, failure = first["rule"], first["failure"]
-    if rule == Refused.__name__ and _READING in failure:
+    if rule == Refused.__name__ and any(place in failure for place in _READING):
         # The simulator reads the record of a stopped node as a start of that node would.
         rule = Rule.METADATA.value
     return Kill(rule, failure, first["seed"] - FIRST_SEED + 1)

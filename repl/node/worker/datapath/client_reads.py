@@ -215,7 +215,7 @@ class Reader:
         If the process was paused while a thread worked on the request, another node may be primary
         by now, and the result may be stale.
         """
-        if not self._volume.absence.doubtful and volume_now_s() - self._volume.now <= AWAY_S:
+        if not self._volume.is_revalidating and volume_now_s() - self._volume.now <= AWAY_S:
             return False
         self._run_again(lambda: self._volume.client_read(request))
         return True

@@ -146,7 +146,7 @@ class Engine:
     def _tick(self) -> None:
         self._timer = self._loop.call_later(TICK_S, self._tick)
         self._now()
-        self.volume.client_names = self.client_names
+        self.volume.set_clients(self.client_names)
         self.volume.tick()
         for peer in self._peers.values():
             peer.tick(self.volume.now)
@@ -212,7 +212,7 @@ class Engine:
             return
         self._now()
         self._feed(requests)
-        count = max(connection.requests_in_flight, len(self.volume.writes.in_flight))
+        count = max(connection.requests_in_flight, len(self.volume.writes_in_flight))
         size_bytes = connection.bytes_in_flight
         self.run()
         self.spin.after_turn(self.volume.now, count, size_bytes)
@@ -294,7 +294,7 @@ class Engine:
         """End the connection to a peer, if there is one."""
         if name in self._peers:
             self._now()
-            self.volume.sessions[name].drop(reason)
+            self.volume.drop_peer(name, reason)
             self.run()
 
     def frames_received(self, name: str, peer: PeerConnection, frames: list[Frame]) -> None:
@@ -306,9 +306,9 @@ class Engine:
         try:
             volume.peer_frames(name, frames)
         except PeerError as error:
-            volume.sessions[name].broke_protocol(error)
+            volume.peer_broke_protocol(name, error)
         self.run()
-        backlog = volume.sessions[name].receiver.backlog or self._applier.busy
+        backlog = volume.backlog(name) or self._applier.busy
         if backlog and not peer.closed:
             peer.keep_received()
         size_bytes = 0
@@ -426,7 +426,7 @@ class Engine:
 
     def _commit(self, commit: Commit) -> None:
         closing = commit.facts is not None and commit.facts.clean
-        idle = closing and self.volume.writes.drained and not (self._peers or self._applier.busy)
+        idle = closing and self.volume.is_drained and not (self._peers or self._applier.busy)
         self._commit_threads.run(
             self._store.commit,
             commit,
@@ -470,9 +470,9 @@ class Engine:
             # The turn has taken long enough to count as a process pause, and another node may be
             # primary by now. Let the core decide on these replies again.
             self._now()
-            self.volume.absence.answer_late(box.replies, box.reads)
+            self.volume.resubmit(box.replies, box.reads)
             return
-        self.volume.absence.answers_leave(box.replies)
+        self.volume.before_replies(box.replies)
         answered: set[Connection] = set()
         replies, index = cast("Sequence[Request]", box.replies), 0
         while index < len(replies):

@@ -9,6 +9,7 @@ import socket
 import struct
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -127,17 +128,19 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         served = await ServedEngine.primary(tmp_path)
         client, volume = served.client(Terms()), served.engine.volume
         # Whoever has answered alone goes on alone; this one has answered nobody yet.
-        volume.change_facts(lineage=mark_answered(volume.facts.lineage, False))
+        volume.state.facts = replace(
+            volume.facts, lineage=mark_answered(volume.facts.lineage, False)
+        )
         monkeypatch.setattr(Backing, "preadv_cached", lambda *_: False)
         monkeypatch.setattr(Backing, "preadv", slow)
         await client.send(read(0, 8))
         await eventually(begun.is_set, "the disk is asked")
         time.sleep(AWAY_S + 0.1)  # as a stopped process does
         runs_on.set()
-        await eventually(lambda: volume.absence.doubtful, "the peer may be primary")
-        await eventually(lambda: bool(volume.writes._held), "it waits")
+        await eventually(lambda: volume.is_revalidating, "the peer may be primary")
+        await eventually(lambda: bool(volume.parts.writes._held), "it waits")
         assert served.connection.requests_in_flight == 1
-        served.engine._in_next_turn(volume.absence.forget)
+        served.engine._in_next_turn(volume.parts.absence.forget)
         assert await client.receive(24) == simple_reply(0) + bytes(8)
         await served.close()
 
@@ -386,9 +389,9 @@ def test_trim_writes_no_zeroes_where_no_space_comes_back(
         monkeypatch.setattr(fallocate, "punch_hole", lambda *_: False)
         client = served.client(Terms())
         await done(client, write(0, b"d" * 4096))
-        before = served.engine.volume.writes.number
+        before = served.engine.volume.parts.writes.number
         await done(client, request(nbd.NBD_CMD_TRIM, 0, SIZE_BYTES))
-        assert served.engine.volume.writes.number == before
+        assert served.engine.volume.parts.writes.number == before
         await client.send(read(0, 4096))
         assert await client.receive(16 + 4096) == simple_reply(0) + b"d" * 4096
         await served.close()
@@ -462,17 +465,17 @@ def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path) -> None
         served = await ServedEngine.primary(tmp_path)
         first = served.client()
         engine, volume = served.engine, served.engine.volume
-        volume.freeze("test")
+        volume.state.freeze("test")
         await first.send(write(0, b"old"))
-        await eventually(lambda: volume.writes.pending == 1, "the write is held")
+        await eventually(lambda: volume.parts.writes.pending == 1, "the write is held")
         old = served.connection
         first.sock.shutdown(socket.SHUT_WR)
         second = served.client()
         await second.send(write(0, b"new"))
         for _ in range(50):
             await asyncio.sleep(0)
-        assert (volume.writes.pending, old.requests_in_flight) == (1, 1)
-        volume.thaw("test")
+        assert (volume.parts.writes.pending, old.requests_in_flight) == (1, 1)
+        volume.parts.writes.thaw("test")
         engine.run()
         assert await second.receive(16) == simple_reply(0)
         (chunk,) = await answers(second, read(0, 3))
@@ -488,10 +491,10 @@ def test_status_waits_while_the_volume_is_frozen(tmp_path: Path) -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client(STRUCTURED)
         volume = served.engine.volume
-        volume.freeze("test")
+        volume.state.freeze("test")
         await client.send(request(STATUS, 0, MIB) + request(nbd.NBD_CMD_CACHE, 0, MIB))
-        await eventually(lambda: volume.writes.pending == 2, "both are held")
-        volume.thaw("test")
+        await eventually(lambda: volume.parts.writes.pending == 2, "both are held")
+        volume.parts.writes.thaw("test")
         served.engine.run()
         assert len(await client.receive(16 + 2 * 32)) == 80
         await served.close()

@@ -22,7 +22,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
     loop = asyncio.new_event_loop()
     pair = RecordedPair(tmp_path, loop, Tape())
     alpha = pair.engines["alpha"]
-    write, decide = alpha._backing.pwrite, alpha.volume.absence.answer_late
+    write, decide = alpha._backing.pwrite, alpha.volume.resubmit
     decided: list[tuple[int, float]] = []
     hung_until_s = 0.0
 
@@ -45,7 +45,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
         await pair.write(1)
         assert not decided
         monkeypatch.setattr(alpha._backing, "pwrite", hang)
-        monkeypatch.setattr(alpha.volume.absence, "answer_late", answer_late)
+        monkeypatch.setattr(alpha.volume, "resubmit", answer_late)
         await pair.write(1)
 
     try:

@@ -53,7 +53,7 @@ def test_closing_with_a_commit_under_way_starts_nothing_new(tmp_path: Path) -> N
     engine = make_engine(loop, store, fatal)
     # The first commit is in a thread now; its end would lead to the first generation's sync.
     engine.start()
-    assert not engine.volume.commits.idle
+    assert not engine.volume.state.commits.idle
     engine.close()
     store.close()
     loop.close()

@@ -15,7 +15,7 @@ from itertools import product, takewhile
 
 import pytest
 
-from repl.core import timers
+from repl.core.replication import checkpoint
 from tests.node.power_cuts import BLOCK_BYTES, Asked, Begun, Judge, Recording, Replied, Written
 from tests.node.recorded_pair import NODES, SIZE_BYTES, RecordedPair, Tape
 from tests.sim.violation import Violation
@@ -90,7 +90,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
     with contextlib.ExitStack() as stack:
         stack.callback(loop.close)
         monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
-        monkeypatch.setattr(timers, "CHECKPOINT_INTERVAL_S", CHECKPOINT_INTERVAL_S)
+        monkeypatch.setattr(checkpoint, "CHECKPOINT_INTERVAL_S", CHECKPOINT_INTERVAL_S)
         pair = RecordedPair(tmp_path_factory.mktemp("recorded"), loop, tape)
         stack.callback(pair.close)
         tape.install(monkeypatch)

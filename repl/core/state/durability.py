@@ -1,20 +1,24 @@
-"""Group commit of metadata, and group sync of the backing store.
+"""Waiting for durability: group commit of metadata, group sync of the backing, and barriers.
 
 Changes to the volume record and the bitmaps take effect in memory at once. A caller that needs them
 durable registers a callback here. At most one commit and one sync run at a time, and all requests
 made meanwhile share the next one. A callback runs only after a commit or sync that began *after*
 its request.
+
+A `Barrier` completes when earlier writes are durable locally and on every member. Flushes use it to
+keep the all-members rule (`docs/internals/replication.md`).
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
+from typing import Final
 
 from repl.core.model.bitmap import BlockMap
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Facts, Maps
 from repl.core.state.invariants import record_may_follow
-from repl.core.state.unsynced import Unsynced
 
 Then = Callable[[], None]
 
@@ -173,3 +177,96 @@ class Syncs:
 
 def _nobody_waits() -> None:
     """Do nothing after a background sync. A lambda here would be allocated on every turn."""
+
+
+#: Start a background sync at this much unsynced data. It keeps the page cache well below the
+#: kernel's write throttling, and limits how much is resynced after the loss of a node.
+BACKGROUND_SYNC_BYTES = 512 << 20
+#: The limit on a resync target. It keeps the disk busy throughout, instead of leaving a large sync
+#: for the end. A metadata commit that a client write waits for then collides with a sync more
+#: often, but that sync is short.
+COPY_SYNC_BYTES = 32 << 20
+_EXTENT_SHIFT: Final = 20
+
+
+class Unsynced:
+    """The amount of data written since the last sync began.
+
+    Data that is overwritten in the page cache reaches the disk only once, so it counts once, to a
+    precision of 1 MiB extents. Rewriting the same few blocks therefore never triggers a sync.
+    """
+
+    __slots__ = ("_extents", "_written_bytes")
+
+    def __init__(self) -> None:
+        self._written_bytes = 0
+        self._extents: set[int] = set()
+
+    def add(self, offset: int, length: int) -> None:
+        self._written_bytes += length
+        first, last = offset >> _EXTENT_SHIFT, (offset + length - 1) >> _EXTENT_SHIFT
+        self._extents.add(first)
+        if last > first:
+            # A zeroing may cover terabytes. Record only enough extents to make a sync due.
+            last = min(last, first + (BACKGROUND_SYNC_BYTES >> _EXTENT_SHIFT))
+            self._extents.update(range(first + 1, last + 1))
+
+    def clear(self) -> None:
+        """Reset the count, because a sync covers everything written so far."""
+        self._written_bytes = 0
+        self._extents.clear()
+
+    @property
+    def is_much(self) -> bool:
+        """Whether a sync is due."""
+        return self._reaches(BACKGROUND_SYNC_BYTES)
+
+    @property
+    def is_much_for_a_copy(self) -> bool:
+        """Whether a sync is due at the target of a resync."""
+        return self._reaches(COPY_SYNC_BYTES)
+
+    def _reaches(self, limit_bytes: int) -> bool:
+        written_bytes, extents = self._written_bytes, len(self._extents)
+        return written_bytes >= limit_bytes and extents << _EXTENT_SHIFT >= limit_bytes
+
+
+class Waiter(enum.Enum):
+    """The purpose of a barrier.
+
+    Only a client's request (`WRITE`, `FLUSH`) needs a permit to continue degraded. Only a `WRITE`
+    sets the `answered` mark of the generation that drops the peer. `ROLE` is the flush of a
+    demotion. `UPKEEP` is background clearing of write intents, and never causes a peer to be
+    dropped from the set.
+    """
+
+    WRITE = "write"
+    FLUSH = "flush"
+    ROLE = "role"
+    UPKEEP = "upkeep"
+
+
+class Barrier:
+    """A callback that runs once all completed writes are durable locally and on `peers`."""
+
+    __slots__ = ("local", "peers", "then", "waiter")
+
+    def __init__(self, peers: set[str], waiter: Waiter, then: Callable[[], None]) -> None:
+        self.waiter = waiter
+        self.local = False
+        self.peers = peers
+        self.then = then
+
+    def local_done(self) -> None:
+        self.local = True
+        self._finish()
+
+    def peer_done(self, peer: str) -> None:
+        """Stop waiting for `peer`: the writes are durable there, or it is no longer a member."""
+        if peer in self.peers:
+            self.peers.discard(peer)
+            self._finish()
+
+    def _finish(self) -> None:
+        if self.local and not self.peers:
+            self.then()

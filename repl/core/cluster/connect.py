@@ -1,0 +1,302 @@
+"""The life cycle of a peer's connection: handshake, in sync, down.
+
+`handshake.decide` makes the decision from the two hellos. This module exchanges the frames, stores
+what the decision requires, and starts whatever follows: a resync, a rollback or a split-brain.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from repl.core.cluster import identity, replacement
+from repl.core.cluster.generations import Changes
+from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.roles import Roles
+from repl.core.cluster.rollback import give_up_unanswered
+from repl.core.cluster.splitbrain import SplitBrain
+from repl.core.cluster.token_renewal import TokenRenewal
+from repl.core.handshake import hello as hellos
+from repl.core.handshake.decision import AWAITED, MIRROR, SOURCE_ACTIONS, Action, Decision, decide
+from repl.core.handshake.hello import Hello
+from repl.core.model import throttle
+from repl.core.model.states import Phase
+from repl.core.replication.receiver import Receiver
+from repl.core.replication.writes import ClientWrites
+from repl.core.resync.source import Source
+from repl.core.resync.target import Target
+from repl.core.state import events
+from repl.core.state.volume_state import Peer
+from repl.core.wire import Fields, PeerError, Type
+
+
+class Session:
+    """The protocol with one peer. It owns the parts that live for one connection."""
+
+    def __init__(
+        self, peer: Peer, writes: ClientWrites, absence: Absence, changes: Changes, roles: Roles
+    ) -> None:
+        self.peer = peer
+        self._volume = peer.volume
+        self._writes = writes
+        self._absence = absence
+        self._changes = changes
+        self._roles = roles
+        self._create_parts()
+
+    def _create_parts(self) -> None:
+        self._decided = False
+        self._decision_sent = False
+        self._their_decision: tuple[str, int] | None = None
+        self.receiver = Receiver(self.peer)
+        self.target = Target(self.peer, self.receiver)
+        self.token_renewal = TokenRenewal(self.peer, self.receiver)
+        #: The resync to the peer, if one is running. Lower layers see it as `Peer.source`.
+        self.source: Source | None = None
+        #: The split-brain resolution on this connection. None unless there is a split-brain.
+        self.split: SplitBrain | None = None
+
+    def _reset_connection(self) -> None:
+        self.peer.reset_connection()
+        self._create_parts()
+
+    # Connection life cycle.
+
+    def up(self) -> None:
+        """Start the handshake on a new connection.
+
+        The data path must hold nothing from an earlier connection.
+        """
+        assert self.peer.phase is Phase.DOWN
+        self._reset_connection()
+        self.peer.move(Phase.GREETING)
+        self.greet()
+
+    def greet(self) -> None:
+        """Send HELLO once the volume record is stored and no generation change is in progress.
+
+        This does not wait for commits of bitmaps or intents: under load, one is always pending.
+        """
+        peer = self.peer
+        volume = self._volume
+        if peer.phase is not Phase.GREETING or peer.my_hello or volume.is_changing_generation:
+            return
+        if peer.shows_replacement:
+            # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
+            return
+        if volume.abandoned_writes:
+            return  # `on_handshakes_unblocked` follows the last abandoned write
+        if volume.facts is not volume.commits.stored:
+            volume.commits.request(self.greet)
+            return
+        peer.my_hello = self._build_hello()
+        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello))
+        self._try_decide()
+
+    def down(self, reason: str, *, broken: bool = False) -> None:
+        """End the connection, and mark every write that the peer may have lost as dirty for it.
+
+        `broken` means that the peer's bytes were damaged or violated the protocol.
+        """
+        peer = self.peer
+        if peer.phase is Phase.DOWN:
+            return
+        volume = self._volume
+        was, progress = peer.phase, peer.progress
+        went_on = identity.went_on(peer)
+        if went_on:
+            identity.went_on_without(volume)
+        returns = went_on or was in (Phase.ESTABLISHED, Phase.JOINING)
+        peer.move(Phase.DOWN)
+        self._writes.lost(peer.name)
+        if returns:
+            peer.down_since_s = volume.now
+        # Discard the frames that the data path has not been given yet. They were not acknowledged.
+        volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
+        peer.keep_outstanding()
+        identity.lost(peer)
+        self.receiver.ended()
+        if self.source is not None:
+            self.source.ended()
+        if self.split is not None:
+            self.split.ended()
+        self._reset_connection()
+        peer.broken_connections += broken
+        events.connection_ended(peer, was, reason, progress, broken=broken)
+        # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
+        self._roles.connection_ended(peer)
+        self._absence.connection_ended(peer)
+
+    def established(self) -> None:
+        """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
+
+        The peer has stored it too, or will before it applies any later frame.
+        """
+        peer, volume = self.peer, self._volume
+        peer.move(Phase.ESTABLISHED)
+        events.in_sync(peer)
+        self.source = None
+        peer.source = None
+        peer.confirmed = True
+        identity.settled(peer)
+        self._writes.release_waiting(peer)
+        volume.end_agreement(peer)
+        volume.send_status()
+        if not volume.is_primary:
+            self._roles.try_resume(peer)
+
+    def on_status(self, fields: Fields) -> None:
+        """Handle STATUS: record the peer's role, disk state and resync settings."""
+        self.peer.peer_status = {
+            "role": fields.text("role", 40),
+            "disk_state": fields.text("disk_state", 40),
+        }
+        self.peer.their_wish = throttle.wish_from(fields)
+        self.token_renewal.on_status(fields)
+        self._volume.outbox.changed = True
+
+    def on_goodbye(self, fields: Fields) -> None:
+        """Handle GOODBYE: record why the peer refuses the connection, and close it."""
+        peer = self.peer
+        peer.refusal, peer.refusal_code = fields.text("sentence"), fields.text("code", 40)
+        if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
+            identity.went_on_without(self._volume)
+        events.refused(peer)
+        peer.drop(f"{peer.name} refused: {peer.refusal}")
+
+    # Handshake.
+
+    def _build_hello(self) -> Hello:
+        volume = self._volume
+        dirt = volume.maps.dirty[self.peer.name].count + volume.maps.remaining.count
+        return hellos.build(
+            node=volume.node,
+            volume=volume.name,
+            peer=self.peer.name,
+            facts=volume.facts,
+            block_shift=volume.maps.remaining.block_shift,
+            primary=volume.is_primary,
+            has_dirt=bool(dirt or volume.intents.suspect),
+            defers=volume.defers_to_peer,
+        )
+
+    def on_hello(self, body: dict[str, Any]) -> None:
+        """Handle the peer's HELLO. Raises `PeerError` if it is unexpected or invalid."""
+        peer = self.peer
+        if peer.phase is not Phase.GREETING or peer.their_hello is not None:
+            raise PeerError("HELLO: not expected now")
+        peer.refusal = peer.refusal_code = ""
+        peer.their_hello = hellos.from_json(body)
+        if peer.their_hello.volume != self._volume.name:
+            raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
+        theirs = peer.their_hello
+        # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
+        if not self._volume.is_changing_generation and replacement.needs_confirmation(
+            peer, theirs, decide(self._build_hello(), theirs)
+        ):
+            replacement.refuse(peer)
+        elif peer.shows_replacement:
+            peer.shows_replacement = False
+            self.greet()
+        else:
+            self._try_decide()
+
+    def _try_decide(self) -> None:
+        peer = self.peer
+        if not (peer.my_hello and peer.their_hello) or self._decided:
+            return
+        mine, theirs = peer.my_hello, peer.their_hello
+        if replace(self._build_hello(), has_dirt=mine.has_dirt) != mine:
+            peer.drop("this side's facts changed during the handshake")
+            return
+        decision = decide(mine, theirs)
+        if replacement.needs_confirmation(peer, theirs, decision):
+            # This node's role or promotion grant may have ended since the peer's hello arrived.
+            replacement.refuse(peer)
+            return
+        if self._retires_member(decision):
+            return
+        peer.decision = decision
+        self._decided = True
+        volume = self._volume
+        events.decided(peer, decision)
+        token = identity.record(peer, decision, theirs)
+        body = {"action": decision.action.value, "rule": decision.rule, "token": token}
+        volume.commits.when_stored(volume.facts, lambda: self._send_decision(mine, body))
+
+    def _retires_member(self, decision: Decision) -> bool:
+        """On a primary, drop a member whose replica was replaced before accepting the new replica.
+
+        A new disk under a configured name shows a new node id. The old id can never reply again, so
+        the peer-loss rule applies. Returns True if the caller must not continue the handshake.
+        """
+        peer, volume = self.peer, self._volume
+        assert peer.their_hello is not None
+        replaced = peer.is_member and peer.node_id != peer.their_hello.node_id
+        if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
+            return False
+        if not volume.is_changing_generation:
+            permit = f"{peer.name} shows a new copy in place of the one that was a member"
+            self._changes.lose([peer], permit)
+        return True
+
+    def _send_decision(self, mine: Hello, body: dict[str, Any]) -> None:
+        peer = self.peer
+        if peer.phase is not Phase.GREETING or peer.my_hello is not mine or self._volume.failed:
+            return
+        peer.send_control(Type.DECISION, body)
+        self._decision_sent = True
+        try:
+            self._try_act()
+        except PeerError as error:
+            peer.broke_protocol(error)
+
+    def on_decision(self, fields: Fields) -> None:
+        """Handle the peer's DECISION, which must be the mirror image of this node's."""
+        if self.peer.phase is not Phase.GREETING or self._their_decision is not None:
+            raise PeerError("DECISION: not expected now")
+        self._their_decision = fields.text("action"), fields.number("token")
+        self._try_act()
+
+    def _try_act(self) -> None:
+        peer = self.peer
+        if not self._decision_sent or self._their_decision is None:
+            return
+        assert peer.decision is not None and peer.their_hello is not None
+        theirs, token = self._their_decision
+        if MIRROR[peer.decision.action].value != theirs:
+            raise PeerError(
+                f"the two sides decided {peer.decision.action.value} and {theirs}, "
+                "which do not fit together"
+            )
+        identity.accept(peer, peer.decision.action, token)
+        self._act(peer.decision.action)
+
+    def _act(self, action: Action) -> None:
+        peer = self.peer
+        volume = self._volume
+        if action in identity.WAITS_AT:
+            peer.move(identity.WAITS_AT[action])
+            if action is Action.SPLIT_BRAIN:
+                self.split = SplitBrain(peer)
+                self.split.begin()
+        elif action is Action.YIELD:
+            give_up_unanswered(peer, self._roles)
+        elif action is Action.PART:
+            self._changes.part(peer)
+        elif action in SOURCE_ACTIONS:
+            identity.began(peer, action)
+            peer.move(Phase.SOURCE_STARTING)
+            self.source = Source(peer, action, self._writes)
+            peer.source = self.source
+            self.source.start()
+        elif volume.is_primary:
+            # This node is to be the target. As its generation is an ancestor of the peer's, it has
+            # acknowledged nothing that the peer lacks, and can safely step down.
+            self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
+        else:
+            identity.began(peer, action)
+            peer.move(Phase.TARGET_STARTING)
+        # This can release client replies, so it comes last: a step-down must happen before it.
+        if peer.connected and action not in AWAITED:
+            self._absence.shook_hands(peer)

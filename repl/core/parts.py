@@ -1,0 +1,91 @@
+"""The parts of one volume's core, wired together.
+
+Each part gets the shared `VolumeState` and the parts below it that it calls. `Parts` implements
+`Hooks`, so this module also shows every call that goes from a lower layer to a higher one.
+"""
+
+from __future__ import annotations
+
+from repl.core.cluster.connect import Session
+from repl.core.cluster.generations import Changes
+from repl.core.cluster.permits import Alone, Provider
+from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.roles import Roles
+from repl.core.cluster.splitbrain import SplitBrain
+from repl.core.model.record import Facts
+from repl.core.replication.checkpoint import Checkpoints
+from repl.core.replication.writes import ClientWrites
+from repl.core.state import events
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields, Frame, PeerError, Type
+
+
+class Parts:
+    """The state of one volume and the parts that work on it, from the lowest layer up."""
+
+    def __init__(self, state: VolumeState, provider: Provider) -> None:
+        self.state = state
+        self.writes = ClientWrites(state)
+        self.checkpoints = Checkpoints(state, self.writes)
+        self.absence = Absence(state, self.writes)
+        self.alone = Alone(state, provider, self.writes)
+        self.changes = Changes(state, self.writes, self.alone)
+        self.roles = Roles(state, self.writes, self.checkpoints, self.absence, self.changes)
+        self.sessions = {
+            name: Session(peer, self.writes, self.absence, self.changes, self.roles)
+            for name, peer in state.peers.items()
+        }
+        state.hooks = self
+
+    @property
+    def splits(self) -> dict[str, SplitBrain]:
+        """The open split-brains, by peer name."""
+        return {name: each.split for name, each in self.sessions.items() if each.split is not None}
+
+    # `Hooks`, where these methods are described.
+
+    def on_record_stored(self, old: Facts, new: Facts) -> None:
+        events.stored(self.state, old, new)
+
+    def on_control_frame(self, peer: Peer, frame: Frame) -> None:
+        kind, target = frame[0], self.sessions[peer.name].target
+        if kind is Type.MAP:
+            target.on_map_page(frame)
+        elif kind is Type.START:
+            target.on_start(_fields(frame))
+        elif kind is Type.GENERATION:
+            target.on_generation(_fields(frame))
+        elif kind is Type.SETTLED:
+            target.on_settled()
+        elif kind is Type.PROMOTE_ASK:
+            self.roles.on_ask(peer, _fields(frame))
+        elif kind is Type.LEAVE:
+            self.roles.departure.on_leave(peer, _fields(frame))
+        else:
+            raise PeerError(f"{kind.name}: not a frame of the stream")
+
+    def on_resync_started(self, peer: Peer) -> None:
+        self.roles.try_resume(peer)
+
+    def on_resync_done(self, peer: Peer) -> None:
+        self.changes.join(peer)
+
+    def on_peer_in_sync(self, peer: Peer) -> None:
+        self.sessions[peer.name].established()
+
+    def on_peer_dropped(self, peer: Peer, reason: str, broken: bool) -> None:
+        self.sessions[peer.name].down(reason, broken=broken)
+
+    def on_handshakes_unblocked(self) -> None:
+        for session in self.sessions.values():
+            session.greet()
+
+    def on_checkpoint_aborted(self) -> None:
+        self.checkpoints.abort()
+
+
+def _fields(frame: Frame) -> Fields:
+    """Return the fields of a frame whose JSON payload `dispatch` has already decoded."""
+    payload = frame[6]
+    assert isinstance(payload, dict)
+    return Fields(frame[0].name, payload)

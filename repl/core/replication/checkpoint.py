@@ -1,0 +1,201 @@
+"""Clearing of write intents on a primary: at checkpoints, and when intent slots run short.
+
+An intent may be cleared only when its writes are durable on every member, and are marked in the
+dirty bitmap of every other peer. See "Write intents" in `docs/internals/replication.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from repl.core.model.states import Phase
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Barrier, Waiter
+from repl.core.state.volume_state import Peer, VolumeState
+
+#: The interval between checkpoints, which clear the write intents of idle extents.
+CHECKPOINT_INTERVAL_S = 2.0
+
+
+class Checkpoints:
+    """The clearing of one volume's write intents. At most one round runs at a time."""
+
+    def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
+        self._checkpointing = False
+        #: The barrier that `make_room` is waiting for, if any.
+        self._room: Barrier | None = None
+        #: The number of the last write when the previous checkpoint was due. An extent that has not
+        #: been written since is idle.
+        self._rested_number = 0
+
+    def tick(self) -> None:
+        """Free intent slots if they run short, and start a checkpoint if one is due."""
+        volume = self._volume
+        if self._room is not None:
+            self._pass_hung_targets(self._room)
+        if volume.intents.crowded:
+            self.make_room()
+        if volume.now >= self._checkpoint_at_s:
+            self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
+            self._checkpoint()
+
+    def abort(self) -> None:
+        """Abandon the current checkpoint, whose barrier will never complete, so another can run."""
+        self._checkpointing, self._room = False, None
+
+    def _checkpoint(self) -> None:
+        """Clear the intents of idle extents once their data is durable here and on all members.
+
+        Extents written since the previous checkpoint stay hot, because clearing them would cost
+        their next write a commit. If there is no idle or suspect extent, nothing is synced.
+        """
+        volume, intents = self._volume, self._volume.intents
+        if (
+            volume.is_changing_generation
+            or self._checkpointing
+            or not volume.is_primary
+            or volume.failed
+        ):
+            return
+        if not self._nothing_is_copied():
+            return
+        number, self._rested_number = self._rested_number, self._writes.written_number
+        clear_there = [peer.rested() for peer in volume.members()]
+        if not (intents.suspect or intents.any_rested(number)):
+            return
+        self._checkpointing = True
+        generation = volume.facts.generation.id
+        self._writes.barrier(
+            Waiter.UPKEEP, lambda: self._checkpoint_durable(number, generation, clear_there)
+        )
+
+    def _nothing_is_copied(self) -> bool:
+        """Return whether all members are established and no other peer may be resyncing.
+
+        A checkpoint must wait otherwise. A resync clears dirty bits as it goes, and clears the
+        suspect intents itself when it ends.
+        """
+        return all(
+            peer.settled if peer.is_member else peer.phase in (Phase.DOWN, Phase.SPLIT_BRAIN)
+            for peer in self._volume.peers.values()
+        )
+
+    def _checkpoint_durable(
+        self, number: int, generation: int, clear_there: list[Callable[[], None]]
+    ) -> None:
+        volume = self._volume
+        self._checkpointing = False
+        if not volume.is_primary or volume.facts.generation.id != generation:
+            return
+        if not self._nothing_is_copied():
+            return
+        outside = [peer for peer in volume.peers.values() if not peer.is_member]
+        for peer in outside:
+            # Dirty bits take over from the intents. The commit stores them before it clears any.
+            volume.intents.mark_suspects_in(volume.maps.dirty[peer.name])
+        volume.intents.clear_suspects()
+        cleared = volume.intents.clear_up_to(number)
+        for clear in clear_there:
+            clear()
+        self._cleared(cleared, with_maps=bool(outside))
+
+    def clear_all(self) -> None:
+        """Clear the write intents here and on the peers, provided that all peers are established.
+
+        All writes must already be durable here and on every established member.
+        """
+        if all(peer.settled for peer in self._volume.peers.values()):
+            self._volume.intents.clear_suspects()
+            if self._volume.intents.clear_up_to(self._writes.number):
+                for peer in self._volume.peers.values():
+                    peer.clear_intents_there(peer.sent_seq)
+
+    # Freeing intent slots.
+
+    def make_room(self) -> None:
+        """Free intent slots by clearing the least recently written hot extents.
+
+        Clients wait for this. So unlike a checkpoint, it does not wait for a resync, a generation
+        change or a disconnected member. That is safe because each write that a peer lacks or could
+        lose is either in its dirty bitmap, or is made durable on the peer first. A single commit
+        stores the bitmap and clears the intents.
+
+        Suspect intents stay. The end of the resync, or a checkpoint, clears them.
+        """
+        volume = self._volume
+        if self._checkpointing or volume.intents.clearing or not volume.is_primary or volume.failed:
+            return
+        number = self._writes.written_number
+        if not volume.intents.any_ended(number):
+            return
+        self._checkpointing = True
+        mirrors = [peer for peer in volume.peers.values() if peer.mirroring]
+        clear_there = [self._told_there(peer) for peer in mirrors]
+        barrier = self._room = Barrier(
+            {peer.name for peer in mirrors},
+            Waiter.UPKEEP,
+            lambda: self._room_durable(number, clear_there),
+        )
+        for peer in mirrors:
+            peer.require_durable(barrier, settled=False)
+        self._pass_hung_targets(barrier)
+        volume.syncs.request(barrier.local_done)
+
+    def _pass_hung_targets(self, barrier: Barrier) -> None:
+        """Stop waiting for a non-member resync target whose sync exceeds `peer_timeout_s`.
+
+        Its disk must not block clients. Its unsynced writes go into the dirty bitmap instead.
+        """
+        volume = self._volume
+        for peer in volume.peers.values():
+            since_s, source = peer.live.unsynced_since_s, peer.source
+            if (
+                peer.name in barrier.peers
+                and peer.phase is Phase.SOURCE
+                and not peer.is_member
+                and source is not None
+                and since_s is not None
+                and volume.now - since_s >= volume.timeouts.peer_timeout_s
+            ):
+                source.keep_marked()
+                barrier.peer_done(peer.name)
+
+    def _told_there(self, peer: Peer) -> Callable[[], None]:
+        seq = peer.sent_seq
+
+        def tell() -> None:
+            # A write that waits for free space here is not durable. Both nodes keep its intent.
+            if peer.settled and not self._volume.full:
+                peer.clear_intents_there(seq)
+
+        return peer.on_this_connection(tell)
+
+    def _room_durable(self, number: int, clear_there: list[Callable[[], None]]) -> None:
+        volume, intents = self._volume, self._volume.intents
+        self._checkpointing, self._room = False, None
+        if not volume.is_primary:
+            return
+        # Free enough slots for the first waiting write. If it needs more than the limit, free all
+        # that can be freed; it is then admitted beyond the limit.
+        wanted = min(self._writes.room.wanted, intents.limit)
+        cleared = intents.make_room(number, min(intents.limit // 2, intents.limit - wanted))
+        for clear in clear_there:
+            clear()
+        self._cleared(cleared, with_maps=True)
+
+    def _cleared(self, extents: int, *, with_maps: bool) -> None:
+        """Commit `extents` intents that were cleared in memory, then admit waiting writes.
+
+        Their slots count as free only when the commit is durable.
+        """
+        volume, intents = self._volume, self._volume.intents
+        intents.clearing += extents
+
+        def stored() -> None:
+            intents.clearing -= extents
+            self._writes.room_made()
+
+        volume.commits.request(stored, with_maps=with_maps)

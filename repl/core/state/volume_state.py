@@ -1,0 +1,749 @@
+"""The state that the parts of the core share: `VolumeState`, and a `Peer` for each peer.
+
+The state holds no part of the core. Any part may read it. A flag that several parts use changes
+only through a method, and the volume record only through one of its named transitions. The few
+calls from a lower layer to a higher one go through `Hooks`.
+
+`VolumeState` and `Peer` refer to each other, which is why they share this module. A "member" is a
+node in the in-sync set. The rules that comments name are in `docs/internals/replication.md`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from repl.core import wire
+from repl.core.handshake.decision import Action, Decision
+from repl.core.handshake.hello import Hello
+from repl.core.model import throttle
+from repl.core.model.intents import Intents
+from repl.core.model.lineage import sole_and_answered
+from repl.core.model.liveness import Liveness, Probation
+from repl.core.model.outbox import Op, Outbox, SendJob
+from repl.core.model.progress import Progress
+from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.states import (
+    MIRRORING,
+    RECEIVING,
+    ChangeKind,
+    DiskState,
+    Phase,
+    Role,
+    Task,
+    check_transition,
+)
+from repl.core.model.throttle import Pacing, Wish
+from repl.core.model.timeouts import SHORT_S, Timeouts
+from repl.core.model.verdict import Verdict
+from repl.core.model.write import Write
+from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
+from repl.core.wire import Frame, PeerError, Type
+from repl.events import Note, event
+
+
+class Hooks(Protocol):
+    """The calls that go from a lower layer of the core to a higher one. `Parts` implements them.
+
+    They are synchronous, because the order within a turn matters. None runs for an ordinary write.
+    """
+
+    def on_record_stored(self, old: Facts, new: Facts) -> None:
+        """A commit has made a new volume record durable."""
+
+    def on_control_frame(self, peer: Peer, frame: Frame) -> None:
+        """The peer's ordered stream has reached a frame that concerns a resync or the roles."""
+
+    def on_resync_started(self, peer: Peer) -> None:
+        """This node has begun to send a resync to the peer."""
+
+    def on_resync_done(self, peer: Peer) -> None:
+        """The resync to the peer is durable on both nodes, so the peer may join."""
+
+    def on_peer_in_sync(self, peer: Peer) -> None:
+        """The replicas are identical, and this node has stored that."""
+
+    def on_peer_dropped(self, peer: Peer, reason: str, broken: bool) -> None:
+        """This node has closed the connection to the peer."""
+
+    def on_handshakes_unblocked(self) -> None:
+        """A generation change or the last abandoned write has ended, so a HELLO may be due."""
+
+    def on_checkpoint_aborted(self) -> None:
+        """The barrier of the running checkpoint will never complete."""
+
+
+class ResyncObserver(Protocol):
+    """The view of an outgoing resync for code that does not run it. `Source` implements it."""
+
+    @property
+    def action(self) -> Action: ...
+    @property
+    def target_is_incomplete(self) -> bool: ...
+    @property
+    def reading(self) -> bool: ...
+    @property
+    def waits_for_writes(self) -> bool: ...
+    @property
+    def waits_for_own_sync(self) -> bool: ...
+    def write_launched(self, offset: int, length: int) -> None: ...
+    def acked(self, applied: int, durable: int) -> None: ...
+    def keep_marked(self) -> None: ...
+
+
+class VolumeState:
+    """The replication state of one volume on one node."""
+
+    #: Set by `Parts` before the first input.
+    hooks: Hooks
+
+    def __init__(
+        self,
+        name: str,
+        node: str,
+        facts: Facts,
+        maps: Maps,
+        *,
+        random_id: Callable[[], int],
+        now_s: float,
+        wall_clock_s: int,
+        timeouts: Timeouts,
+        wish: Wish,
+        defers_to_peer: bool,
+    ) -> None:
+        self.name = name
+        self.node = node
+        self.size_bytes = facts.size_bytes
+        self.random_id = random_id
+        self.now = now_s
+        self.wall_clock_s = self.opened_wall_s = wall_clock_s
+        self.timeouts = timeouts
+        self.outbox = Outbox()
+
+        #: The volume record in memory. `commits.stored` is the durable one.
+        self.facts = facts
+        self.maps = maps
+        self.intents = Intents(maps.intents)
+        self.commits = Commits(facts, maps, self._on_record_stored)
+        self.syncs = Syncs()
+        self.pacing = Pacing(wish, now_s)
+        self._chunk_number = 0
+
+        #: Why the local replica failed. Empty while it is healthy.
+        self.failed = ""
+        #: Describes the write that found the backing's filesystem full. Empty while none is
+        #: waiting.
+        self.full = ""
+        #: An operator has just discarded this node's former replica in favour of the peer's.
+        self.defers_to_peer = defers_to_peer
+
+        #: The export's clients, as last reported by the data path. Shown here and on the peer;
+        #: a clean stop also checks whether there are any.
+        self.client_names: list[str] = []
+        self._freezes: set[str] = set()
+        #: All clients were disconnected. Their requests in flight finish, but get no reply.
+        self.replies_suppressed = False
+        #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
+        #: because such a write could overwrite data from the peer.
+        self.abandoned_writes: set[Op] = set()
+
+        self.is_primary = False
+        #: The generation change in progress. Hellos and further changes wait until it ends.
+        self.generation_change: ChangeKind | None = None
+        #: The role change in progress.
+        self.role_task: Task | None = None
+        #: The peer whose promotion this node agreed to, until its new generation arrives.
+        self.agreed_to: Peer | None = None
+        self._hands_over_for_comparison = False
+        was_primary = facts.is_primary and not (facts.fresh or facts.inconsistent)
+        #: This node was primary when it crashed or was stopped with clients, and waits to resume.
+        self.resume_pending = was_primary and facts.generation.primary == facts.node_id
+
+        #: Peers that a primary has not confirmed since a process pause. While there are any, it
+        #: must not reply to clients or remove a member from the set. Maps the peer's name to the
+        #: number of the ping whose reply confirms it, or to 0 if only a handshake can.
+        self.unconfirmed_peers: dict[str, int] = {}
+        #: A peer reported a newer generation, and no rollback or resync has resolved that yet.
+        self.superseded = False
+        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
+        #: another.
+        self.handshakes_decided = 0
+        #: When this process started, or came back from its last long pause.
+        self.running_since_s = now_s
+        #: The current generation at that time. Any later one was made since, and is not stale.
+        self.generation_at_start = self.commits.generation_id
+        #: Whether this node has had contact with a peer (`Peer.met`) since that time.
+        self.had_contact = False
+
+        self.peers: dict[str, Peer] = {}
+        for peer_name in maps.dirty:
+            self.peers[peer_name] = Peer(self, peer_name)
+
+    # The volume record and the replica.
+
+    def _on_record_stored(self, old: Facts, new: Facts) -> None:
+        self.hooks.on_record_stored(old, new)
+
+    def update_peer(self, known: PeerRecord) -> None:
+        """Replace one peer's record in memory. An equal record causes no superblock write."""
+        if known != self.facts.peer(known.name):
+            self.facts = self.facts.with_peer(known)
+
+    def set_base(self, peer: str, generation_id: int) -> None:
+        """Set the base of the peer's dirty bitmap to a generation that the peer has stored.
+
+        0 invalidates the base. By the bitmap-base rule, the bitmap is valid only for a peer whose
+        generation lies between `base_from` and `base_to`.
+        """
+        known = self.facts.peer(peer)
+        self.update_peer(replace(known, base_from=generation_id, base_to=generation_id))
+
+    def offer(self, peer: str) -> None:
+        """Extend the base of the peer's dirty bitmap to the current generation.
+
+        The bitmap-base rule requires this once the peer may have received that generation.
+        """
+        known = self.facts.peer(peer)
+        self.update_peer(replace(known, base_to=self.facts.generation.id))
+
+    def commit_intents(self, then: Callable[[], None]) -> None:
+        """Commit the write intents now in `intents.coming`, and call `then` once durable."""
+        extents = tuple(self.intents.coming)
+
+        def stored() -> None:
+            self.intents.stored(extents)
+            then()
+
+        self.commits.request(stored)
+
+    def next_chunk(self) -> int:
+        """Return a number for a resync chunk, never used before in this process."""
+        self._chunk_number += 1
+        return self._chunk_number
+
+    def fail(self, reason: str) -> None:
+        """Mark the replica as failed for the life of this process. That ends the primary role."""
+        self.is_primary = False
+        self.failed = reason
+
+    def mark_full(self, reason: str) -> None:
+        """Record that a write waits for free space under the backing."""
+        self.full = reason
+
+    def clear_full(self) -> None:
+        """Record that no write waits for free space."""
+        self.full = ""
+
+    @property
+    def is_sole_survivor(self) -> bool:
+        """Whether the lineage proves that only this node holds every acknowledged write."""
+        return sole_and_answered(self.facts.lineage, self.facts.node_id)
+
+    @property
+    def disk_state_text(self) -> str:
+        """The disk state as the status output spells it."""
+        facts = self.facts
+        if self.failed:
+            return DiskState.FAILED.value
+        if facts.inconsistent or facts.fresh:
+            return DiskState.INCONSISTENT.value
+        if facts.outdated:
+            return DiskState.OUTDATED.value
+        settled = all(peer.settled for peer in self.members())
+        if self.is_primary or settled or self.is_sole_survivor:
+            doubtful = facts.cache_lost and not facts.alone
+            state = DiskState.CONSISTENT if doubtful else DiskState.UP_TO_DATE
+            return str(state.value)
+        return DiskState.CONSISTENT.value
+
+    # Clients.
+
+    @property
+    def frozen(self) -> bool:
+        """Whether client requests wait."""
+        return not self.is_primary or bool(self._freezes or self.failed)
+
+    def freeze(self, reason: str) -> None:
+        """Hold new client requests until `ClientWrites.thaw` is called with the same `reason`."""
+        self._freezes.add(reason)
+
+    def lift_freeze(self, reason: str) -> None:
+        """Lift the freeze for `reason`. Use `ClientWrites.thaw`, which releases held requests."""
+        self._freezes.discard(reason)
+
+    def suppress_replies(self) -> None:
+        """Stop replying to the requests in flight, because their clients were closed."""
+        self.replies_suppressed = True
+
+    def allow_replies(self) -> None:
+        """End `suppress_replies`. No request of the closed clients may be left."""
+        self.replies_suppressed = False
+
+    def abandon_writes(self, ops: Iterable[Op]) -> None:
+        """Record writes that will get no reply, but that the local disk still works on."""
+        self.abandoned_writes.update(ops)
+
+    def end_abandoned_writes(self, ops: Iterable[Op]) -> None:
+        """Record that the local disk has finished these writes, or will never start them."""
+        self.abandoned_writes.difference_update(ops)
+
+    # Roles and generations.
+
+    def set_role(self, role: Role) -> None:
+        """Switch the role in memory. Only `Roles` does that."""
+        self.is_primary = role is Role.PRIMARY
+
+    @property
+    def role_text(self) -> str:
+        """The role as the status output spells it."""
+        role = Role.PRIMARY if self.is_primary else Role.SECONDARY
+        return str(role.value)
+
+    @property
+    def is_changing_generation(self) -> bool:
+        """Whether a generation change is in progress."""
+        return self.generation_change is not None
+
+    def begin_generation_change(self, kind: ChangeKind) -> None:
+        self.generation_change = kind
+
+    def end_generation_change(self) -> None:
+        self.generation_change = None
+
+    @property
+    def is_changing_role(self) -> bool:
+        """Whether this node is changing its role, or awaits a promotion that it agreed to."""
+        return self.role_task is not None or self.agreed_to is not None
+
+    def begin_role_task(self, task: Task) -> None:
+        self.role_task = task
+
+    def end_role_task(self) -> None:
+        self.role_task = None
+        self._hands_over_for_comparison = False
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether the peer was told, or is about to be told, to continue without this replica."""
+        return self._hands_over_for_comparison or self.role_task is Task.LEAVING
+
+    def hand_over_for_comparison(self) -> None:
+        """Record that the running full comparison sends LEAVE. This ends with its role task."""
+        self._hands_over_for_comparison = True
+
+    def agree_to_promotion(self, peer: Peer | None) -> None:
+        """Record the peer whose new generation this node now awaits; None if it awaits none."""
+        self.agreed_to = peer
+
+    def end_agreement(self, peer: Peer) -> None:
+        """End any agreement to this peer's promotion, because its outcome is known or lost."""
+        if self.agreed_to is peer:
+            self.agreed_to = None
+
+    def request_resume(self) -> None:
+        """Ask for the primary role again at the next start."""
+        self.resume_pending = True
+
+    def cancel_resume(self) -> None:
+        """Stop waiting to resume the primary role."""
+        self.resume_pending = False
+
+    # Peers.
+
+    def members(self) -> list[Peer]:
+        """Return the peers in the current in-sync set, connected or not."""
+        return [peer for peer in self.peers.values() if peer.is_member]
+
+    def established_members(self) -> list[Peer]:
+        """Return the members that are connected and in sync."""
+        return [peer for peer in self.members() if peer.settled]
+
+    def send_status(self) -> None:
+        """Send this node's role, disk state and resync settings to all connected peers."""
+        for peer in self.peers.values():
+            if peer.phase is not Phase.DOWN:
+                peer.send_status({})
+
+    def await_confirmation(self, peer: Peer, ping: int) -> None:
+        """Mark the peer as unconfirmed until it replies to `ping`, or if 0, until a handshake."""
+        self.unconfirmed_peers[peer.name] = ping
+
+    def confirm_peer(self, peer: Peer) -> None:
+        del self.unconfirmed_peers[peer.name]
+
+    def clear_unconfirmed_peers(self) -> None:
+        self.unconfirmed_peers.clear()
+
+    def set_superseded(self, superseded: bool) -> None:
+        """Record whether the peer is known to have continued without this node."""
+        self.superseded = superseded
+
+    def count_handshake(self) -> None:
+        self.handshakes_decided += 1
+
+    def note_contact(self) -> None:
+        self.had_contact = True
+
+    def note_pause(self, away_s: float) -> None:
+        """Treat a long process pause like a new start. Just discount the time of a short one."""
+        if away_s < SHORT_S:
+            self.running_since_s += away_s
+        else:
+            self.running_since_s = self.now
+            self.generation_at_start = self.facts.generation.id if self.facts.lineage else 0
+            self.had_contact = False
+
+    # Output.
+
+    def answer(self, number: int, verdict: Verdict) -> None:
+        """Queue the result of the operator's command `number`."""
+        self.outbox.answers.append((number, verdict))
+
+    def note(self, level: str, text: str) -> None:
+        """Queue a log message."""
+        self.outbox.notes.append(Note(level, text))
+
+    def tell(self, code: str, text: str, **fields: Any) -> None:
+        """Emit an event (see `repl.events`) to subscribers and to the log."""
+        self.outbox.notes.append(event(code, text, fields))
+
+
+@dataclass(slots=True)
+class Told:
+    """The events already emitted about one peer."""
+
+    #: The last reported refusal, or the rule of a handshake that ended in refusal or split-brain.
+    refusal: str = ""
+    split: bool = False
+    stalled: bool = False
+    #: Start time of the running resync, if RESYNC_STARTED was emitted for it.
+    copy_began_s: float | None = None
+
+
+class Peer:
+    """The state of one configured peer, and the outgoing stream to it.
+
+    The object outlives its connections. Between them it keeps the writes and flushes that wait for
+    the peer. Sequence numbers, watermarks and the phase belong to one connection.
+    """
+
+    def __init__(self, volume: VolumeState, name: str) -> None:
+        self.volume = volume
+        self.name = name
+        self.phase = Phase.DOWN
+        self._in_mirroring_phase = self._in_receiving_phase = False
+        #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
+        self._judged: tuple[Facts | None, Facts | None, bool] = (None, None, False)
+        #: When the peer was last established or joining, or last showed a newer generation, on the
+        #: volume's monotonic clock. `reconnect_grace_s` counts from here.
+        self.down_since_s = volume.now
+        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
+        self.last_away: tuple[int, int] | None = None
+        #: Since when an acknowledgement has waited for this member while it is not established.
+        self.needed_since_s: float | None = None
+        #: The rejoin backoff: whether the peer's next join has to wait.
+        self.probation = Probation(volume.now)
+        #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
+        self.resync_sent_bytes = 0
+        self.decision: Decision | None = None
+        #: The events already emitted about this peer. A repetition only goes to the log.
+        self.told = Told()
+        #: Connections that ended because the peer's bytes were damaged or broke the protocol.
+        self.broken_connections = 0
+        #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
+        self.refusal = self.refusal_code = ""
+        #: This node refused the peer's last hello, which showed a replica without history.
+        self.shows_replacement = False
+        #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
+        self.orphans: list[Write] = []
+        self._orphan_barriers: list[Barrier] = []
+        #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
+        self.connection_number = 0
+        self.reset_connection()
+
+    def reset_connection(self) -> None:
+        """Reset everything that belongs to one connection."""
+        self.connection_number += 1
+        self.my_hello: Hello | None = None
+        self.their_hello: Hello | None = None
+        #: This connection's handshake reached an agreement that both nodes recorded.
+        self.met = False
+        #: The resync from this node to the peer, if one is running.
+        self.source: ResyncObserver | None = None
+        self.progress = Progress(self.volume.now)
+        self.sent_seq = 0
+        self.acked_seq = 0
+        self.durable_seq = 0
+        self._sync_asked_seq = 0
+        #: The value of `sent_seq` when the last checkpoint was due.
+        self._rested_seq = 0
+        #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
+        #: sent beyond the peer's durable watermark. `replicate` fills both.
+        self.awaiting: deque[tuple[int, Write]] = deque()
+        self.recent: deque[tuple[int, int, int]] = deque()
+        self._barriers: deque[tuple[int, Barrier]] = deque()
+        #: The peer has stored the current generation: it showed it in HELLO, or confirmed it.
+        self.confirmed = False
+        self.peer_status: dict[str, str] = {}
+        #: The peer's resync settings: pause and rate limit.
+        self.their_wish = Wish()
+        self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
+
+    # Queries for the rest of the core.
+
+    @property
+    def connected(self) -> bool:
+        """Whether a connection exists, in any phase."""
+        return self.phase is not Phase.DOWN
+
+    @property
+    def shows_data(self) -> bool:
+        """Whether the peer's HELLO on this connection showed a generation of the volume."""
+        return self.their_hello is not None and not self.their_hello.fresh
+
+    @property
+    def node_id(self) -> int:
+        """The peer's node id on record, or 0 before the first agreed handshake."""
+        return self.volume.facts.peer(self.name).node_id
+
+    @property
+    def is_member(self) -> bool:
+        """Whether the peer is in the in-sync set, either the stored one or the one being stored.
+
+        Writes wait for a peer that is being removed until the generation without it is durable (the
+        peer-loss rule). They wait for a joining peer as soon as its generation is created (the join
+        rule). Together these keep the all-members rule while the set changes.
+        """
+        facts, stored = self.volume.facts, self.volume.commits.stored
+        if facts is not self._judged[0] or stored is not self._judged[1]:
+            # Both records are immutable, so the result holds until one of them is replaced.
+            me = self.node_id
+            member = any(each.lineage and me in each.generation.members for each in (facts, stored))
+            self._judged = facts, stored, member
+        return self._judged[2]
+
+    @property
+    def mirroring(self) -> bool:
+        """Whether this node, as primary, sends its writes to the peer."""
+        return self._in_mirroring_phase and self.volume.is_primary
+
+    @property
+    def receiving(self) -> bool:
+        """Whether numbered frames of the peer's stream may arrive."""
+        return self._in_receiving_phase and not self.volume.is_primary
+
+    @property
+    def settled(self) -> bool:
+        """Whether the peer is established, so that its durable watermark covers all our data."""
+        return self.phase is Phase.ESTABLISHED
+
+    def move(self, phase: Phase) -> None:
+        """Enter `phase`. The transition must be in `PHASE_TRANSITIONS`."""
+        check_transition(self.phase, phase)
+        self.phase = phase
+        self._in_mirroring_phase = phase in MIRRORING
+        self._in_receiving_phase = phase in RECEIVING
+        self.volume.outbox.changed = True
+
+    # Connection life cycle.
+
+    def drop(self, reason: str, *, broken: bool = False) -> None:
+        """Close the connection from this side.
+
+        `broken` means that the peer's bytes were damaged or violated the protocol.
+        """
+        if self.phase is Phase.DOWN:
+            return
+        self.volume.outbox.send.pop(self.name, None)
+        self.volume.outbox.drop.append((self.name, reason))
+        self.volume.hooks.on_peer_dropped(self, reason, broken)
+
+    def on_this_connection(self, act: Callable[[], None]) -> Callable[[], None]:
+        """Wrap a callback so that it does nothing once the current connection has ended."""
+        number = self.connection_number
+
+        def guarded() -> None:
+            if self.connection_number == number and self.connected:
+                act()
+
+        return guarded
+
+    def broke_protocol(self, error: PeerError) -> None:
+        """Drop the peer for a protocol violation found after the turn that delivered the frame."""
+        self.drop(f"it broke the protocol: {error}", broken=True)
+
+    def keep_outstanding(self) -> None:
+        """Keep what was outstanding on a connection that has ended.
+
+        Every write that the peer may have lost becomes dirty for it. Writes and barriers go on
+        waiting until the peer is established again or has left the in-sync set.
+        """
+        dirty = self.volume.maps.dirty[self.name]
+        for _seq, offset, length in self.recent:
+            dirty.mark(offset, length)
+        self.orphans += [write for _seq, write in self.awaiting]
+        for _seq, barrier in self._barriers:
+            self._keep_waiting(barrier)
+        if self.orphans or self._orphan_barriers:
+            self.need()
+
+    def trust_newest_only(self) -> None:
+        """Forget the older contact token. Both nodes must have stored the newest one.
+
+        From then on, a disk image taken during an earlier contact is detected. This must happen before
+        a resync clears its first bitmap bit, because a restored image would lack that block again.
+        """
+        volume = self.volume
+        known = volume.facts.peer(self.name)
+        if len(known.tokens) > 1:
+            volume.update_peer(replace(known, tokens=known.tokens[:1]))
+            volume.commits.request()
+
+    # The stream to the peer.
+
+    def send(
+        self,
+        kind: Type,
+        seq: int = 0,
+        offset: int = 0,
+        length: int = 0,
+        flags: int = 0,
+        source: object = None,
+    ) -> None:
+        """Queue a frame; its payload is `source` (see `SendJob`)."""
+        volume = self.volume
+        # The sync-first rule: a frame carries only a generation that is already stored.
+        generation = volume.commits.generation_id
+        job: SendJob = (kind, seq, offset, length, generation, flags, source)
+        jobs = volume.outbox.send.get(self.name)
+        if jobs is None:
+            volume.outbox.send[self.name] = [job]
+        else:
+            jobs.append(job)
+
+    def ping(self) -> int:
+        """Send a PING and return its number."""
+        self.live.ping_sent(self.volume.now, self.volume.wall_clock_s)
+        self.send(Type.PING)
+        return self.live.pinged()
+
+    def rested(self) -> Callable[[], None]:
+        """Mark a checkpoint, and return a callback that sends CLEAR_INTENTS to the peer.
+
+        The callback covers the frames sent before the previous call of this method. It does nothing
+        once this connection has ended.
+        """
+        seq, self._rested_seq = self._rested_seq, self.sent_seq
+        return self.on_this_connection(lambda: self.clear_intents_there(seq))
+
+    def clear_intents_there(self, seq: int) -> None:
+        """Let the peer clear its intents up to `seq`, which must be durable on both nodes."""
+        self.send(Type.CLEAR_INTENTS, seq)
+
+    def send_control(self, kind: Type, body: dict[str, Any]) -> None:
+        """Queue a control frame with a JSON body."""
+        self.send(kind, source=wire.encode_body(body))
+
+    def send_status(self, more: dict[str, Any]) -> None:
+        """Queue this node's role, disk state and resync throttle, with `more` fields."""
+        volume = self.volume
+        body = {"role": volume.role_text, "disk_state": volume.disk_state_text}
+        self.send_control(Type.STATUS, body | throttle.wish_to_json(volume.pacing.own) | more)
+
+    def send_numbered(
+        self, kind: Type, offset: int, length: int, flags: int, source: object
+    ) -> int:
+        """Queue a frame of the ordered stream and return its number."""
+        seq = self.sent_seq = self.sent_seq + 1
+        if self.live.unapplied_since_s is None:
+            self.live.unapplied_since_s = self.volume.now
+        self.send(kind, seq, offset, length, flags, source)
+        return seq
+
+    def require_durable(self, barrier: Barrier, *, settled: bool = True) -> None:
+        """Notify `barrier` once everything sent so far is durable on the peer.
+
+        Unless `settled` is false, the peer must also be established.
+        """
+        if settled and not self.settled:
+            self._keep_waiting(barrier)
+        else:
+            self._barriers.append((self.sent_seq, barrier))
+            self.ask_sync()
+            self.release_durable()
+
+    def release_durable(self) -> None:
+        """Complete the barriers that the peer's durable watermark has passed.
+
+        All but checkpoint barriers also wait until the peer has stored the current generation.
+        Otherwise a flush with no pending writes could be acknowledged under a generation that the
+        peer has never seen.
+        """
+        while self._barriers and self._barriers[0][0] <= self.durable_seq:
+            if not self.confirmed and self._barriers[0][1].waiter is not Waiter.UPKEEP:
+                break
+            self._barriers.popleft()[1].peer_done(self.name)
+
+    def _keep_waiting(self, barrier: Barrier) -> None:
+        """Keep a barrier until the peer is established again, but abandon a checkpoint barrier."""
+        if barrier.waiter is Waiter.UPKEEP:
+            self.volume.hooks.on_checkpoint_aborted()
+        else:
+            self._orphan_barriers.append(barrier)
+            self.need()
+
+    def awaited_by(self, *waiters: Waiter) -> bool:
+        """Return whether a client write, or a barrier of the given kinds, waits for this member.
+
+        The wait ends when the member is established again or is removed from the in-sync set.
+        """
+        if self.volume.replies_suppressed:
+            return False
+        return bool(self.orphans) or any(each.waiter in waiters for each in self._orphan_barriers)
+
+    def ask_sync(self) -> None:
+        """Ask the peer to make everything sent until now durable."""
+        if self._sync_asked_seq < self.sent_seq:
+            self._sync_asked_seq = self.sent_seq
+            if self.live.unsynced_since_s is None:
+                self.live.unsynced_since_s = self.volume.now
+            self.send(Type.SYNC, self.sent_seq)
+
+    def on_durable(self, durable: int) -> None:
+        """Advance the peer's durable watermark, and complete the barriers that it has passed."""
+        self.durable_seq = durable
+        # Under load a newer sync is always outstanding, so each finished one resets the timer.
+        ended = durable >= self._sync_asked_seq
+        self.live.unsynced_since_s = None if ended else self.volume.now
+        while self.recent and self.recent[0][0] <= durable:
+            self.recent.popleft()
+        self.release_durable()
+
+    # The peer entered or left the set.
+
+    def release_barriers(self) -> None:
+        """Release the waiting barriers: the peer is in sync again, or has left the set."""
+        barriers, self._orphan_barriers = self._orphan_barriers, []
+        for barrier in barriers:
+            if self.is_member and self.settled:
+                self.require_durable(barrier)
+            else:
+                barrier.peer_done(self.name)
+
+    def forget_waiters(self) -> None:
+        """Drop all writes and barriers that wait for this peer, without completing them."""
+        self.orphans.clear()
+        self._orphan_barriers.clear()
+        self.needed_since_s = None
+        self.awaiting.clear()
+        self._barriers.clear()
+
+    def need(self) -> None:
+        """Record that an acknowledgement waits for this member, which is not established.
+
+        This starts the peer-loss rule: see `Changes.look_for_losses`.
+        """
+        if self.needed_since_s is None:
+            self.needed_since_s = self.volume.now
