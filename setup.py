@@ -66,7 +66,6 @@ COMPILED_FILES = (
     "repl/node/worker/datapath/loop.py",
     "repl/node/worker/datapath/peer_writes.py",
     "repl/node/worker/datapath/resync_reads.py",
-    "repl/node/worker/datapath/sending.py",
 )
 #: Without these each call from one compiled function to another goes through the dynamic linker's
 #: table, and none is inlined.

@@ -14,10 +14,10 @@ import pytest
 
 from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.bitmap import DIRTY_PAGE_BYTES, BlockMap
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.core.model.outbox import Outbox, WriteKind
-from repl.core.model.ranges import Spans
-from repl.core.model.record import Facts, Maps
+from repl.core.model.ranges import Ranges
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.volume import Volume
 from repl.core.wire import Type
 from tests.core.pair_of_cores import SIZE, Node, established_pair
@@ -61,7 +61,7 @@ def test_frames_are_decoded_and_verified(benchmark: Any, size: int) -> None:
 
 
 def test_random_blocks_are_marked_dirty(benchmark: Any, offsets: list[int]) -> None:
-    bitmap = BlockMap(VOLUME_BYTES, 12, DIRTY_PAGE_BYTES)
+    bitmap = Bitmap(VOLUME_BYTES, 12, DIRTY_PAGE_BYTES)
 
     def mark() -> None:
         for offset in offsets:
@@ -71,7 +71,7 @@ def test_random_blocks_are_marked_dirty(benchmark: Any, offsets: list[int]) -> N
 
 
 def test_writes_in_flight_are_checked_for_overlaps(benchmark: Any, offsets: list[int]) -> None:
-    spans = Spans()
+    spans = Ranges()
 
     def pass_through() -> None:
         for offset in offsets:
@@ -98,12 +98,12 @@ def _carry_out(volume: Volume) -> list[object]:
 
 def test_core_turn_answers_a_batch_of_writes(benchmark: Any, offsets: list[int]) -> None:
     ids = itertools.count(1)
-    facts = Facts(node_id=1, size_bytes=VOLUME_BYTES, known_zeroes=True)
+    record = VolumeRecord(node_id=1, size_bytes=VOLUME_BYTES, known_zeroes=True)
     volume = Volume(
         "r0",
         "alpha",
-        facts,
-        Maps.empty(VOLUME_BYTES, ()),
+        record,
+        Bitmaps.empty(VOLUME_BYTES, ()),
         boot_id="bench",
         random_id=lambda: next(ids),
         now_s=0.0,
@@ -158,7 +158,7 @@ def test_primary_mirrors_a_batch_of_writes(benchmark: Any, batch: int) -> None:
     """Two turns of the primary's core: requests in, frames out; acknowledgement in, replies out."""
     primary, _ = _warm_pair()
     volume, session, offsets = primary.volume, primary.peer_state, _block_offsets(batch)
-    ops, generation = itertools.count(10_000), volume.facts.generation.id
+    ops, generation = itertools.count(10_000), volume.record.generation.id
 
     def turns() -> None:
         for offset in offsets:
@@ -177,7 +177,7 @@ def test_secondary_applies_a_batch_of_writes(benchmark: Any, batch: int) -> None
     primary, secondary = _warm_pair()
     volume, offsets = secondary.volume, _block_offsets(batch)
     seqs, payload = itertools.count(primary.peer_state.sent_seq + 1), memoryview(bytes(BLOCK))
-    generation = volume.facts.generation.id
+    generation = volume.record.generation.id
 
     def turn() -> None:
         volume.peer_frames(

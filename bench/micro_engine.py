@@ -41,7 +41,7 @@ def node(
     folder.mkdir()
     store = open_store(str(folder), "r0", VOLUME_BYTES, str(folder / "r0.img"), (peer,), _next_id)
     volume = Volume(
-        *("r0", folder.name, store.facts, store.maps),
+        *("r0", folder.name, store.record, store.maps),
         boot_id="bench",
         random_id=_next_id,
         now_s=volume_now_s(),
@@ -85,13 +85,13 @@ def client(loop: asyncio.AbstractEventLoop, tmp_path: Path) -> Iterator[socket.s
         node(loop, tmp_path / "beta", "alpha", far),
     ):
         session = alpha.volume.state.peers["beta"]
-        run_until(loop, lambda: session.settled)
+        run_until(loop, lambda: session.is_established)
         alpha.promote(PromoteRequest(), lambda _verdict: None)
         run_until(loop, lambda: alpha.volume.serving)
         alpha.add_client(Connection(loop, theirs, ExportInfo("r0", VOLUME_BYTES), alpha))
         ours.setblocking(False)
         yield ours
-        assert session.settled and session.acked_seq > 0
+        assert session.is_established and session.acked_seq > 0
 
 
 @pytest.mark.parametrize("batch", [1, BATCH])

@@ -93,10 +93,10 @@ def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
     if kind is Type.PING:
         peer.send(Type.PONG)
     elif kind is Type.PONG:
-        peer.live.pong_came(parts.state.now)
-        parts.absence.answered(peer, peer.live.ponged())
+        peer.live.on_pong(parts.state.now)
+        parts.process_pause.on_pong(peer, peer.live.ponged())
     elif kind is Type.GENERATION_STORED:
-        parts.changes.confirmed(peer, seq)
+        parts.generations.confirmed(peer, seq)
     elif kind is Type.LEAVE_STORED:
         parts.roles.on_leave_stored(peer)
 

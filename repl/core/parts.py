@@ -7,12 +7,12 @@ Each part gets the shared `VolumeState` and the parts below it that it calls. `P
 from __future__ import annotations
 
 from repl.core.cluster.connect import Session
-from repl.core.cluster.generations import Changes
-from repl.core.cluster.permits import Alone, Provider
-from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.generations import Generations
+from repl.core.cluster.permits import Permits, Provider
+from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.splitbrain import SplitBrain
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
 from repl.core.state import events
@@ -27,12 +27,14 @@ class Parts:
         self.state = state
         self.writes = ClientWrites(state)
         self.checkpoints = Checkpoints(state, self.writes)
-        self.absence = Absence(state, self.writes)
-        self.alone = Alone(state, provider, self.writes)
-        self.changes = Changes(state, self.writes, self.alone)
-        self.roles = Roles(state, self.writes, self.checkpoints, self.absence, self.changes)
+        self.process_pause = ProcessPause(state, self.writes)
+        self.permits = Permits(state, provider, self.writes)
+        self.generations = Generations(state, self.writes, self.permits)
+        self.roles = Roles(
+            state, self.writes, self.checkpoints, self.process_pause, self.generations
+        )
         self.sessions = {
-            name: Session(peer, self.writes, self.absence, self.changes, self.roles)
+            name: Session(peer, self.writes, self.process_pause, self.generations, self.roles)
             for name, peer in state.peers.items()
         }
         state.hooks = self
@@ -44,7 +46,7 @@ class Parts:
 
     # `Hooks`, where these methods are described.
 
-    def on_record_stored(self, old: Facts, new: Facts) -> None:
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
 
     def on_control_frame(self, peer: Peer, frame: Frame) -> None:
@@ -60,7 +62,7 @@ class Parts:
         elif kind is Type.PROMOTE_ASK:
             self.roles.on_ask(peer, _fields(frame))
         elif kind is Type.LEAVE:
-            self.roles.departure.on_leave(peer, _fields(frame))
+            self.roles.handover.on_leave(peer, _fields(frame))
         else:
             raise PeerError(f"{kind.name}: not a frame of the stream")
 
@@ -68,7 +70,7 @@ class Parts:
         self.roles.try_resume(peer)
 
     def on_resync_done(self, peer: Peer) -> None:
-        self.changes.join(peer)
+        self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
         self.sessions[peer.name].established()
@@ -78,7 +80,7 @@ class Parts:
 
     def on_handshakes_unblocked(self) -> None:
         for session in self.sessions.values():
-            session.greet()
+            session.send_hello()
 
     def on_checkpoint_aborted(self) -> None:
         self.checkpoints.abort()

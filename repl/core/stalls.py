@@ -16,7 +16,7 @@ def why_stalled(peer: Peer) -> str:
     """Return why the peer's resync is stalled, or "" if it progresses or there is none."""
     if peer.phase not in (Phase.SOURCE, Phase.TARGET):
         return ""
-    held = held_back(peer)
+    held = pause_reason(peer)
     if held:
         return held
     now = peer.volume.now
@@ -28,14 +28,14 @@ def why_stalled(peer: Peer) -> str:
     return f"{_missing(peer)} {for_s}"
 
 
-def held_back(peer: Peer) -> str:
+def pause_reason(peer: Peer) -> str:
     """Return a clause that says who paused the peer's resync, or "" if it is not paused."""
     node = paused_on(peer)
     if not node:
         return ""
     own = node == peer.volume.node
-    wish = peer.volume.pacing.own if own else peer.their_wish
-    return f"paused by {operator(wish.by)} on {node}"
+    throttle_settings = peer.volume.throttle.own if own else peer.their_throttle
+    return f"paused by {operator(throttle_settings.by)} on {node}"
 
 
 def paused_on(peer: Peer) -> str:
@@ -43,13 +43,13 @@ def paused_on(peer: Peer) -> str:
     volume = peer.volume
     if peer.phase not in (Phase.SOURCE, Phase.TARGET):
         return ""
-    if peer.source is not None and not peer.source.target_is_incomplete:
+    if peer.source is not None and not peer.source.target_is_inconsistent:
         return ""
-    if peer.phase is Phase.TARGET and not volume.facts.inconsistent:
+    if peer.phase is Phase.TARGET and not volume.record.inconsistent:
         return ""
-    if volume.pacing.own.paused:
+    if volume.throttle.own.paused:
         return volume.node
-    return peer.name if peer.their_wish.paused else ""
+    return peer.name if peer.their_throttle.paused else ""
 
 
 def _missing(peer: Peer) -> str:
@@ -67,15 +67,15 @@ def _missing(peer: Peer) -> str:
         return "waiting for this node's disk: a sync has not ended"
     if not volume.is_primary and (removed := identity.removed_members(volume)):
         return f"{removed[0].name}, which is no peer any more, may be primary: promote this node"
-    if not volume.is_primary and not peer.is_member and promotion.join_bar(volume) is not None:
+    if not volume.is_primary and not peer.is_member and promotion.join_refusal(volume) is not None:
         return f"the copy on {volume.node} is known to lack writes, which an operator has to accept"
     if volume.full:
         return "waiting for room on this node's disk: a write has not ended"
-    if not peer.probation.over(volume.now):
+    if not peer.rejoin_backoff.over(volume.now):
         return f"{peer.name} was lost right after it joined, and waits before it joins again"
     if volume.is_changing_generation and volume.generation_change is not None:
         return f"waiting for another change to end: {volume.generation_change.value}"
-    limit = volume.pacing.limit(peer.their_wish)
+    limit = volume.throttle.limit(peer.their_throttle)
     if limit:
         return f"held back by the rate limit of {limit} bytes/s; nothing moved"
     return "nothing moved, and this node does not know why,"

@@ -1,4 +1,4 @@
-"""A volume's status as public JSON ("snapshot" in identifiers).
+"""A volume's status as public JSON.
 
 This module only reads state. Every sentence that an operator sees about a state is worded either
 here or in the `Verdict` that decided it.
@@ -9,38 +9,38 @@ from __future__ import annotations
 from typing import Any
 
 from repl.core.cluster import identity, permits, replacement
-from repl.core.cluster.permits import Question
+from repl.core.cluster.permits import PermitRequest
 from repl.core.cluster.promotion import (
     PromoteRequest,
     after_failure,
-    join_bar,
+    join_refusal,
     judge,
     last_resort,
-    vouching,
-    vouching_helps,
+    peer_dead_advice,
+    peer_dead_would_help,
 )
 from repl.core.cluster.splitbrain import not_split
 from repl.core.handshake.decision import Action
-from repl.core.model.bitmap import BlockMap
-from repl.core.model.liveness import SLOW_PART, Debt
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.liveness import SLOW_PART, Outstanding
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.parts import Parts
-from repl.core.stalls import held_back, paused_on, why_stalled
+from repl.core.stalls import pause_reason, paused_on, why_stalled
 from repl.core.state.volume_state import Peer, VolumeState
 
 _CONNECTION: dict[Phase, ConnectionState] = {
-    Phase.GREETING: ConnectionState.CONNECTING,
+    Phase.HANDSHAKE: ConnectionState.CONNECTING,
     Phase.REFUSED: ConnectionState.REFUSED,
     Phase.SPLIT_BRAIN: ConnectionState.SPLIT_BRAIN,
 }
 
 #: Phases in which the peer counts as unreachable. GREETING is one of them, because the kernel of a
 #: hung node still accepts connections.
-_AWAY = (Phase.DOWN, Phase.GREETING)
+_AWAY = (Phase.DOWN, Phase.HANDSHAKE)
 
 
-def volume_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
+def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     """Return the volume's status object. It is a public interface: never rename a field.
 
     `cut_by` describes the operator who disconnected this node, or is empty.
@@ -73,22 +73,22 @@ def volume_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "resync_order": _resync_order(volume),
         "cut_by": cut_by,
         "alone": _alone(parts),
-        "released": volume.facts.released,
-        "frozen_s_total": round(parts.alone.frozen_s_total, 1),
+        "released": volume.record.released,
+        "frozen_s_total": round(parts.permits.frozen_s_total, 1),
         "permits": permits.standing(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
             for known in identity.removed_members(volume)
         ],
-        "peers": [_peer_snapshot(peer) for peer in volume.peers.values()],
+        "peers": [_peer_status(peer) for peer in volume.peers.values()],
     }
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:
     """Return the current generation, with its origin, its permit and its creation time."""
-    if not volume.facts.lineage:
+    if not volume.record.lineage:
         return {"counter": 0, "id": "", "origin": "", "permit": "", "made_at_s": None}
-    newest = volume.facts.generation
+    newest = volume.record.generation
     return {
         "counter": newest.counter,
         "id": f"{newest.id:016x}",
@@ -98,7 +98,7 @@ def _generation(volume: VolumeState) -> dict[str, Any]:
     }
 
 
-def split_brain_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
+def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     """Return the object for `splitbrain show`, which describes both replicas on either node.
 
     If no replica can be chosen now, `split_brain` is false and `why` gives the reason. `unresolved`
@@ -119,9 +119,9 @@ def split_brain_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
                 "step": split.step.value,
                 "why": why,
                 "next": next_step,
-                **split.divergence.picture(split.kept, split.agreed),
+                **split.divergence.describe(split.kept, split.agreed),
             }
-    bar = not_split(volume, peers, cut_by)
+    refusal = not_split(volume, peers, cut_by)
     return {
         "volume": volume.name,
         "node": volume.node,
@@ -129,8 +129,8 @@ def split_brain_snapshot(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "size_bytes": volume.size_bytes,
         "split_brain": False,
         "unresolved": any(map(_in_split_brain, peers)),
-        "why": bar.reason,
-        "next": bar.next_step,
+        "why": refusal.reason,
+        "next": refusal.next_step,
     }
 
 
@@ -166,25 +166,25 @@ def replication_state(peer: Peer) -> ReplicationState:
     """Return the public replication state of a peer."""
     if peer.phase is Phase.ESTABLISHED:
         return ReplicationState.ESTABLISHED
-    if held_back(peer):
+    if pause_reason(peer):
         return ReplicationState.PAUSED
     if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
         settling = peer.source is not None and peer.is_member
         return ReplicationState.SETTLING if settling else ReplicationState.SYNC_SOURCE
     if peer.phase in (Phase.TARGET_STARTING, Phase.TARGET):
-        if peer.volume.facts.inconsistent:
+        if peer.volume.record.inconsistent:
             return ReplicationState.SYNC_TARGET
         return ReplicationState.SETTLING
     return ReplicationState.OFF
 
 
-def out_of_sync(volume: VolumeState, peer_name: str) -> BlockMap:
+def out_of_sync(volume: VolumeState, peer_name: str) -> Bitmap:
     """Return the blocks known to be out of sync with `peer`. Do not modify the bitmap."""
     peer = volume.peers[peer_name]
     return volume.maps.remaining if peer.phase is Phase.TARGET else volume.maps.dirty[peer_name]
 
 
-def _peer_snapshot(peer: Peer) -> dict[str, Any]:
+def _peer_status(peer: Peer) -> dict[str, Any]:
     volume = peer.volume
     behind = out_of_sync(volume, peer.name)
     decision = peer.decision
@@ -199,7 +199,7 @@ def _peer_snapshot(peer: Peer) -> dict[str, Any]:
         "phase": peer.phase.value,
         "refusal": peer.refusal,
         "refusal_code": peer.refusal_code,
-        "in_sync": peer.settled,
+        "in_sync": peer.is_established,
         "split_brain": _in_split_brain(peer),
         "member": peer.is_member,
         "slow_s": None if slow is None else round(slow.for_s, 1),
@@ -230,7 +230,7 @@ def _full_why_and_next(parts: Parts) -> tuple[str, str]:
     if not volume.is_primary:
         return why, "make room under the backing; the copy is brought up to date by itself then"
     next_step = "make room under the backing, and they go on"
-    if not volume.facts.alone:
+    if not volume.record.alone:
         next_step += (
             "; or let the peer serve: "
             f"replctl demote {volume.name} --drop-clients, then promote there"
@@ -238,12 +238,12 @@ def _full_why_and_next(parts: Parts) -> tuple[str, str]:
     return f"{why}; {parts.writes.pending} requests wait, none is failed", next_step
 
 
-def _slow(peer: Peer) -> Debt | None:
+def _slow(peer: Peer) -> Outstanding | None:
     """Return the peer's worst outstanding request, if it has used `SLOW_PART` of its timeout."""
     if peer.phase in _AWAY:
         return None
-    debt = peer.live.worst(peer.volume.now, peer.volume.timeouts)
-    return debt if debt.part >= SLOW_PART else None
+    outstanding = peer.live.worst(peer.volume.now, peer.volume.timeouts)
+    return outstanding if outstanding.part >= SLOW_PART else None
 
 
 def _resync(peer: Peer, behind_bytes: int) -> dict[str, Any] | None:
@@ -253,31 +253,31 @@ def _resync(peer: Peer, behind_bytes: int) -> dict[str, Any] | None:
     volume = peer.volume
     return peer.progress.forecast(behind_bytes, volume.now) | {
         "stalled": why_stalled(peer),
-        "rate_limit_bytes_per_s": volume.pacing.limit(peer.their_wish),
+        "rate_limit_bytes_per_s": volume.throttle.limit(peer.their_throttle),
     }
 
 
 def _alone(parts: Parts) -> dict[str, Any] | None:
     """Return the pending request for a permit to continue degraded, or None."""
     volume = parts.state
-    question = parts.alone.question
+    question = parts.permits.question
     if question is None:
         return None
     return {
         "peer": question.peer,
         "generation": question.counter,
-        "since_s": parts.alone.since_wall_s,
-        "for_s": round(volume.now - parts.alone.since_s, 1),
+        "since_s": parts.permits.since_wall_s,
+        "for_s": round(volume.now - parts.permits.since_s, 1),
     }
 
 
 def _resync_order(volume: VolumeState) -> dict[str, Any]:
-    wish = volume.pacing.own
+    throttle_settings = volume.throttle.own
     return {
-        "paused": wish.paused,
-        "rate_limit_bytes_per_s": wish.rate_bytes_per_s,
-        "by": wish.by,
-        "since_s": wish.since_s or None,
+        "paused": throttle_settings.paused,
+        "rate_limit_bytes_per_s": throttle_settings.rate_bytes_per_s,
+        "by": throttle_settings.by,
+        "since_s": throttle_settings.since_s or None,
     }
 
 
@@ -289,12 +289,12 @@ def _in_split_brain(peer: Peer) -> bool:
     """
     decision = peer.decision
     found = decision is not None and decision.action is Action.SPLIT_BRAIN
-    return found and not peer.volume.facts.outdated
+    return found and not peer.volume.record.outdated
 
 
-def _frozen_why_and_next(parts: Parts, question: Question) -> tuple[str, str]:
+def _frozen_why_and_next(parts: Parts, question: PermitRequest) -> tuple[str, str]:
     volume = parts.state
-    waited_s = volume.now - parts.alone.since_s
+    waited_s = volume.now - parts.permits.since_s
     why = (
         f"{question.peer} did not answer, and {volume.node} may not go on without it: nothing has "
         f"been acknowledged for {waited_s:.0f} s"
@@ -302,10 +302,10 @@ def _frozen_why_and_next(parts: Parts, question: Question) -> tuple[str, str]:
     peer = volume.peers[question.peer]
     if peer.connected:
         why += f"; {question.peer} is connected again ({peer.phase.value})"
-    next_step = parts.alone.provider.next_step.format(peer=question.peer, volume=volume.name)
+    next_step = parts.permits.provider.next_step.format(peer=question.peer, volume=volume.name)
     if peer.refusal and connection_state(peer) is ConnectionState.REFUSED:
-        refusal, mend = identity.refusal_and_mend(peer)
-        return f"{why}; {refusal}", f"{mend}; or: {next_step}"
+        refusal, fix = identity.refusal_and_fix(peer)
+        return f"{why}; {refusal}", f"{fix}; or: {next_step}"
     return why, next_step
 
 
@@ -314,7 +314,7 @@ def _serve_here(volume: VolumeState) -> str:
     if volume.is_primary or not judge(volume, PromoteRequest()).verdict.ok:
         return ""
     unless = ""
-    if volume.facts.holds_release and volume.peers and not volume.had_contact:
+    if volume.record.holds_release and volume.peers and not volume.had_contact:
         unless = f", unless {', '.join(volume.peers)} was promoted since the two last met"
     return f"; to serve here meanwhile{unless}: replctl promote {volume.name}"
 
@@ -329,28 +329,27 @@ def _serve_instead(peer: Peer) -> str:
     volume, peer_name = peer.volume, peer.name
     if volume.is_primary or peer.refusal_code != "DISK_FULL":
         return ""
-    if not vouching_helps(volume):
+    if not peer_dead_would_help(volume):
         return ""
-    return (
-        f"; to serve here meanwhile, stop repld on {peer_name}, then, {vouching(volume, peer_name)}"
-    )
+    advice = peer_dead_advice(volume, peer_name)
+    return f"; to serve here meanwhile, stop repld on {peer_name}, then, {advice}"
 
 
 def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tuple[str, str]:
     """Return the volume's situation and the operator's next step while a peer is unreachable."""
     name, peers = volume.name, ", ".join(peer.name for peer in away)
     why, next_step = f"{peers} is not connected", f"start repld on {peers} or look at the network"
-    if volume.is_primary and volume.facts.released:
+    if volume.is_primary and volume.record.released:
         next_step = (
             f"look at the network, then start repld on {peers}: it could be promoted without a "
             f"word, and would serve an older copy, if it did not reach {volume.node}"
         )
     if cut_by:
         why, next_step = f"{cut_by} disconnected {name} from {peers}", f"replctl connect {name}"
-    elif any(peer.phase is Phase.GREETING for peer in away):
+    elif any(peer.phase is Phase.HANDSHAKE for peer in away):
         why = f"{peers} has not answered on a new connection yet"
         next_step = f"if it stays so: see whether repld on {peers} hangs, or look at the network"
-    if volume.facts.fresh and volume.facts.known_zeroes:
+    if volume.record.fresh and volume.record.known_zeroes:
         # Every new pair passes through this state; `volume adopt` would be the wrong advice.
         return f"waiting for {peers} to connect for the first time: {why}", next_step
     split = [peer.name for peer in away if _in_split_brain(peer)]
@@ -358,15 +357,15 @@ def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tu
         why += f"; at the last contact this copy and that on {split[0]} were in a split-brain"
         next_step += f"; then, to keep one of the two: replctl splitbrain show {name}"
     if volume.is_primary:
-        if volume.facts.alone and volume.facts.generation.permit:
-            why += f"; {volume.node} goes on without it: {volume.facts.generation.permit}"
+        if volume.record.alone and volume.record.generation.permit:
+            why += f"; {volume.node} goes on without it: {volume.record.generation.permit}"
     elif here := _serve_here(volume):
         next_step += here
-    elif vouching_helps(volume):
+    elif peer_dead_would_help(volume):
         # In a split-brain the peer has acknowledged writes that this replica lacks, so the operator
         # cannot truthfully use `--peer-dead`.
         give_up = f"if {peers} is gone for good: replctl promote {name} --lose-data {name}"
-        next_step += f"; {give_up if split else vouching(volume, peers)}"
+        next_step += f"; {give_up if split else peer_dead_advice(volume, peers)}"
     elif resort := last_resort(volume):
         next_step += f"; if {peers} is gone for good: {resort}"
     return why, next_step
@@ -377,28 +376,34 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     volume = parts.state
     name = volume.name
     if volume.unconfirmed_peers:
-        unmet = ", ".join(volume.unconfirmed_peers)
-        why = f"{volume.node} did not run for a while, and clients wait for word of {unmet}"
-        if any(identity.went_on(volume.peers[peer_name]) for peer_name in volume.unconfirmed_peers):
+        unconfirmed = ", ".join(volume.unconfirmed_peers)
+        why = f"{volume.node} did not run for a while, and clients wait for word of {unconfirmed}"
+        if any(
+            identity.has_newer_generation(volume.peers[peer_name])
+            for peer_name in volume.unconfirmed_peers
+        ):
             why += ", which has a newer generation: their handshake goes on"
-            return why, f"if it stays so: see whether a disk of {volume.node} or {unmet} hangs"
+            return (
+                why,
+                f"if it stays so: see whether a disk of {volume.node} or {unconfirmed} hangs",
+            )
         return why, "nothing to do: it goes on by itself"
     if volume.failed:
         return f"the local copy failed: {volume.failed}", after_failure(volume)
     if volume.full:
         return _full_why_and_next(parts)
-    if parts.alone.question is not None:
-        return _frozen_why_and_next(parts, parts.alone.question)
+    if parts.permits.question is not None:
+        return _frozen_why_and_next(parts, parts.permits.question)
     if not volume.is_primary and identity.removed_members(volume):
-        bar = judge(volume, PromoteRequest()).verdict
-        if not bar.ok:
-            return bar.reason, bar.next_step
+        refusal = judge(volume, PromoteRequest()).verdict
+        if not refusal.ok:
+            return refusal.reason, refusal.next_step
     for peer in volume.peers.values():
         if replacement.awaits_confirmation(peer):
             return replacement.why_and_next(peer)
         if connection_state(peer) is ConnectionState.REFUSED and peer.refusal:
-            why, mend = identity.refusal_and_mend(peer)
-            return why, mend + (_serve_here(volume) or _serve_instead(peer))
+            why, fix = identity.refusal_and_fix(peer)
+            return why, fix + (_serve_here(volume) or _serve_instead(peer))
         decision = peer.decision
         if (split := parts.sessions[peer.name].split) is not None:
             return split.why_and_next()
@@ -410,8 +415,8 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             return why, f"look at the network and the disk of {peer.name}"
         if paused := paused_on(peer):
             next_step = f"to let it go on, on {paused}: replctl resync {name} resume"
-            return f"the copy is {held_back(peer)}", next_step
-        lacks = None if volume.is_primary or peer.is_member else join_bar(volume)
+            return f"the copy is {pause_reason(peer)}", next_step
+        lacks = None if volume.is_primary or peer.is_member else join_refusal(volume)
         if peer.phase is Phase.SOURCE and lacks is not None:
             former = f"put the former disk of {peer.name} back; if it is gone for good: "
             return lacks.reason, former + last_resort(volume)
@@ -431,10 +436,10 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             return f"{why}; {cut_by} disconnected it from {peers}", f"replctl connect {name}"
         return (
             f"{why}, which may have been promoted meanwhile and is not connected",
-            f"start {peers}; {vouching(volume, peers)}",
+            f"start {peers}; {peer_dead_advice(volume, peers)}",
         )
     if away:
         return _away_why_and_next(volume, away, cut_by)
-    if volume.facts.fresh and not volume.peers:
+    if volume.record.fresh and not volume.peers:
         return "the volume holds no data yet", f"replctl volume adopt {name}"
     return "", ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from repl.core.cluster.connect import Session
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
-from repl.core.stalls import held_back, why_stalled
+from repl.core.stalls import pause_reason, why_stalled
 from repl.core.state import events
 
 #: A receiver syncs the frames it has applied at least this often, even without a SYNC request.
@@ -31,10 +31,10 @@ class Timers:
     def tick(self) -> None:
         """Run everything that is due at `VolumeState.now`."""
         parts = self._parts
-        parts.absence.tick()
+        parts.process_pause.tick()
         for session in parts.sessions.values():
             self._tick_peer(session)
-        parts.changes.look_for_losses()
+        parts.generations.look_for_losses()
         parts.checkpoints.tick()
 
     def _tick_peer(self, session: Session) -> None:
@@ -42,20 +42,20 @@ class Timers:
         if peer.phase is Phase.DOWN:
             return
         now, timeouts = self._volume.now, self._volume.timeouts
-        debt = peer.live.worst(now, timeouts)
-        if debt.part > 1:
-            peer.drop(f"it did not answer for {debt.for_s:.1f} s: {debt.what}")
+        outstanding = peer.live.worst(now, timeouts)
+        if outstanding.part > 1:
+            peer.drop(f"it did not answer for {outstanding.for_s:.1f} s: {outstanding.what}")
             return
-        if peer.live.slowness_changed(now, debt):
+        if peer.live.slowness_changed(now, outstanding):
             self._volume.outbox.changed = True
-            events.slowness_changed(peer, debt)
+            events.slowness_changed(peer, outstanding)
         if now - peer.live.pinged_s >= timeouts.ping_interval_s:
             peer.ping()
-        if held_back(peer):
+        if pause_reason(peer):
             peer.progress.begin(now)
         else:
             peer.progress.measure(now)
-        events.look_at_copy(peer, why_stalled(peer))
+        events.check_resync_stall(peer, why_stalled(peer))
         session.token_renewal.tick()
         if session.split is not None:
             session.split.tick()

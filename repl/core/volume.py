@@ -15,21 +15,21 @@ from typing import Any, Final
 from repl.core import dispatch
 from repl.core.cluster import adopt as adopting
 from repl.core.cluster import full_resync, identity, promotion, splitbrain
-from repl.core.cluster.full_resync import Ordered
+from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.permits import Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.bitmap import BlockMap, runs_of
+from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.outbox import Op, Outbox, WriteKind
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.model.states import Phase
-from repl.core.model.throttle import Wish
-from repl.core.model.timeouts import AWAY_S, Timeouts
+from repl.core.model.throttle import ThrottleSettings
+from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
 from repl.core.resync import throttling
 from repl.core.state import invariants
 from repl.core.state.volume_state import VolumeState
-from repl.core.status import out_of_sync, split_brain_snapshot, volume_snapshot
+from repl.core.status import out_of_sync, split_brain_status, volume_status
 from repl.core.timers import Timers
 from repl.core.wire import Frame, PeerError, Type, encode_body
 
@@ -44,28 +44,28 @@ class Volume:
         self,
         name: str,
         node: str,
-        facts: Facts,
-        maps: Maps,
+        record: VolumeRecord,
+        maps: Bitmaps,
         *,
         boot_id: str,
         random_id: Callable[[], int],
         now_s: float,
         wall_clock_s: int,
         timeouts: Timeouts | None = None,
-        wish: Wish | None = None,
+        throttle_settings: ThrottleSettings | None = None,
         provider: Provider | None = None,
         defers_to_peer: bool = False,
     ) -> None:
         self.state = VolumeState(
             name,
             node,
-            facts,
+            record,
             maps,
             random_id=random_id,
             now_s=now_s,
             wall_clock_s=wall_clock_s,
             timeouts=timeouts or Timeouts(),
-            wish=wish or Wish(),
+            throttle_settings=throttle_settings or ThrottleSettings(),
             defers_to_peer=defers_to_peer,
         )
         self.parts = Parts(self.state, provider or Manual())
@@ -75,7 +75,7 @@ class Volume:
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
         self.name = name
         self.node = node
-        self.size_bytes = facts.size_bytes
+        self.size_bytes = record.size_bytes
         self.peer_names = tuple(maps.dirty)
         # The data path reads the next two in every turn, so they are not properties.
         #: The monotonic time at which the current turn began.
@@ -86,18 +86,18 @@ class Volume:
 
     def _open(self, boot_id: str) -> None:
         state = self.state
-        state.facts = state.facts.open(boot_id, state.peers)
+        state.record = state.record.open(boot_id, state.peers)
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers.values():
-            if not peer.is_member and state.facts.lineage:
+            if not peer.is_member and state.record.lineage:
                 state.intents.mark_suspects_in(state.maps.dirty[peer.name])
         state.commits.request(self._opened, with_maps=True)
 
     def _opened(self) -> None:
         self.parts.roles.on_opened()
-        if self.state.facts.fresh and not self.state.peers and self.state.facts.known_zeroes:
-            self.parts.changes.adopt(lambda: None)
+        if self.state.record.fresh and not self.state.peers and self.state.record.known_zeroes:
+            self.parts.generations.adopt(lambda: None)
 
     # A turn.
 
@@ -105,11 +105,11 @@ class Volume:
         """Begin a turn at the given monotonic and wall-clock times, and detect a process pause."""
         state = self.state
         assert now_s >= state.now, "time never goes back"
-        away_s = now_s - state.now
+        pause_s = now_s - state.now
         self.now = state.now = now_s
         state.wall_clock_s = wall_clock_s
-        if away_s > AWAY_S:
-            self.parts.absence.ended(away_s)
+        if pause_s > PAUSE_S:
+            self.parts.process_pause.on_pause_ended(pause_s)
 
     def take(self) -> Outbox:
         """End the turn: run the steps that waited for its inputs, and return all effects.
@@ -117,10 +117,10 @@ class Volume:
         The caller must not keep an empty outbox, because the next turn reuses it.
         """
         state = self.state
-        self.parts.changes.poll()
+        self.parts.generations.poll()
         self.parts.roles.poll()
-        if self.parts.alone.question is not None:
-            self.parts.alone.poll()
+        if self.parts.permits.question is not None:
+            self.parts.permits.poll()
         for session in self._sessions.values():
             if session.source is not None:
                 session.source.advance()
@@ -129,12 +129,12 @@ class Volume:
             if session.peer.phase is not _DOWN and not state.failed:
                 # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
-        if self._writes.room.waiting:
-            self.parts.checkpoints.make_room()
-        if state.syncs.unsynced.is_much:
-            state.syncs.request_for_nobody()
+        if self._writes.slots.waiting:
+            self.parts.checkpoints.free_slots()
+        if state.syncs.unsynced.is_sync_due:
+            state.syncs.request_background()
         box = state.outbox
-        box.commit = state.commits.take(state.facts)
+        box.commit = state.commits.take(state.record)
         if state.failed:
             # After a disk failure, cancel all queued I/O to the replica and all client replies.
             self._writes.never_done([op for op, *_ in box.disk])
@@ -234,11 +234,11 @@ class Volume:
         state = self.state
         if state.failed:
             return
-        state.tell("DISK_FAILED", f"the local copy failed: {reason}", reason=reason)
-        state.facts = state.facts.mark_failed()
+        state.emit("DISK_FAILED", f"the local copy failed: {reason}", reason=reason)
+        state.record = state.record.mark_failed()
         self.parts.roles.disk_failed()
         state.outbox.abandon_clients = state.is_primary
-        self._writes.take_back_mark()  # an unmarked generation can yield to a healthy replica
+        self._writes.remove_mark()  # an unmarked generation can yield to a healthy replica
         self._writes.abandon()
         state.fail(reason)
         state.commits.request(self._failure_stored)
@@ -264,7 +264,7 @@ class Volume:
         if state.full or state.failed:
             return
         state.mark_full(reason)
-        state.tell("DISK_FULL", f"no space is left for the local copy: {reason}", reason=reason)
+        state.emit("DISK_FULL", f"no space is left for the local copy: {reason}", reason=reason)
         if not state.is_primary:
             for peer in state.peers.values():
                 if peer.connected:
@@ -277,7 +277,7 @@ class Volume:
         state = self.state
         if state.full:
             state.clear_full()
-            state.tell("DISK_HAS_ROOM", "the local copy has room again")
+            state.emit("DISK_HAS_ROOM", "the local copy has room again")
             state.outbox.changed = True
 
     def _dismiss(self, peer: str) -> None:
@@ -287,7 +287,7 @@ class Volume:
             code, sentence = "DISK_FAILED", f"its copy failed: {state.failed[:400]}"
         else:
             code, sentence = "DISK_FULL", f"its copy has no space left: {state.full[:400]}"
-        body = encode_body({"code": code, "sentence": sentence, "alone": state.facts.alone})
+        body = encode_body({"code": code, "sentence": sentence, "alone": state.record.alone})
         state.outbox.send.setdefault(peer, []).append((Type.GOODBYE, 0, 0, 0, 0, 0, body))
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
@@ -311,7 +311,7 @@ class Volume:
             if not differs:
                 start = offset + (first << shift)
                 size = min(offset + length, offset + (last << shift)) - start
-                session.receiver.brought(seq, start, size)
+                session.receiver.on_resynced(seq, start, size)
 
     # Peers.
 
@@ -350,7 +350,7 @@ class Volume:
 
     def peer_unreachable(self, peer: str, refusal: str = "", code: str = "") -> None:
         """Report a failed connection attempt, with the peer's reason and code if it gave any."""
-        identity.out_of_reach(self.state.peers[peer], refusal, code)
+        identity.on_unreachable(self.state.peers[peer], refusal, code)
 
     def probe_peer(self, peer: str) -> Callable[[], bool] | None:
         """Ping the peer. Return a test of whether it has replied or its connection has ended.
@@ -358,7 +358,7 @@ class Volume:
         Returns None, and sends nothing, if the peer is disconnected or still in its handshake.
         """
         probed = self.state.peers[peer]
-        if probed.phase in (Phase.DOWN, Phase.GREETING):
+        if probed.phase in (Phase.DOWN, Phase.HANDSHAKE):
             return None
         number, ping = probed.connection_number, probed.ping()
         return lambda: probed.connection_number != number or probed.live.has_answered(ping)
@@ -375,24 +375,24 @@ class Volume:
 
     def adopt(self, number: int) -> None:
         """Make this fresh replica authoritative: create a first generation with only this node."""
-        adopting.adopt(self.state, self.parts.changes, number)
+        adopting.adopt(self.state, self.parts.generations, number)
 
     def resolve(self, number: int, keep: str) -> None:
         """Resolve a split-brain: keep the replica on node `keep`, and roll back the other."""
-        splitbrain.order(self.state, self.parts.splits, number, keep)
+        splitbrain.resolve(self.state, self.parts.splits, number, keep)
 
     def continue_degraded(self, number: int, by: str) -> None:
         """Give operator `by`'s permit to a primary that is frozen for lack of its peer."""
-        if self.parts.alone.give(number, by):
-            self.parts.changes.look_for_losses()
+        if self.parts.permits.give(number, by):
+            self.parts.generations.look_for_losses()
 
-    def set_throttle(self, number: int, wish: Wish) -> None:
+    def set_throttle(self, number: int, throttle_settings: ThrottleSettings) -> None:
         """Set this node's pause and rate limit for resyncs."""
-        throttling.set_throttle(self.state, number, wish)
+        throttling.set_throttle(self.state, number, throttle_settings)
 
     def start_full_resync(self, number: int, source: str, by: str) -> None:
         """Hand over to `source` and invalidate this replica, so that all of it is compared."""
-        full_resync.order(self.state, self.parts.roles, number, source, by)
+        full_resync.start(self.state, self.parts.roles, number, source, by)
 
     def leave(self, number: int) -> None:
         """Prepare a clean stop: hand over, drain, sync. Call `close` after the verdict.
@@ -405,7 +405,7 @@ class Volume:
 
     def close(self, then: Callable[[], None]) -> None:
         """Finish a clean stop: sync, commit the record as cleanly closed, then call `then`."""
-        self._writes.go_silent()
+        self._writes.suppress_replies()
         if self.state.failed:
             # The record of the failure must be durable before the exit. The data cannot be synced.
             self.state.commits.request(then)
@@ -418,24 +418,24 @@ class Volume:
         then, self._closing = self._closing, None
         if then is not None:
             # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
-            resume = state.facts.is_primary or state.resume_pending
-            state.facts = state.facts.close(resume=resume)
+            resume = state.record.is_primary or state.resume_pending
+            state.record = state.record.close(resume=resume)
             state.commits.request(then, with_maps=True)
 
     # Queries. They have no side effects, and their results must not be modified.
 
     @property
-    def facts(self) -> Facts:
+    def record(self) -> VolumeRecord:
         """The volume record in memory."""
-        return self.state.facts
+        return self.state.record
 
     @property
-    def stored_record(self) -> Facts:
+    def stored_record(self) -> VolumeRecord:
         """The volume record as of the last durable commit."""
         return self.state.commits.stored
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> Bitmaps:
         """The bitmaps in memory."""
         return self.state.maps
 
@@ -487,7 +487,7 @@ class Volume:
     @property
     def has_peer_in_sync(self) -> bool:
         """Whether any peer is connected and in sync."""
-        return any(peer.settled for peer in self.state.peers.values())
+        return any(peer.is_established for peer in self.state.peers.values())
 
     @property
     def handshakes_decided(self) -> int:
@@ -495,21 +495,21 @@ class Volume:
         return self.state.handshakes_decided
 
     @property
-    def throttle_settings(self) -> Wish:
+    def throttle_settings(self) -> ThrottleSettings:
         """This node's pause and rate limit for resyncs."""
-        return self.state.pacing.own
+        return self.state.throttle.own
 
-    def out_of_sync(self, peer: str) -> BlockMap:
+    def out_of_sync(self, peer: str) -> Bitmap:
         """Return the blocks known to be out of sync with `peer`."""
         return out_of_sync(self.state, peer)
 
     def status(self, cut_by: str = "") -> dict[str, Any]:
         """Return the status JSON. `cut_by` describes the operator who disconnected this node."""
-        return volume_snapshot(self.parts, cut_by)
+        return volume_status(self.parts, cut_by)
 
     def split_brain_status(self, cut_by: str = "") -> dict[str, Any]:
         """Return the JSON of `splitbrain show`; `cut_by` as for `status`."""
-        return split_brain_snapshot(self.parts, cut_by)
+        return split_brain_status(self.parts, cut_by)
 
     def explain_not_split(self, cut_by: str) -> Verdict:
         """Return the refusal of `resolve` without a split-brain; `cut_by` as for `status`."""
@@ -523,7 +523,7 @@ class Volume:
         """Decide whether `--lose-data` may be tried. Ask after `probe_peer`, before `promote`."""
         return promotion.judge_data_loss(self.state)
 
-    def judge_full_resync(self, source: str) -> Ordered | Verdict:
+    def judge_full_resync(self, source: str) -> FullResyncMethod | Verdict:
         """Return how a full comparison with `source` can be started, or the refusal."""
         return full_resync.judge(self.state, source)
 

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from repl.core import wire
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
-from repl.link.send_window import Drain
+from repl.link.send_window import SendWindow
 from repl.link.tls import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
@@ -77,7 +77,7 @@ class PeerConnection:
         self.broken = False
         self.received_bytes = 0
         self.sent_bytes = 0
-        self._drain = Drain()
+        self._send_window = SendWindow()
         tune(sock, peer_timeout_s)
 
     def start(self) -> None:
@@ -93,12 +93,12 @@ class PeerConnection:
 
     @property
     def congested(self) -> bool:
-        """Whether the send queue exceeds what the link carries in about two seconds (`Drain`)."""
-        return self._queued_bytes - self.sent_bytes > self._drain.unsent_bytes_max
+        """Whether the queue exceeds what the link carries in about two seconds (`SendWindow`)."""
+        return self._queued_bytes - self.sent_bytes > self._send_window.unsent_bytes_max
 
     def tick(self, now_s: float) -> None:
         """Update the estimate of the link's throughput. Call it several times a second."""
-        self._drain.look(now_s, self.sent_bytes, self.unsent_bytes)
+        self._send_window.look(now_s, self.sent_bytes, self.unsent_bytes)
 
     def send(self, pieces: Sequence[Piece], owners: Sequence[Owner] = ()) -> None:
         """Send the pieces after any that are already queued. Call it once per turn.

@@ -17,7 +17,7 @@ UNSENT_S_MAX = 2.0
 LOOK_S_MIN = 0.05
 
 
-class Drain:
+class SendWindow:
     """The send queue limit of one connection. It starts low and doubles while the link keeps up."""
 
     def __init__(self) -> None:

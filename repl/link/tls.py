@@ -28,7 +28,7 @@ ENCRYPT_BYTES_MAX = 1 << 20
 #: They are only sent with the next batch, so the peer could otherwise make them pile up.
 OWN_BYTES_MAX = 1 << 20
 #: The longest list of certificate names that an error message quotes.
-TOLD_CHARACTERS_MAX = 200
+MESSAGE_CHARACTERS_MAX = 200
 
 
 class TlsFailure(Exception):
@@ -65,7 +65,7 @@ def check_identity(session: ssl.SSLObject, name: str, fingerprint: str) -> None:
 def _told(names: Sequence[str]) -> str:
     """Format untrusted certificate names for a message: escaped, on one line and truncated."""
     told = ", ".join(ascii(name)[1:-1] for name in names) or "nobody"
-    return told if len(told) <= TOLD_CHARACTERS_MAX else f"{told[:TOLD_CHARACTERS_MAX]}…"
+    return told if len(told) <= MESSAGE_CHARACTERS_MAX else f"{told[:MESSAGE_CHARACTERS_MAX]}…"
 
 
 class TlsSocket:

@@ -39,7 +39,7 @@ from repl.store.truncation import TruncationMarker
 #: The extended attribute that holds the random id of a backing file.
 TAG_ATTRIBUTE = "user.repl.id"
 #: Errors for a full filesystem or an exhausted quota. They do not mean that data was lost.
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 #: If fallocate(2) cannot zero a range, zeroes are written in chunks of this size.
 ZERO_BYTES = 1 << 20
 #: The most buffers that one system call accepts (IOV_MAX on Linux).
@@ -383,7 +383,7 @@ class Backing:
         try:
             self._can_zero = fallocate.zero_range(self._fd, start, end - start)
         except OSError as error:
-            if reserved and error.errno in NO_ROOM:
+            if reserved and error.errno in NO_SPACE:
                 return False  # the blocks are allocated; only filesystem metadata lacked space
             raise
         return self._can_zero
@@ -443,7 +443,7 @@ class Backing:
     def reserve(self, offset: int, length: int) -> bool:
         """Allocate the range's blocks without changing its content.
 
-        Returns False if the backing does not support that. Raises OSError (see `NO_ROOM`).
+        Returns False if the backing does not support that. Raises OSError (see `NO_SPACE`).
         """
         assert offset >= 0 and length > 0 and offset + length <= self.size_bytes
         return self.kind is BackingKind.FILE and fallocate.reserve(self._fd, offset, length)

@@ -246,7 +246,7 @@ def other_volume(name: str, recorded_name: str) -> Refused:
     )
 
 
-def no_room(name: str, generations: int, clause: str) -> ReplError:
+def no_space(name: str, generations: int, clause: str) -> ReplError:
     """Build the error for a superblock record that is too large for its slot."""
     return ReplError(
         f"The metadata of volume {name} has no room for its history.",

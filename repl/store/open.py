@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 
 from repl.config import backing_checks
 from repl.core.model.outbox import Commit
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.errors import ReplError
 from repl.store import errors
 from repl.store.backing import Backing
@@ -42,8 +42,8 @@ RandomId = Callable[[], int]
 class Store:
     """An open volume: both files are locked until `close`."""
 
-    facts: Facts
-    maps: Maps
+    record: VolumeRecord
+    maps: Bitmaps
     metadata: Metadata
     backing: Backing
     #: Messages about damage found in the metadata.
@@ -149,7 +149,7 @@ def adopt_store(
             undo.callback(file.close)
             if not discard:
                 store = _open_with(request, file, undo)
-                if not store.facts.fresh:
+                if not store.record.fresh:
                     raise errors.adopt_not_needed(name)
                 undo.pop_all()
                 return store
@@ -225,7 +225,7 @@ def _adopt_backing(request: _Request) -> Stamp:
 def _create_metadata(
     request: _Request, stamp: Stamp, *, known_zeroes: bool
 ) -> metafile.DiskMetadataFile:
-    facts = Facts(
+    record = VolumeRecord(
         node_id=request.random_id(),
         size_bytes=request.size_bytes,
         known_zeroes=known_zeroes,
@@ -237,12 +237,12 @@ def _create_metadata(
         request.name,
         layout.file_bytes,
         layout.region(DIRTY_ID + max(0, len(request.peer_names) - 1)).end,
-        lambda file: _fill(file, request.name, facts, stamp),
+        lambda file: _fill(file, request.name, record, stamp),
     )
 
 
-def _fill(file: metafile.DiskMetadataFile, name: str, facts: Facts, stamp: Stamp) -> None:
-    Metadata.create(file, name, facts, stamp)
+def _fill(file: metafile.DiskMetadataFile, name: str, record: VolumeRecord, stamp: Stamp) -> None:
+    Metadata.create(file, name, record, stamp)
 
 
 def _open_with(
@@ -254,8 +254,8 @@ def _open_with(
         loaded = Metadata.load(file, name, file.path)
     except OSError as error:
         raise errors.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
-    if loaded.facts.size_bytes != request.size_bytes:
-        raise errors.size_changed(name, loaded.facts.size_bytes, request.size_bytes)
+    if loaded.record.size_bytes != request.size_bytes:
+        raise errors.size_changed(name, loaded.record.size_bytes, request.size_bytes)
     recorded = loaded.metadata.stamp
     if recorded.creating:
         backing = _finish_creation(request, loaded.metadata, undo)
@@ -280,12 +280,12 @@ def _open_with(
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request)
     sampler = _check_content(request, loaded, backing, found, warnings)
-    facts = _with_peers(name, loaded.facts, request.peer_names)
+    record = _with_peers(name, loaded.record, request.peer_names)
     for peer in request.peer_names:
         if peer not in loaded.maps.dirty:
-            loaded.maps.dirty[peer] = Maps.empty(facts.size_bytes, (peer,)).dirty[peer]
+            loaded.maps.dirty[peer] = Bitmaps.empty(record.size_bytes, (peer,)).dirty[peer]
     return Store(
-        facts, loaded.maps, loaded.metadata, backing, loaded.reports, warnings, sampler, file
+        record, loaded.maps, loaded.metadata, backing, loaded.reports, warnings, sampler, file
     )
 
 
@@ -309,17 +309,17 @@ def _check_content(
 
     The rules are in docs/internals/metadata-format.md, "Samples".
     """
-    path, facts, stored = request.backing_path, loaded.facts, loaded.metadata.samples
+    path, record, stored = request.backing_path, loaded.record, loaded.metadata.samples
     identified = bool(found.tag or found.serial)
     anonymous_device = found.kind is BackingKind.BLOCK and not identified
     attachment = attachment_of(path) if anonymous_device else ""
     samples = replace(stored, attachment=attachment)
-    sampler = Sampler(backing, samples, facts, loaded.maps.intents, spread=not identified)
+    sampler = Sampler(backing, samples, record, loaded.maps.intents, spread=not identified)
     result = sampler.compare()
     reason = ""
     if result.changed:
         mostly_equal = result.recognised and result.equal > len(result.changed)
-        if facts.everything_suspect and (identified or mostly_equal):
+        if record.everything_suspect and (identified or mostly_equal):
             # This is the right disk, and the pending full comparison will repair the differences.
             sampler.forget()
         else:
@@ -336,7 +336,7 @@ def _check_content(
                 "the device has no serial number, no sampled data identifies it after the crash, "
                 f"and it is attached elsewhere ({attachment}, not {stored.attachment})"
             )
-        elif not stored.attachment and not facts.fresh:
+        elif not stored.attachment and not record.fresh:
             text = (
                 f"{path} has no serial number, and the metadata has no samples of it yet: "
                 "this start cannot check that it is the right disk"
@@ -376,19 +376,19 @@ def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.Exi
         raise errors.cannot_make(name, path, request.size_bytes, error) from error
     metafile.sync_dir(os.path.dirname(path))
     metadata.set_stamp(backing.stamp())
-    facts = metadata.facts
-    metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, facts)))
+    record = metadata.record
+    metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, record)))
     return backing
 
 
-def _with_peers(name: str, facts: Facts, peer_names: tuple[str, ...]) -> Facts:
+def _with_peers(name: str, record: VolumeRecord, peer_names: tuple[str, ...]) -> VolumeRecord:
     """Add a blank record for each configured peer that has none; keep all that exist."""
-    known = [record.name for record in facts.peers]
+    known = [peer.name for peer in record.peers]
     added = [peer for peer in peer_names if peer not in known]
     if not added:
-        return facts
+        return record
     _check_peer_count(name, (*known, *added))
-    return replace(facts, peers=facts.peers + tuple(PeerRecord(peer) for peer in added))
+    return replace(record, peers=record.peers + tuple(PeerRecord(peer) for peer in added))
 
 
 def _check_peer_count(name: str, peer_names: tuple[str, ...]) -> None:

@@ -17,9 +17,9 @@ from functools import cache
 
 from crc32c import crc32c
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.store.backing import Backing
 from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
 
@@ -50,12 +50,18 @@ class Sampler:
     """The samples of one backing, kept valid across commits. Use it from one thread at a time."""
 
     def __init__(
-        self, backing: Backing, stored: Samples, facts: Facts, intents: BlockMap, *, spread: bool
+        self,
+        backing: Backing,
+        stored: Samples,
+        record: VolumeRecord,
+        intents: Bitmap,
+        *,
+        spread: bool,
     ) -> None:
         """Start from the stored state. Set `spread` for a backing with no tag or serial number."""
         self._backing = backing
         self._stored = stored
-        self._facts = facts
+        self._record = record
         #: The write intents as stored on disk. The core's bitmap runs ahead of this copy.
         self._intents = intents.copy()
         self._spread = spread
@@ -87,11 +93,11 @@ class Sampler:
 
         Pass `idle` only if no write is in flight or waiting. A clean close is sealed only then.
         """
-        before, self._facts = self._facts, commit.facts or self._facts
+        before, self._record = self._record, commit.record or self._record
         self._note_writes()
         previous = self._apply_intents(commit)
-        seal = idle and self._facts.clean and self._flush()
-        adopted = before.fresh and not self._facts.fresh
+        seal = idle and self._record.clean and self._flush()
+        adopted = before.fresh and not self._record.fresh
         due: list[int] = []
         if previous is not None or seal:
             was_marked = previous or self._intents
@@ -127,7 +133,7 @@ class Sampler:
         while len(self._pending) > PENDING_PIECES_MAX:
             del self._pending[next(iter(self._pending))]
 
-    def _apply_intents(self, commit: Commit) -> BlockMap | None:
+    def _apply_intents(self, commit: Commit) -> Bitmap | None:
         """Apply the commit's write intents. If it clears any, return the previous bitmap."""
         intents = self._intents
         pages = [page for page in commit.pages if page.map is MapName.INTENTS]

@@ -85,7 +85,7 @@ def test_record_and_bitmaps_are_read_as_the_release_read_them(pair, state):
         )
         store.close()
         assert store.reports == []
-        assert contains(to_json(store.facts), expected["facts"])
+        assert contains(to_json(store.record), expected["facts"])
         assert store.maps.intents.set_bytes == expected["maps"]["intents"]["set_bytes"]
         assert store.maps.dirty[peer].set_bytes == expected["dirty"][peer]["set_bytes"]
         if node is pair.alpha:
@@ -128,16 +128,16 @@ def test_daemons_serve_the_stored_volume(pair, state):
 def test_a_power_loss_during_the_migration_leaves_the_old_record_or_the_new(state):
     disk = PowerLossDisk(stored(state, "alpha.meta"))
     before = Metadata.load(disk, "r0")
-    facts = replace(before.facts, clean=False, boot_id="after the upgrade")
+    record = replace(before.record, clean=False, boot_id="after the upgrade")
     samples = Samples((Sample(0, 1),))
-    before.metadata.carry_out(before.metadata.prepare(Commit(1, facts), samples))
+    before.metadata.carry_out(before.metadata.prepare(Commit(1, record), samples))
     outcomes = set()
     for steps, seed in itertools.product(range(len(disk.log) + 1), range(8)):
         after = Metadata.load(disk.cut_after(steps, random.Random(seed)), "r0")
-        outcomes.add((after.facts, after.metadata.samples))
+        outcomes.add((after.record, after.metadata.samples))
         assert list(after.maps.intents.runs()) == list(before.maps.intents.runs())
         assert list(after.maps.dirty["beta"].runs()) == list(before.maps.dirty["beta"].runs())
-    assert outcomes == {(before.facts, Samples()), (facts, samples)}
+    assert outcomes == {(before.record, Samples()), (record, samples)}
 
 
 @pytest.mark.slow

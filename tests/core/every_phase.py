@@ -17,7 +17,7 @@ def behind_pair() -> Pair:
     pair.cut()
     pair.alpha.write(0, data(1))
     pair.advance(2.0)
-    assert pair.alpha.volume.facts.alone
+    assert pair.alpha.volume.record.alone
     return pair
 
 
@@ -150,8 +150,8 @@ def established_secondary() -> Node:
 
 STAGES: dict[str, tuple[Stage, Phase]] = {
     "down": (down, Phase.DOWN),
-    "greeting": (greeting, Phase.GREETING),
-    "greeting-decided": (greeting_decided, Phase.GREETING),
+    "greeting": (greeting, Phase.HANDSHAKE),
+    "greeting-decided": (greeting_decided, Phase.HANDSHAKE),
     "idle": (idle, Phase.IDLE),
     "refused": (refused, Phase.REFUSED),
     "split-brain": (split_brain, Phase.SPLIT_BRAIN),

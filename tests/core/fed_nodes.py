@@ -12,7 +12,7 @@ def secondary() -> Node:
 
 
 def generation_of(node: Node) -> int:
-    return node.volume.facts.generation.id
+    return node.volume.record.generation.id
 
 
 def feed_write(node: Node, seq: int, offset: int, payload: bytes = data(1)) -> None:

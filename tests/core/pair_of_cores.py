@@ -27,7 +27,7 @@ from repl.core.model.outbox import (
     Outbox,
     WriteKind,
 )
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.state.volume_state import Peer
@@ -48,7 +48,7 @@ STEPS_MAX = 5000
 class Metadata:
     """What the metadata file would hold: facts, and the pages of every map."""
 
-    facts: Facts
+    record: VolumeRecord
     pages: dict[tuple[MapName, str, int], bytes] = field(default_factory=dict)
 
     def store(self, commit: Commit) -> None:
@@ -56,13 +56,13 @@ class Metadata:
             self.pages = {key: bits for key, bits in self.pages.items() if key[:2] != emptied}
         for page in commit.pages:
             self.pages[page.map, page.peer, page.page_no] = page.bits
-        if commit.facts is not None:
-            self.facts = commit.facts
+        if commit.record is not None:
+            self.record = commit.record
 
-    def maps(self, peers: Container[str] | None = None) -> Maps:
+    def maps(self, peers: Container[str] | None = None) -> Bitmaps:
         """What is stored, for all peers or those that are configured now."""
-        names = tuple(r.name for r in self.facts.peers if peers is None or r.name in peers)
-        maps = Maps.empty(self.facts.size_bytes, names)
+        names = tuple(r.name for r in self.record.peers if peers is None or r.name in peers)
+        maps = Bitmaps.empty(self.record.size_bytes, names)
         for (name, peer, page_no), bits in self.pages.items():
             if name is MapName.DIRTY and peer not in maps.dirty:
                 continue
@@ -79,11 +79,11 @@ class Metadata:
 class Node:
     """One volume with its disk, its metadata and what came out of it."""
 
-    def __init__(self, pair: Pair, name: str, peer: str, facts: Facts) -> None:
+    def __init__(self, pair: Pair, name: str, peer: str, record: VolumeRecord) -> None:
         self.pair = pair
         self.name = name
         self.peer_name = peer
-        self.metadata = Metadata(facts)
+        self.metadata = Metadata(record)
         self.disk = bytearray(SIZE)
         self.durable = bytes(SIZE)
         self.hold_commits = self.hold_syncs = self.hold_disk = False
@@ -121,7 +121,7 @@ class Node:
         self.volume = Volume(
             "r0",
             self.name,
-            self.metadata.facts,
+            self.metadata.record,
             self.metadata.maps(peers),
             boot_id=boot_id,
             random_id=lambda: next(self.pair.ids),
@@ -453,8 +453,8 @@ class Pair:
         return self.alpha.disk == self.beta.disk
 
 
-def _fresh(node_id: int, peer: str, known_zeroes: bool) -> Facts:
-    return Facts(node_id, SIZE, known_zeroes=known_zeroes, peers=(PeerRecord(peer),))
+def _fresh(node_id: int, peer: str, known_zeroes: bool) -> VolumeRecord:
+    return VolumeRecord(node_id, SIZE, known_zeroes=known_zeroes, peers=(PeerRecord(peer),))
 
 
 def established_pair(*, primary: bool = True) -> Pair:

@@ -77,5 +77,5 @@ def assert_kept(pair: Pair, keep: str) -> None:
             assert node.disk[block * BLOCK] == byte, (node.name, block)
         assert not node.broken, node.broken
     assert pair.equal()
-    kept, other = named(pair, keep).volume.facts, named(pair, keep).other.volume.facts
+    kept, other = named(pair, keep).volume.record, named(pair, keep).other.volume.record
     assert kept.lineage == other.lineage and not other.inconsistent and not other.outdated

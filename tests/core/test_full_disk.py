@@ -47,7 +47,7 @@ def test_full_primary_demotes_without_draining_and_the_copies_are_compared() -> 
     number = pair.alpha.ask(lambda n: pair.alpha.volume.demote(n, drop_clients=True))
     pair.run()
     assert pair.alpha.answers[number].ok
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
     assert not pair.alpha.connected, "the copies may differ: they meet again by a handshake"
     # The engine lets go of what waits for room without carrying it out.
     pair.alpha.disk_jobs.clear()
@@ -136,7 +136,7 @@ def test_stop_of_a_full_primary_leaves_no_sign_of_answers_that_nobody_got() -> N
     node.hold_syncs = node.hold_disk = False
     pair.advance(1)
     assert closed and op not in node.replies
-    stored = node.metadata.facts.generation
+    stored = node.metadata.record.generation
     assert len(stored.members) == 2 or not stored.answered
     pair.restart(node)
     pair.advance(1)

@@ -101,9 +101,9 @@ def effects_of(outbox: Outbox) -> dict[str, object]:
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_snapshot_changes_nothing(stage: str) -> None:
     node = at(stage)
-    facts, effects = node.volume.facts, deepcopy(effects_of(node.volume.state.outbox))
+    record, effects = node.volume.record, deepcopy(effects_of(node.volume.state.outbox))
     assert snapshot(node) == snapshot(node)
-    assert node.volume.facts is facts
+    assert node.volume.record is record
     assert effects_of(node.volume.state.outbox) == effects
 
 
@@ -257,11 +257,11 @@ def test_a_copy_that_vouching_does_not_help_is_not_offered_it() -> None:
     for _ in range(1000):
         target.step()
         target.other.step()
-        if target.volume.facts.inconsistent:
+        if target.volume.record.inconsistent:
             break
     pair.cut()
     pair.run()
-    assert target.volume.facts.inconsistent
+    assert target.volume.record.inconsistent
     assert "--peer-dead" not in snapshot(target)["next"]
 
 
@@ -295,7 +295,7 @@ def test_a_split_brain_is_not_forgotten_with_its_connection() -> None:
 
 def test_a_copy_that_agreed_to_be_given_up_is_in_no_split_brain_any_more() -> None:
     node = at("split-brain")
-    node.volume.state.facts = replace(node.volume.facts, outdated=True)
+    node.volume.state.record = replace(node.volume.record, outdated=True)
     node.pair.cut()
     node.pair.run()
     assert not snapshot(node)["peers"][0]["split_brain"]

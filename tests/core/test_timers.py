@@ -1,4 +1,4 @@
-"""How long a peer that is expected back is waited for (G4)."""
+"""How long a peer that is expected back is waited for (peer-loss rule)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_a_peer_that_never_says_hello_holds_writes_no_longer_than_one_that_is_aw
     pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING and op not in pair.alpha.replies
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE and op not in pair.alpha.replies
     pair.advance(Timeouts().reconnect_grace_s)
     assert op in pair.alpha.replies
 
@@ -32,4 +32,4 @@ def test_a_peer_that_is_back_and_prepares_its_part_of_a_settle_is_not_given_up()
     assert pair.alpha.peer_state.phase is Phase.SOURCE_STARTING and op not in pair.alpha.replies
     pair.beta.hold_commits = False
     pair.run()
-    assert op in pair.alpha.replies and not pair.alpha.metadata.facts.alone
+    assert op in pair.alpha.replies and not pair.alpha.metadata.record.alone

@@ -344,8 +344,8 @@ def other_frame(draw: st.DrawFn, node: Node) -> tuple[Type, int, int, int, int, 
     """A frame without a JSON body; half of the time with the number and generation expected."""
     kind = draw(st.sampled_from(OTHER_FRAMES))
     expected = node.session.receiver.applied_seq + 1
-    facts = node.volume.facts
-    current = facts.generation.id if facts.lineage else 0
+    record = node.volume.record
+    current = record.generation.id if record.lineage else 0
     seq = draw(st.sampled_from([expected, expected + 1, 0, 1, current, NUMBER_MAX]))
     generation = draw(st.sampled_from([current, 0, 1, node.session.receiver._generation()]))
     sizes = st.sampled_from([0, 1, 16, BLOCK, node.volume.maps.remaining.page_bytes])
@@ -410,7 +410,7 @@ def test_a_bad_frame_behind_a_held_one_costs_the_connection_and_nothing_else() -
     """What a commit releases is processed in the commit's turn: PeerError must not leave there."""
     node = at("established-secondary")
     node.hold_commits = True
-    generation = node.volume.facts.generation.id
+    generation = node.volume.record.generation.id
     node.feed(Type.WRITE, 1, 0, BLOCK, generation, 0, bytes(BLOCK))
     node.feed(Type.WRITE, 9, 0, BLOCK, generation, 0, bytes(BLOCK))
     assert node.session.receiver.backlog == 2
@@ -432,7 +432,7 @@ def test_good_frames_before_a_bad_one_in_the_same_turn_do_no_harm() -> None:
     for fill in (1, 2, 3):
         pair.alpha.write(0, bytes([fill]) * BLOCK)
         pair.run()
-    node, generation = pair.beta, pair.beta.volume.facts.generation.id
+    node, generation = pair.beta, pair.beta.volume.record.generation.id
     feed_or_drop(node, (Type.WRITE, 4, 0, BLOCK, generation, 0, bytes(BLOCK)))
     feed_or_drop(node, (Type.WRITE, 9, 0, BLOCK, generation, 0, bytes(BLOCK)))
     survives(node)
@@ -440,20 +440,20 @@ def test_good_frames_before_a_bad_one_in_the_same_turn_do_no_harm() -> None:
 
 
 def test_a_confirmation_from_a_peer_that_was_told_nothing_is_its_error() -> None:
-    """Else a peer that is behind could move its map's base up to the newest generation (G7)."""
+    """Else a peer that is behind could move its map's base up to the newest generation."""
     node = at("source")
     with pytest.raises(PeerError):
-        node.feed(Type.GENERATION_STORED, node.volume.facts.generation.id)
+        node.feed(Type.GENERATION_STORED, node.volume.record.generation.id)
 
 
 def test_settled_in_the_middle_of_a_resync_is_the_peers_error() -> None:
-    """It would empty the remaining map of an inconsistent copy (design §1.5)."""
+    """It would empty the remaining map of an inconsistent copy."""
     node = at("target")
     assert node.volume.maps.remaining.count
     feed_or_drop(node, (Type.SETTLED,))
     survives(node)
-    assert node.volume.maps.remaining.count or not node.volume.facts.inconsistent
-    assert node.volume.facts.inconsistent
+    assert node.volume.maps.remaining.count or not node.volume.record.inconsistent
+    assert node.volume.record.inconsistent
 
 
 def test_ready_that_contradicts_the_start_is_the_peers_error() -> None:
@@ -471,7 +471,7 @@ def test_the_encoder_refuses_a_body_over_the_limit_loudly() -> None:
 def test_a_lineage_longer_than_any_record_is_the_peers_error() -> None:
     """Else what is stored of it would not fit the superblock, and the worker would end."""
     node = at("established-secondary")
-    newest = node.volume.facts.generation
+    newest = node.volume.record.generation
     entries = [
         hellos.generation_to_json(
             replace(newest, counter=newest.counter + 2000 - step, id=10**6 + step)
@@ -480,5 +480,5 @@ def test_a_lineage_longer_than_any_record_is_the_peers_error() -> None:
     ]
     with pytest.raises(PeerError):
         node.feed_body(
-            Type.GENERATION, {"volume_id": node.volume.facts.volume_id, "lineage": entries}
+            Type.GENERATION, {"volume_id": node.volume.record.volume_id, "lineage": entries}
         )

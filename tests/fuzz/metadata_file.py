@@ -17,7 +17,7 @@ from typing import Final
 from crc32c import crc32c
 
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.errors import Refused
 from repl.store.metadata.commit import Loaded, Metadata
 from repl.store.metadata.format import DIRTY_ID, MAP_COUNT, REMAINING_ID, SECTOR_BYTES, Layout
@@ -64,11 +64,11 @@ class Base:
     """A good file, the records that it ever held, and its maps."""
 
     content: bytes
-    known: tuple[Facts, ...]
+    known: tuple[VolumeRecord, ...]
     bits: dict[tuple[MapName, str], int]
 
 
-def _pages(maps: Maps, *marks: tuple[int, int]) -> list[MapPage]:
+def _pages(maps: Bitmaps, *marks: tuple[int, int]) -> list[MapPage]:
     beta = maps.dirty["beta"]
     for offset, length in marks:
         beta.mark(offset, length)
@@ -88,18 +88,20 @@ def _pages(maps: Maps, *marks: tuple[int, int]) -> list[MapPage]:
 @cache
 def bases() -> tuple[Base, ...]:
     """A file in use, one behind a commit without a record, and one that was closed cleanly."""
-    facts = Facts(11, SIZE_BYTES, peers=(PeerRecord("beta", 12, (5, 6), 7, 7),), clean=False)
+    record = VolumeRecord(
+        11, SIZE_BYTES, peers=(PeerRecord("beta", 12, (5, 6), 7, 7),), clean=False
+    )
     file = Image(bytes(LAYOUT.file_bytes))
-    metadata = Metadata.create(file, NAME, facts, Stamp(BackingKind.FILE, SIZE_BYTES, tag="ab"))
-    maps = Maps.empty(SIZE_BYTES, ("beta",))
-    known = [facts]
+    metadata = Metadata.create(file, NAME, record, Stamp(BackingKind.FILE, SIZE_BYTES, tag="ab"))
+    maps = Bitmaps.empty(SIZE_BYTES, ("beta",))
+    known = [record]
     found = []
     for number in range(4):
-        facts = replace(
-            facts,
+        record = replace(
+            record,
             volume_id=9,
-            lineage=(generation(number + 1, number + 1), *facts.lineage),
-            outdated=not facts.outdated,
+            lineage=(generation(number + 1, number + 1), *record.lineage),
+            outdated=not record.outdated,
             clean=number == 3,
         )
         emptied = [(MapName.REMAINING, "")] if number == 1 else []
@@ -107,11 +109,11 @@ def bases() -> tuple[Base, ...]:
             maps.remaining.clear_all()
         pages = _pages(maps, (number << 26, 1 << 21), (number * 77 << 12, 4096))
         has_record = number != 2
-        commit = Commit(number, facts if has_record else None, emptied=emptied)
+        commit = Commit(number, record if has_record else None, emptied=emptied)
         commit.pages.extend(pages)
         metadata.carry_out(metadata.prepare(commit))
         if has_record:
-            known.append(facts)
+            known.append(record)
         found.append(Base(bytes(file.content), tuple(known), snapshot(maps)))
     return tuple(found)
 
@@ -213,13 +215,13 @@ def run(data: bytes) -> None:
 
 
 def _check(base: Base, image: Image, loaded: Loaded, *, honest: bool) -> None:
-    to_json(loaded.facts)
+    to_json(loaded.record)
     snapshot(loaded.maps)
     for report in loaded.reports:
         claim(report.isprintable(), f"no line for a log: {report!r}")
     if not honest:
         return
-    claim(loaded.facts in base.known, "a record that was never written is believed")
+    claim(loaded.record in base.known, "a record that was never written is believed")
     wiped = _wiped_maps(image.content, base.content)
     needed = {place: bits for place, bits in base.bits.items() if place[0] not in wiped}
     assert_covers(loaded, needed)

@@ -16,8 +16,8 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from repl.core.model.bitmap import BlockMap
-from repl.core.model.record import Facts, Maps
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.volume import Volume
 from repl.core.wire import Type
 from repl.errors import Refused
@@ -144,8 +144,8 @@ class Recording:
 class _Stored:
     """What a node would read from its metadata file."""
 
-    facts: Facts
-    maps: Maps
+    record: VolumeRecord
+    maps: Bitmaps
 
 
 @dataclass
@@ -183,7 +183,7 @@ class _Plot:
     cut: Cut
     source: str
     rule: str
-    blocks: BlockMap
+    blocks: Bitmap
 
     def __str__(self) -> str:
         losers = " and ".join(sorted(self.cut)) or "no machine"
@@ -212,7 +212,7 @@ class Judge:
     def _open(self, node: str, image: bytes) -> _Disks:
         disk = PowerLossDisk(image)
         stored = self._load(disk)
-        return _Disks(disk, stored, stored, Laws(node, stored.facts, stored.maps))
+        return _Disks(disk, stored, stored, Laws(node, stored.record, stored.maps))
 
     def _load(self, disk: PowerLossDisk) -> _Stored:
         try:
@@ -221,7 +221,7 @@ class Judge:
             raise Violation(
                 Rule.METADATA, f"after a power cut: {refused.what} {refused.why}"
             ) from refused
-        return _Stored(loaded.facts, loaded.maps)
+        return _Stored(loaded.record, loaded.maps)
 
     def judge(self) -> None:
         """Judge every step."""
@@ -276,7 +276,7 @@ class Judge:
         drawn = [self._load(PowerLossDisk(image)) for image in images]
         disks.drawn += drawn
         for stored in drawn:
-            self._check_lineage(event.node, disks.durable.facts, stored.facts)
+            self._check_lineage(event.node, disks.durable.record, stored.record)
         self._meet(event.node, drawn)
 
     def _left_by_a_cut(self, disk: PowerLossDisk) -> Iterator[PowerLossDisk]:
@@ -293,24 +293,24 @@ class Judge:
     def _meta_synced(self, event: MetaSynced) -> None:
         disks = self._disks[event.node]
         disks.metadata.sync()
-        before = disks.durable.facts
+        before = disks.durable.record
         disks.durable = disks.cached = self._load(
             disks.metadata.cut_after(len(disks.metadata.log), None)
         )
-        facts, maps = disks.durable.facts, disks.durable.maps
-        disks.laws.stored(facts)
+        record, maps = disks.durable.record, disks.durable.maps
+        disks.laws.stored(record)
         # What is durable now needs no log.
         disks.metadata.start_recording()
-        self._check_lineage(event.node, before, facts)
+        self._check_lineage(event.node, before, record)
         drawn, disks.drawn = disks.drawn, []
         for stored in drawn:
-            if stored.facts == facts != before and not _holds(stored.maps, maps):
+            if stored.record == record != before and not _holds(stored.maps, maps):
                 raise Violation(
                     Rule.DIRTY, f"{event.node}: a power cut leaves a record without its maps"
                 )
         self._meet(event.node, [])
 
-    def _check_lineage(self, node: str, old: Facts, new: Facts) -> None:
+    def _check_lineage(self, node: str, old: VolumeRecord, new: VolumeRecord) -> None:
         known = {entry.id for entry in new.lineage}
         if old.lineage and old.generation.id not in known:
             raise Violation(
@@ -338,7 +338,7 @@ class Judge:
             Volume(
                 self._recording.volume,
                 node,
-                left.facts,
+                left.record,
                 copy_maps(left.maps),
                 boot_id="after a cut" if node in cut else self._recording.boot_id,
                 random_id=lambda: next(ids),
@@ -385,22 +385,22 @@ class Judge:
         self._acknowledged.update(asked.blocks)
         if asked.fua:
             owed.update(asked.blocks)
-        primaries = [disks for disks in self._disks.values() if disks.durable.facts.is_primary]
+        primaries = [disks for disks in self._disks.values() if disks.durable.record.is_primary]
         if len(primaries) != 1:
             raise Violation(
                 Rule.TWO_PRIMARIES,
                 f"{asked} is answered; {len(primaries)} nodes are stored as primary",
             )
-        facts = primaries[0].durable.facts
-        marked = facts.generation.answered or not asked.blocks
-        if facts.generation.primary != facts.node_id or not marked:
+        record = primaries[0].durable.record
+        marked = record.generation.answered or not asked.blocks
+        if record.generation.primary != record.node_id or not marked:
             raise Violation(
                 Rule.ORDER, f"{asked} is answered under a generation that does not say so"
             )
         holders = {
             node: disks
             for node, disks in self._disks.items()
-            if disks.durable.facts.node_id in facts.generation.members
+            if disks.durable.record.node_id in record.generation.members
         }
         for node, disks in holders.items():
             for block, version in asked.blocks:
@@ -418,7 +418,7 @@ class Judge:
         self._check([block for block, _ in (*asked.blocks, *owed.items())])
 
 
-def _holds(found: Maps, promised: Maps) -> bool:
+def _holds(found: Bitmaps, promised: Bitmaps) -> bool:
     """Whether every bit of the promised dirty and remaining maps is in those that were found."""
     pairs = [(found.remaining, promised.remaining)]
     pairs += [(found.dirty[peer], promised.dirty[peer]) for peer in promised.dirty]

@@ -245,7 +245,7 @@ class RecordedPair:
         volume = Volume(
             VOLUME,
             name,
-            store.facts,
+            store.record,
             store.maps,
             boot_id=BOOT_ID,
             random_id=random_id,

@@ -38,7 +38,7 @@ class ServedEngine:
         volume = Volume(
             "r0",
             "alpha",
-            self.store.facts,
+            self.store.record,
             self.store.maps,
             boot_id="test",
             random_id=lambda: next(numbers),

@@ -387,7 +387,7 @@ def new_disk(scenario: Scenario, node: Node, values: Values) -> None:
         return
     if other.stopping or other.data.failing or other.meta.failing:
         return
-    if other.core.facts.inconsistent or other.core.state.role_task is Task.COMPARING:
+    if other.core.record.inconsistent or other.core.state.role_task is Task.COMPARING:
         # An order gives that copy up in favour of this one: whoever gave it knows of it.
         return
     world.fault(node.name, "gets a new disk")

@@ -1,4 +1,4 @@
-"""Coverage: which event met which state of a node (design §9).
+"""Coverage: which event met which state of a node.
 
 A cell is (phase of the connection, role, event) with the states of `repl/core/model/states.py`; the
 connection and replication states that people see derive from the phase. A second table pairs the
@@ -78,7 +78,7 @@ Row = tuple[Phase, Role] | ChangeKind | Task
 Cell = tuple[Row, Column]
 
 STATES: tuple[Row, ...] = tuple((phase, role) for phase in Phase for role in Role)
-#: A primary is never the target of anything (design §5).
+#: A primary is never the target of anything.
 NEVER_ENTERED: frozenset[Row] = frozenset(
     (phase, Role.PRIMARY) for phase in (Phase.TARGET_STARTING, Phase.TARGET)
 )

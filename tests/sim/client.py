@@ -52,7 +52,7 @@ class Client:
         self.in_flight: dict[Op, None] = {}
         self.active = False
         #: What the last connection did not answer, to be sent again.
-        self._unanswered: list[Op] = []
+        self._unacknowledged: list[Op] = []
         self._steps = 0
         self._paused_until_s = 0.0
         choice = world.dice.clients
@@ -102,11 +102,11 @@ class Client:
         assert self.node is None and node.serving
         self.node = node
         node.clients.append(self)
-        unanswered, self._unanswered = self._unanswered, []
+        unanswered, self._unacknowledged = self._unacknowledged, []
         for index, op in enumerate(unanswered):
             if not self.submit(op.again()):
                 # The connection broke again; `detached` has kept those that were sent.
-                self._unanswered += unanswered[index + 1 :]
+                self._unacknowledged += unanswered[index + 1 :]
                 break
 
     def leave(self) -> None:
@@ -120,7 +120,7 @@ class Client:
         """The connection is closed, by whichever side."""
         self.node = None
         if self.load.resend:
-            self._unanswered = [*self.in_flight, *self._unanswered]
+            self._unacknowledged = [*self.in_flight, *self._unacknowledged]
         self.in_flight.clear()
 
     def pause(self, seconds: float) -> None:
@@ -140,7 +140,7 @@ class Client:
     @property
     def idle(self) -> bool:
         """Whether it waits for nothing and owes nothing."""
-        return not self.in_flight and not self._unanswered
+        return not self.in_flight and not self._unacknowledged
 
     def submit(self, op: Op) -> bool:
         """Send one request; return whether the connection was still there after it."""

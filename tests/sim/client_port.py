@@ -103,7 +103,7 @@ class ClientPort:
             raise Violation(Rule.KEPT, f"{node.name}: {op} answered by another line of copies")
         node.world.check_permitted(node)
         if op.kind in WRITES:
-            node.world.lines.answered_under.add(node.laws.facts.generation.id)
+            node.world.lines.answered_under.add(node.laws.record.generation.id)
         was_behind = node.peer in ledger.behind
         made = ledger.answered(op, node.world.names_of(members))
         if not was_behind and node.peer in ledger.behind:
@@ -118,7 +118,7 @@ class ClientPort:
         """
         node = self._node
         node.world.check_lone_primary(node)
-        if node.laws.facts.inconsistent:
+        if node.laws.record.inconsistent:
             raise Violation(Rule.INCONSISTENT, f"{node.name}: {op} from an inconsistent copy")
         before = node.data.image[op.offset : op.offset + op.length]
         assert op.ledger is not None

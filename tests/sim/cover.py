@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from repl.core.handshake.decision import SOURCE_ACTIONS, TARGET_ACTIONS, Action, decide
 from repl.core.handshake.hello import Hello
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
@@ -193,7 +193,7 @@ class Cover:
 
     # What must be so.
 
-    def _check_blocks(self, blocks: BlockMap, source: _Side, target: _Side, when: str) -> None:
+    def _check_blocks(self, blocks: Bitmap, source: _Side, target: _Side, when: str) -> None:
         shift, size_bytes = blocks.block_shift, blocks.size_bytes
         for block in self._differing(source, target, shift):
             if not blocks.is_set(block):
@@ -227,23 +227,23 @@ class Cover:
         if target.node.ledger is not line or _begins_a_line(source):
             return
         spared = [name for name in self._world.nodes if name not in cut]
-        unknown = _hides_a_failure(source.node) and target.volume.facts.crashed
+        unknown = _hides_a_failure(source.node) and target.volume.record.crashed
         durable = unknown or not line.kept_by(spared)
         line.check_written(source.sector, f"{when}: {source.node.name} would win", durable=durable)
 
 
 def _hides_a_failure(node: Node) -> bool:
     """Whether a sync failed there, and the process died, or would now, before that was stored."""
-    if node.running and node.core.failed and not node.laws.facts.inconsistent:
+    if node.running and node.core.failed and not node.laws.record.inconsistent:
         return True
     return node.hidden_failure
 
 
 def _begins_a_line(side: _Side) -> bool:
     """Whether a word that gives up data is stored there, and nobody has heard of that yet."""
-    node, entries = side.node, side.volume.facts.lineage
+    node, entries = side.node, side.volume.record.lineage
     if node.request is None or not entries or entries[0].primary != node.node_id:
         return False
     stored = entries[0].origin in (Origin.DATA_LOST, Origin.PEER_DEAD)
     wrong = node.request.lose_data or not node.vouched_truly
-    return stored and wrong and entries[0].id != node.laws.facts.generation.id
+    return stored and wrong and entries[0].id != node.laws.record.generation.id

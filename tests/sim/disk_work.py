@@ -161,9 +161,9 @@ class DiskWork:
         file, self._metadata._file = self._metadata._file, recorder
         self._metadata.carry_out(prepared)
         self._metadata._file = file
-        if commit.facts is not None:
-            self._node.world.lines.mark_begins(self._node, commit.facts)
-            if commit.facts.everything_suspect and not self._node.core.failed:
+        if commit.record is not None:
+            self._node.world.lines.mark_begins(self._node, commit.record)
+            if commit.record.everything_suspect and not self._node.core.failed:
                 self._node.world.claim_given_up(self._node)
         self._node.laws.commit_begins(commit)
         core = self._node.core
@@ -212,16 +212,16 @@ class DiskWork:
         except OSError as error:
             self._node.metadata_failed(error)
             return
-        if commit.facts is not None:
+        if commit.record is not None:
             for look in self._node.world.on_record:
                 look()
         self._commit_step(commit, steps, index + 1)
 
     def _committed(self, commit: Commit) -> None:
         node = self._node
-        before = node.laws.facts
+        before = node.laws.record
         node.laws.commit_done(commit)
-        after = node.laws.facts
+        after = node.laws.record
         node.world.lines.stored(node, before, after)
         if after.lineage and (not before.lineage or before.generation != after.generation):
             generation = after.generation

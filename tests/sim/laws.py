@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 from repl.core.model.lineage import Origin
 from repl.core.model.outbox import Commit, MapName, SendJob
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import Type
 from tests.sim.ledger import WRITES, Op
 from tests.sim.violation import Rule, Violation
@@ -37,8 +37,8 @@ class Replies(list[object]):
         self._decided = decided
 
     def append(self, op: object) -> None:
-        facts = self._volume.facts
-        self._decided[op] = (facts.generation.members, facts.inconsistent)
+        record = self._volume.record
+        self._decided[op] = (record.generation.members, record.inconsistent)
         super().append(op)
 
     def __iadd__(self, ops: Iterable[object]) -> Replies:  # type: ignore[misc]
@@ -50,10 +50,10 @@ class Replies(list[object]):
 class Laws:
     """What is durable in one node's metadata, and the effects that need it."""
 
-    def __init__(self, name: str, facts: Facts, maps: Maps) -> None:
+    def __init__(self, name: str, record: VolumeRecord, maps: Bitmaps) -> None:
         self._name = name
-        self.facts = facts
-        self._known = {entry.id for entry in facts.lineage}
+        self.record = record
+        self._known = {entry.id for entry in record.lineage}
         self._shift = maps.intents.block_shift
         self._intents: dict[int, int] = {
             page_no: int.from_bytes(maps.intents.page(page_no), "little")
@@ -85,17 +85,17 @@ class Laws:
         for page in commit.pages:
             if page.map is MapName.INTENTS:
                 self._intents[page.page_no] = int.from_bytes(page.bits, "little")
-        if commit.facts is not None:
-            old = self.facts
-            self.stored(commit.facts)
-            self._lineage_grows(old, self.facts)
+        if commit.record is not None:
+            old = self.record
+            self.stored(commit.record)
+            self._lineage_grows(old, self.record)
 
-    def stored(self, facts: Facts) -> None:
+    def stored(self, record: VolumeRecord) -> None:
         """This is what a restart would read."""
-        self.facts = facts
-        self._known = {entry.id for entry in facts.lineage}
+        self.record = record
+        self._known = {entry.id for entry in record.lineage}
 
-    def _lineage_grows(self, old: Facts, new: Facts) -> None:
+    def _lineage_grows(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if not old.lineage:
             return
         if old.generation.id in self._known:
@@ -136,16 +136,16 @@ class Laws:
     def answered(self, op: Op) -> tuple[int, ...]:
         """A client is answered: the mark and the role are durable. Return who must hold it."""
         members, inconsistent = self._decided.pop(op)
-        facts = self.facts
-        if not facts.lineage or facts.generation.primary != facts.node_id:
+        record = self.record
+        if not record.lineage or record.generation.primary != record.node_id:
             raise self._broken(f"{op} answered; the stored primary is another node")
-        if not facts.is_primary:
+        if not record.is_primary:
             raise self._broken(f"{op} answered; the role is not stored")
-        if op.kind in WRITES and not facts.generation.answered:
+        if op.kind in WRITES and not record.generation.answered:
             raise self._broken(f"{op} answered before the generation's mark is stored")
-        if facts.generation.members != members:
+        if record.generation.members != members:
             raise self._broken(f"{op} answered for a set that is not stored yet")
-        if facts.inconsistent or inconsistent:
+        if record.inconsistent or inconsistent:
             text = f"{self._name}: {op} answered from an inconsistent copy"
             raise Violation(Rule.INCONSISTENT, text)
         return members
@@ -157,38 +157,38 @@ class Laws:
     def sent(self, job: SendJob) -> None:
         """A frame leaves: what it says is stored."""
         kind, seq, _offset, _length, generation, _flags, source = job
-        facts = self.facts
+        record = self.record
         if generation and generation not in self._known:
             raise self._broken(f"{Type(kind).name} under a generation not stored")
         if kind in (Type.HELLO, Type.GENERATION):
             assert isinstance(source, bytes)
             lineage = json.loads(source)["lineage"]
-            if [entry["id"] for entry in lineage] != [entry.id for entry in facts.lineage]:
+            if [entry["id"] for entry in lineage] != [entry.id for entry in record.lineage]:
                 raise self._broken(f"{Type(kind).name} shows what is not stored")
-        elif kind == Type.GENERATION_STORED and [entry.id for entry in facts.lineage[:1]] != [seq]:
+        elif kind == Type.GENERATION_STORED and [entry.id for entry in record.lineage[:1]] != [seq]:
             raise self._broken("it confirms a generation that it has not stored")
         elif kind == Type.PROMOTE_ANSWER:
             assert isinstance(source, bytes)
-            if json.loads(source)["agree"] and facts.is_primary:
+            if json.loads(source)["agree"] and record.is_primary:
                 raise self._broken("it agrees while it is stored as primary")
         elif kind in _LAST_WORDS:
             self._gives_up(kind, seq, source)
 
     def _gives_up(self, kind: int, seq: int, source: object) -> None:
         """The same for frames by which a side gives a right or a copy away."""
-        facts = self.facts
-        if kind == Type.DISCARD and seq not in facts.discarded:
+        record = self.record
+        if kind == Type.DISCARD and seq not in record.discarded:
             raise self._broken("it tells that it is kept, which is not stored")
-        if kind == Type.DISCARDED and (seq == facts.generation.id or not facts.inconsistent):
+        if kind == Type.DISCARDED and (seq == record.generation.id or not record.inconsistent):
             raise self._broken("it gave nothing up that is stored, and says so")
         if kind == Type.RESOLVE_ANSWER:
             assert isinstance(source, bytes)
-            if json.loads(source)["agree"] and not facts.outdated:
+            if json.loads(source)["agree"] and not record.outdated:
                 raise self._broken("it agrees to be given up, which is not stored")
         if kind == Type.LEAVE:
             assert isinstance(source, bytes)
-            if not (facts.released or facts.inconsistent):
+            if not (record.released or record.inconsistent):
                 raise self._broken("it leaves without having stored the release")
-            stored = facts.outdated or facts.everything_suspect
+            stored = record.outdated or record.everything_suspect
             if json.loads(source)["outdated"] and not stored:
                 raise self._broken("it says that it is outdated, which is not stored")

@@ -249,7 +249,7 @@ class Ledger:
             op.only_on = ""
 
     def went_alone(self, node: str) -> None:
-        """The node stored a generation of its own: what it holds is durable there (G3)."""
+        """The node stored a generation of its own, so its data is durable (sync-first rule)."""
         for op in list(self._volatile):
             if node in op.holders:
                 del self._volatile[op]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from repl.core.model.lineage import Generation, Origin, sole_and_answered
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.core.model.verdict import Verdict
 from tests.sim.cells import Event
 from tests.sim.ledger import Ledger
@@ -62,7 +62,7 @@ class Lines:
 
     # Beginnings.
 
-    def stored(self, node: Node, before: Facts, after: Facts) -> None:
+    def stored(self, node: Node, before: VolumeRecord, after: VolumeRecord) -> None:
         """A commit of the node is durable."""
         if not after.lineage:
             return
@@ -74,7 +74,7 @@ class Lines:
         # One whose mark is stored is not new, nor one that the copy goes back to.
         if after.generation.id not in {entry.id for entry in before.lineage}:
             if len(after.generation.members) > 1:
-                # It has everything by then (G5), whether or not the other side hears of that.
+                # It has everything by then (join rule), even if the other side never hears of that.
                 self._behind_since_s.pop(node.name, None)
             self._generation_stored(node, after.generation)
         self._check_choice(node, before, after)
@@ -84,14 +84,14 @@ class Lines:
         """A write was acknowledged without this node, the first one since it had them all."""
         self._behind_since_s[name] = self._world.clock.wall_clock_s
 
-    def _check_time(self, node: Node, facts: Facts) -> None:
+    def _check_time(self, node: Node, record: VolumeRecord) -> None:
         """An operator who knows that the other node did nothing after the time that is shown may
         vouch for it. Only a copy that nobody may promote need not keep to that."""
-        barred = facts.inconsistent or facts.outdated
+        barred = record.inconsistent or record.outdated
         if barred or node.name not in node.ledger.behind:
             return
         since_s = self._behind_since_s.get(node.name)
-        lost_s = facts.peer(node.peer).contact_lost_s
+        lost_s = record.peer(node.peer).contact_lost_s
         if since_s is not None and lost_s > since_s:
             late_s = lost_s - since_s
             text = f"{node.name} lost contact {late_s} s after a write was acknowledged without it"
@@ -139,7 +139,7 @@ class Lines:
 
     def answered_alone(self, node: Node) -> bool:
         """Whether a client got an answer while this node was alone in the in-sync set, as it is."""
-        entries = node.core.facts.lineage
+        entries = node.core.record.lineage
         for age, entry in enumerate(entries):
             if entry.members != (node.node_id,) or entry.counter != entries[0].counter - age:
                 return False
@@ -155,10 +155,10 @@ class Lines:
         self.all.append(node.ledger)
         self._world.excuse(reason)
 
-    def mark_begins(self, node: Node, facts: Facts) -> None:
+    def mark_begins(self, node: Node, record: VolumeRecord) -> None:
         """A record is about to be stored; it may say that its generation has answered."""
-        if facts.lineage and facts.generation.answered and node.client_port.in_flight:
-            self._marked_by.setdefault(node.name, set()).add(facts.generation.id)
+        if record.lineage and record.generation.answered and node.client_port.in_flight:
+            self._marked_by.setdefault(node.name, set()).add(record.generation.id)
 
     def ended(self, node: Node, *, died: bool) -> None:
         """A process is gone. Only one that died may leave a mark behind that told nobody."""
@@ -168,7 +168,7 @@ class Lines:
 
     def told_nobody(self, node: Node) -> None:
         """The core answers a request, and its client is gone."""
-        self._told_nobody.add(node.laws.facts.generation.id)
+        self._told_nobody.add(node.laws.record.generation.id)
 
     # Ends.
 
@@ -206,12 +206,12 @@ class Lines:
             for order in self._orders
         )
 
-    def _check_choice(self, node: Node, before: Facts, after: Facts) -> None:
+    def _check_choice(self, node: Node, before: VolumeRecord, after: VolumeRecord) -> None:
         """The two sides are never chosen against each other, and never given up both."""
         other = self._world.other(node)
-        if not other.incarnation or not other.laws.facts.lineage:
+        if not other.incarnation or not other.laws.record.lineage:
             return
-        theirs = other.laws.facts
+        theirs = other.laws.record
         if after.generation.id in theirs.discarded and theirs.generation.id in after.discarded:
             raise Violation(Rule.KEPT, "each copy is chosen against the other")
         went_back = after.generation.id in {entry.id for entry in before.lineage[1:]}
@@ -232,7 +232,7 @@ class Lines:
         other = self._world.other(node)
         if node.ledger is not other.ledger:
             return
-        mine, theirs = node.core.facts.lineage, other.stored_facts().lineage
+        mine, theirs = node.core.record.lineage, other.stored_facts().lineage
         known = {entry.id for entry in mine} & {entry.id for entry in theirs}
         for side in (mine, theirs):
             marked = {entry.id for entry in side if entry.answered} - known

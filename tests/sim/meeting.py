@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import SendJob
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
@@ -30,7 +30,7 @@ class Plot:
     target: Volume
     rule: str
     #: The blocks that are looked at.
-    blocks: BlockMap
+    blocks: Bitmap
 
 
 class Meeting:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -123,21 +123,21 @@ class Node:
         """What `repld` does when a volume is first opened."""
         self.meta = SectorDisk(self.meta.size_bytes)
         self.started = True
-        facts = Facts(
+        record = VolumeRecord(
             node_id=self.node_id,
             size_bytes=self.data.size_bytes,
             known_zeroes=known_zeroes,
             peers=(PeerRecord(self.peer),),
         )
-        Metadata.create(self.meta, VOLUME, facts, Stamp(BackingKind.FILE, self.data.size_bytes))
+        Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, self.data.size_bytes))
 
     def stored(self) -> Loaded:
         """What the metadata file holds at this moment, as a restart would read it."""
         return Metadata.load(self.meta.copy(), VOLUME)
 
-    def stored_facts(self) -> Facts:
+    def stored_facts(self) -> VolumeRecord:
         """The stored record."""
-        return self.stored().facts
+        return self.stored().record
 
     def open(self, loaded: Loaded, boot_number: int, random_id: Callable[[], int]) -> Volume:
         """Make the core of a process that starts with this metadata."""
@@ -145,7 +145,7 @@ class Node:
         return Volume(
             VOLUME,
             self.name,
-            loaded.facts,
+            loaded.record,
             loaded.maps,
             boot_id=f"{self.name}-{boot_number}",
             random_id=random_id,
@@ -168,7 +168,7 @@ class Node:
             raise Violation(Rule.METADATA, f"{self.name}: {error.lines()}") from error
         for report in loaded.reports:
             self.say(f"metadata: {report}")
-        self._notice_what_was_stored(loaded.facts)
+        self._notice_what_was_stored(loaded.record)
         self.incarnation += 1
         self.running, self.without_cache = True, False
         self.backlog = Backlog()
@@ -181,7 +181,7 @@ class Node:
         self._seen = _NOTHING_SEEN
         self.port = PeerPort(self)
         self.client_port = ClientPort(self)
-        self.laws = self.last_known = Laws(self.name, loaded.facts, loaded.maps)
+        self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
         self.defers = False
         self.work = DiskWork(self, self.volume, loaded.metadata)
@@ -189,10 +189,10 @@ class Node:
         self._tick()
         return True
 
-    def _notice_what_was_stored(self, facts: Facts) -> None:
+    def _notice_what_was_stored(self, record: VolumeRecord) -> None:
         """A crash may come between a record's last step and the process hearing of it."""
-        if self.last_known is not None and self.last_known.facts.node_id == facts.node_id:
-            self.world.lines.stored(self, self.last_known.facts, facts)
+        if self.last_known is not None and self.last_known.record.node_id == record.node_id:
+            self.world.lines.stored(self, self.last_known.record, record)
 
     def _tick(self) -> None:
         if self.volume is None:
@@ -211,7 +211,7 @@ class Node:
             self.fuse, self.dies_after_failure = self.dies_after_failure, 0
 
     def metadata_failed(self, error: OSError) -> None:
-        """design §6: what the file holds is unknown, and the process ends."""
+        """What the file holds is unknown, and the process ends."""
         self.say(f"the metadata cannot be written: {error}")
         self.note(Event.METADATA_FAILED)
         self.crash()
@@ -243,7 +243,7 @@ class Node:
 
     def _end(self, *, silent: bool, died: bool) -> None:
         was_running, self.running = self.running, False
-        if was_running and self.core.failed and not self.laws.facts.inconsistent:
+        if was_running and self.core.failed and not self.laws.record.inconsistent:
             self.hidden_failure = True
         self.volume = None
         self.backlog = Backlog()

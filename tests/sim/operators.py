@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from repl.core.cluster import replacement
-from repl.core.cluster.promotion import PromoteRequest, join_bar
+from repl.core.cluster.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
 from tests.sim.node import Node
 from tests.sim.splits import is_unheard
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.sim.scenario import Scenario
 
 #: How long a state that only a person can end is watched before he acts.
-PATIENCE_S = 4.0
+TIMEOUT_S = 4.0
 
 #: Rules of the handshake after which one copy has to be discarded.
 _DISCARD = frozenset(
@@ -52,14 +52,14 @@ class Operators:
         """Nobody serves: vouch for a dead peer where that is true, else try a plain promotion."""
         world, choice = self._world, self._world.dice.world
         for node in world.nodes.values():
-            asked = node.volume is not None and node.volume.parts.alone.question is not None
+            asked = node.volume is not None and node.volume.parts.permits.question is not None
             if asked and choice.random() < 0.5:
                 world.let_go_on(node)
         if world.primary() is not None:
             return
         node = choice.choice((world.alpha, world.beta))
         # He vouches for the peer of an incomplete copy in vain: that one is never promoted so.
-        vain = node.running and node.core.facts.inconsistent
+        vain = node.running and node.core.record.inconsistent
         if (vain or world.may_vouch(node)) and choice.random() < 0.8:
             world.promote(node, PromoteRequest(peer_dead=node.peer))
         else:
@@ -93,7 +93,7 @@ class Operators:
             self._stuck_since_s = None
         elif self._stuck_since_s is None:
             self._stuck_since_s = world.clock.now_s
-        elif world.clock.now_s - self._stuck_since_s >= PATIENCE_S:
+        elif world.clock.now_s - self._stuck_since_s >= TIMEOUT_S:
             self._stuck_since_s = None
             node = world.dice.world.choice((world.alpha, world.beta))
             self._act(rule, node)
@@ -125,17 +125,17 @@ class Operators:
         elif rule == "two-primaries":
             node.demote(lambda _verdict: None)
         elif rule in _AS_IT_IS:
-            if node.core.facts.fresh:
+            if node.core.record.fresh:
                 node = other
             world.promote(node, PromoteRequest(lose_data=True, accept_half_copied=True))
         elif rule == "newer-is-inconsistent" and world.dice.world.random() < 0.5:
-            if node.core.facts.inconsistent:
+            if node.core.record.inconsistent:
                 node = other
             world.promote(node, PromoteRequest(lose_data=True))
         elif rule == "split-brain" and world.dice.world.random() < 0.8:
             self._choose(node)
         elif rule in _DISCARD:
-            if other.core.facts.fresh or other.core.facts.inconsistent:
+            if other.core.record.fresh or other.core.record.inconsistent:
                 node = other
             self._discard(node)
 
@@ -174,5 +174,5 @@ def _awaits_confirmation(node: Node) -> bool:
 def _takes_nobody_in(node: Node) -> bool:
     core, session = node.core, node.core.state.peers[node.peer]
     fills = session.phase is Phase.SOURCE and not session.is_member
-    barred = fills and not core.is_primary and join_bar(core.state) is not None
+    barred = fills and not core.is_primary and join_refusal(core.state) is not None
     return barred or replacement.awaits_confirmation(session)

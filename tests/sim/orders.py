@@ -20,7 +20,7 @@ def vouch(scenario: Scenario, node: Node, _values: Values) -> None:
     """An operator vouches for the peer, where that is true, or plainly not: then it is refused."""
     if not node.running:
         return
-    vain = node.core.state.peers[node.peer].connected or node.core.facts.inconsistent
+    vain = node.core.state.peers[node.peer].connected or node.core.record.inconsistent
     if vain or scenario.world.may_vouch(node):
         scenario.world.promote(node, PromoteRequest(peer_dead=node.peer))
 
@@ -28,7 +28,7 @@ def vouch(scenario: Scenario, node: Node, _values: Values) -> None:
 @action("adopt")
 def adopt(scenario: Scenario, node: Node, _values: Values) -> None:
     """`volume adopt` on a copy that belongs to the volume already: refused."""
-    if node.running and not node.core.facts.fresh:
+    if node.running and not node.core.record.fresh:
         node.adopt(lambda _verdict: None)
 
 
@@ -95,8 +95,8 @@ def two_primaries(scenario: Scenario, _node: Node, values: Values) -> None:
     world.fault("link", "cut, and an operator takes the primary for dead")
     world.network.cut = True
     world.network.reset()
-    patience_s = world.timeouts.peer_timeout_s + world.timeouts.reconnect_grace_s
-    scenario.run(patience_s + 2.0)
+    timeout_s = world.timeouts.peer_timeout_s + world.timeouts.reconnect_grace_s
+    scenario.run(timeout_s + 2.0)
     world.promote(world.other(primary), PromoteRequest(peer_dead=primary.name))
     scenario.run(cast(float, values[0]))
     scenario.heal()
@@ -112,5 +112,5 @@ def lose_data(scenario: Scenario, node: Node, values: Values) -> None:
 @action("adopt-fresh", lie=True)
 def adopt_fresh(scenario: Scenario, node: Node, _values: Values) -> None:
     """An operator declares a fresh copy the one, whatever the other node holds."""
-    if node.running and node.core.facts.fresh:
+    if node.running and node.core.record.fresh:
         node.adopt(lambda _verdict: None)

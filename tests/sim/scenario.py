@@ -30,7 +30,7 @@ CONVERGENCE_S = 60.0
 WITH_PEOPLE_S = 240.0
 #: How often an operator tries to adopt the first copy.
 ADOPTIONS_MAX = 60
-#: A seed counts only with at least this much of each (design §9).
+#: A seed counts only with at least this much of each.
 ACKED_WRITES_MIN = 200
 LIVE_FAULTS_MIN = 3
 
@@ -156,7 +156,7 @@ class Scenario:
             self.heal()
             self.operators.repair()
             if node.running and not node.stopping:
-                if node.core.facts.lineage:
+                if node.core.record.lineage:
                     return
                 node.adopt(lambda _verdict: None)
             self.run(1.0)
@@ -326,8 +326,9 @@ class Scenario:
             session = volume.state.peers[node.peer]
             rule = session.decision.rule if session.decision is not None else ""
             parts.append(
-                f"{node.name} {volume.state.role_text} {volume.state.disk_state_text} {session.phase.value}"
-                f" ({rule}) changes={volume.state.generation_change} task={volume.state.role_task}"
+                f"{node.name} {volume.state.role_text} {volume.state.disk_state_text}"
+                f" {session.phase.value} ({rule})"
+                f" changes={volume.state.generation_change} task={volume.state.role_task}"
                 f" pending={volume.parts.writes.pending} freezes={sorted(volume.state._freezes)}"
             )
         return "; ".join(parts)

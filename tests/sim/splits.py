@@ -145,7 +145,7 @@ def is_split(node: Node) -> bool:
 
 def is_unheard(world: World, node: Node) -> bool:
     """Whether this node's copy was chosen, and the other one, which agreed, does not hear of it."""
-    mine, theirs = node.core.facts, world.other(node).core.facts
+    mine, theirs = node.core.record, world.other(node).core.record
     return theirs.generation.id in mine.discarded and theirs.outdated
 
 

@@ -53,7 +53,7 @@ class Totals:
         self.live_faults += outcome.live_faults
         self.turns += outcome.turns
         if outcome.counts:
-            # design §9: a seed in which too little happened says nothing.
+            # A seed in which too little happened says nothing.
             self.coverage.add(outcome.coverage)
             for row in () if aimed else AIM_ROWS:
                 if row in outcome.coverage.rows:

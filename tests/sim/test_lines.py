@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.lineage import Generation, Origin
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from tests.sim.node import Node
 from tests.sim.world import World
 
@@ -35,38 +35,38 @@ def _apart() -> tuple[World, Node]:
     return world, world.beta
 
 
-def _forced() -> tuple[World, Node, Facts]:
+def _forced() -> tuple[World, Node, VolumeRecord]:
     """The same after an operator accepted a loss of data, and what the copy has stored then."""
     world, beta = _apart()
     world.promote(beta, LOSE_DATA)
     _run(world)
-    facts = beta.stored_facts()
-    assert facts.generation.origin is Origin.DATA_LOST and len(world.lines.all) == 2
+    record = beta.stored_facts()
+    assert record.generation.origin is Origin.DATA_LOST and len(world.lines.all) == 2
     # A plain promotion was granted meanwhile: it is the last thing that was asked for.
     beta.request = PromoteRequest()
-    return world, beta, facts
+    return world, beta, record
 
 
-def _with_front(facts: Facts, generation: Generation, *, instead: bool) -> Facts:
+def _with_front(record: VolumeRecord, generation: Generation, *, instead: bool) -> VolumeRecord:
     """These facts with this as the current generation, in front of the present one or instead."""
-    return replace(facts, lineage=(generation, *facts.lineage[instead:]))
+    return replace(record, lineage=(generation, *record.lineage[instead:]))
 
 
 def test_storing_the_mark_of_a_forced_generation_begins_no_line() -> None:
-    world, beta, facts = _forced()
+    world, beta, record = _forced()
     line = beta.ledger
-    marked = replace(facts.generation, answered=True)
-    assert marked != facts.generation
-    world.lines.stored(beta, facts, _with_front(facts, marked, instead=True))
+    marked = replace(record.generation, answered=True)
+    assert marked != record.generation
+    world.lines.stored(beta, record, _with_front(record, marked, instead=True))
     assert beta.ledger is line and len(world.lines.all) == 2
 
 
 def test_going_back_to_a_forced_generation_begins_no_line() -> None:
-    world, beta, facts = _forced()
+    world, beta, record = _forced()
     line = beta.ledger
     beta.request = LOSE_DATA  # a second order, which is not carried out yet
-    newer = replace(facts.generation, counter=9, id=9, origin=Origin.PROMOTED)
-    world.lines.stored(beta, _with_front(facts, newer, instead=False), facts)
+    newer = replace(record.generation, counter=9, id=9, origin=Origin.PROMOTED)
+    world.lines.stored(beta, _with_front(record, newer, instead=False), record)
     assert beta.ledger is line and len(world.lines.all) == 2
 
 
@@ -93,7 +93,7 @@ def test_a_forced_copy_is_a_line_of_its_own_wherever_its_node_died() -> None:
 
 def test_a_copy_that_its_source_has_let_go_keeps_its_line() -> None:
     """It hears that it is to be made equal when the other one is promoted as it is already."""
-    world, _beta, _facts = _forced()
+    world, _beta, _record = _forced()
     line = world.alpha.ledger
     world.overwritten(world.alpha)
     assert world.alpha.ledger is line

@@ -1,4 +1,4 @@
-"""Whatever an operator forces and chooses, only what he gave up is lost (design §5, §8).
+"""Whatever an operator forces and chooses, only what he gave up is lost.
 
 A failure names its seed; `python -m tests.sim --seed N --trace` replays it. These seeds are of the
 kind that forces two histories (`plan.FORCED_SEEDS`).

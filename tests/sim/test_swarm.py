@@ -1,4 +1,4 @@
-"""Random installations under random faults keep every promise (design §9).
+"""Random installations under random faults keep every promise.
 
 A failure names its seed; `python -m tests.sim --seed N` replays it and makes it small.
 """

@@ -69,7 +69,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     ),
     (
         (Type.HELLO, Type.DECISION),
-        _both(Phase.GREETING),
+        _both(Phase.HANDSHAKE),
         "peer protocol: each side sends one as the first thing on a connection",
     ),
     (
@@ -135,7 +135,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     ),
     (
         (Type.GOODBYE,),
-        _both(Phase.GREETING, Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED),
+        _both(Phase.HANDSHAKE, Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED),
         "a copy that failed or has no room refuses a new connection or stops applying",
     ),
     (
@@ -156,7 +156,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     (
         (Type.STATUS,),
         _both(
-            Phase.GREETING,
+            Phase.HANDSHAKE,
             Phase.SOURCE_STARTING,
             Phase.ESTABLISHED,
             Phase.REFUSED,
@@ -173,7 +173,7 @@ _NEVER: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
     (
         NEVER_ENTERED,
         (*Event, *Type),
-        "a primary is never the target of anything (design §5)",
+        "a primary is never the target of anything",
     ),
     (
         (Task.LEAVING,),

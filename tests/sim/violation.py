@@ -10,7 +10,7 @@ import enum
 
 
 class Rule(enum.Enum):
-    """The checkers of design §9. The value names the rule in reports and in the mutants' table."""
+    """The checkers. The value names the rule in reports and in the mutants' table."""
 
     #: An acknowledged (flushed) write is readable after any allowed failover (loss of power).
     LEDGER = "promise"

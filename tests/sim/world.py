@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from repl.core.cluster.full_resync import Ordered
+from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model import lineage
@@ -181,9 +181,9 @@ class World:
             loss = choice.choice((Loss.ALL, Loss.SOME, Loss.SOME, Loss.NONE))
             self.say(node.name, f"loses power ({loss.value}: {node.data.unsynced_sectors} sectors)")
             node.lose_power(loss, choice)
-            facts = node.stored_facts()
-            counted_on = facts.lineage and self.other(node).node_id in facts.generation.members
-            if facts.lineage and not (facts.clean or facts.alone or counted_on):
+            record = node.stored_facts()
+            counted_on = record.lineage and self.other(node).node_id in record.generation.members
+            if record.lineage and not (record.clean or record.alone or counted_on):
                 self.excuse("it may lack what only the former disk of its peer has")
 
     def cache_lost(self, node: Node) -> None:
@@ -227,7 +227,7 @@ class World:
         self.copy_lost(node)
         if not self.complete(self.other(node)):
             self.excuse("the only complete copy failed")
-        elif node.core.facts.alone:
+        elif node.core.record.alone:
             self.excuse("the copy with the newest generation failed")
 
     def excuse(self, reason: str) -> None:
@@ -242,12 +242,12 @@ class World:
         if source.running and source.core.state.peers[node.name].phase in _MADE_EQUAL:
             # It is inconsistent meanwhile, or will be when what is under way to it arrives.
             return False
-        facts = node.laws.facts if node.running else node.stored_facts()
+        record = node.laws.record if node.running else node.stored_facts()
         failed = node.running and bool(node.core.failed)
-        whole = bool(facts.lineage) and not facts.inconsistent and not failed
+        whole = bool(record.lineage) and not record.inconsistent and not failed
         # One that has just started knows it before it has stored it.
-        cache_lost = facts.cache_lost or (node.running and node.core.facts.cache_lost)
-        if facts.outdated or (cache_lost and not facts.alone):
+        cache_lost = record.cache_lost or (node.running and node.core.record.cache_lost)
+        if record.outdated or (cache_lost and not record.alone):
             return False
         return whole and node.name not in node.ledger.behind
 
@@ -289,7 +289,7 @@ class World:
     def check_permitted(self, node: Node) -> None:
         """Where leave must be asked for, nobody is answered alone without an operator's word, or
         the peer's own."""
-        entries = node.laws.facts.lineage
+        entries = node.laws.record.lineage
         if not self.alone_asks or entries[0].origin is not Origin.ALONE or len(entries) < 2:
             return
         if (node.name, entries[1].id) in self.continued:
@@ -301,10 +301,10 @@ class World:
     def became_primary(self, node: Node) -> None:
         """The node serves from now on: what it holds is what was promised."""
         self.say(node.name, "is primary")
-        if len(node.core.facts.lineage) > 1:
+        if len(node.core.record.lineage) > 1:
             # Whoever promotes a node that is alone already has said that it may go on so.
-            self.continued.add((node.name, node.core.facts.lineage[1].id))
-        if node.core.facts.inconsistent:
+            self.continued.add((node.name, node.core.record.lineage[1].id))
+        if node.core.record.inconsistent:
             text = f"{node.name} became primary with an inconsistent copy"
             raise Violation(Rule.INCONSISTENT, text)
         self.check_lone_primary(node)
@@ -342,14 +342,14 @@ class World:
         session = node.core.state.peers[node.peer]
         if holder is node or Phase.ESTABLISHED in (session.phase, node.phase_before):
             return False
-        facts = holder.laws.facts if holder.running else holder.stored_facts()
-        if facts.inconsistent:
+        record = holder.laws.record if holder.running else holder.stored_facts()
+        if record.inconsistent:
             return True
         hello = session.their_hello
         if session.phase is not Phase.DOWN and hello is not None:
             # What has happened to it since it was met will be known when it is met again.
             return hello.cache_lost
-        return facts.cache_lost or (holder.without_cache and not holder.running)
+        return record.cache_lost or (holder.without_cache and not holder.running)
 
     def check_durable(self, *nodes: Node) -> None:
         """What must survive every loss of power is on stable storage on these nodes."""
@@ -364,7 +364,7 @@ class World:
         source = self.other(node)
         if source.running and source.core.state.peers[node.name].phase not in _MADE_EQUAL:
             return  # it has let go of this node meanwhile: nothing will be copied
-        if source.hidden_failure and node.laws.facts.crashed:
+        if source.hidden_failure and node.laws.record.crashed:
             # Both processes died, and one sync failed unseen: nobody can know which copy is better.
             self.cache_lost(node)
         self.lines.overwritten(node)
@@ -438,7 +438,7 @@ class World:
         """`replctl continue`."""
         if not node.running or node.stopping:
             return
-        question = node.core.parts.alone.question
+        question = node.core.parts.permits.question
         if question is not None:
             self.continued.add((node.name, question.generation_id))
         node.say("continue")
@@ -448,7 +448,7 @@ class World:
     def compare_all(self, node: Node) -> None:
         """`replctl resync --full` on a node whose copy may be the target."""
         core = node.core
-        if not node.stopping and core.judge_full_resync(node.peer) is Ordered.GIVE_UP_CLAIM:
+        if not node.stopping and core.judge_full_resync(node.peer) is FullResyncMethod.INVALIDATE:
             self.fault(node.name, "resync --full")
             node.note(Event.COMPARE)
             node.admin(
@@ -460,7 +460,7 @@ class World:
         """A record that may become durable from now on says that nothing of this copy, which was
         one, is to be relied on: the other one has all that it holds, on stable storage."""
         heir = self.other(node)
-        if node.laws.facts.inconsistent or heir.ledger is not node.ledger:
+        if node.laws.record.inconsistent or heir.ledger is not node.ledger:
             return
         if heir.running and heir.core.failed:
             return  # its disk failed with its word that it has everything on its way

@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.lineage import Generation, Origin, extend
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.store.metadata.commit import Loaded, Metadata
 from repl.store.metadata.format import Layout
 from repl.store.stamp import BackingKind, Stamp
@@ -18,7 +18,9 @@ from tests.store.power_loss_disk import PowerLossDisk
 SIZE_BYTES = (4 << 30) + 12345 * 4096
 NAME = "r0"
 STAMP = Stamp(BackingKind.FILE, SIZE_BYTES, device=3, inode=7, taggable=True, tag="00ab")
-FACTS = Facts(node_id=11, size_bytes=SIZE_BYTES, known_zeroes=True, peers=(PeerRecord("beta"),))
+FACTS = VolumeRecord(
+    node_id=11, size_bytes=SIZE_BYTES, known_zeroes=True, peers=(PeerRecord("beta"),)
+)
 
 #: A map's place: which map, and whose if it is a dirty map.
 Place = tuple[MapName, str]
@@ -37,31 +39,31 @@ def generation(counter: int, generation_id: int) -> Generation:
     )
 
 
-def new_disk(facts: Facts = FACTS) -> tuple[PowerLossDisk, Metadata]:
-    disk = PowerLossDisk(bytes(Layout.for_volume(facts.size_bytes).file_bytes))
-    metadata = Metadata.create(disk, NAME, facts, STAMP)
+def new_disk(record: VolumeRecord = FACTS) -> tuple[PowerLossDisk, Metadata]:
+    disk = PowerLossDisk(bytes(Layout.for_volume(record.size_bytes).file_bytes))
+    metadata = Metadata.create(disk, NAME, record, STAMP)
     disk.start_recording()
     return disk, metadata
 
 
-def places(maps: Maps) -> dict[Place, BlockMap]:
+def places(maps: Bitmaps) -> dict[Place, Bitmap]:
     found = {(MapName.INTENTS, ""): maps.intents, (MapName.REMAINING, ""): maps.remaining}
     found.update({(MapName.DIRTY, peer): bitmap for peer, bitmap in maps.dirty.items()})
     return found
 
 
-def bits_of(bitmap: BlockMap) -> int:
+def bits_of(bitmap: Bitmap) -> int:
     """All bits of a map as one number."""
     pages = b"".join(map(bitmap.page, range(bitmap.page_count))) if bitmap.count else b""
     return int.from_bytes(pages, "little")
 
 
-def snapshot(maps: Maps) -> dict[Place, int]:
+def snapshot(maps: Bitmaps) -> dict[Place, int]:
     return {place: bits_of(bitmap) for place, bitmap in places(maps).items()}
 
 
-def copy_maps(maps: Maps) -> Maps:
-    return Maps(
+def copy_maps(maps: Bitmaps) -> Bitmaps:
+    return Bitmaps(
         maps.intents.copy(),
         maps.remaining.copy(),
         {peer: bitmap.copy() for peer, bitmap in maps.dirty.items()},
@@ -72,8 +74,8 @@ def copy_maps(maps: Maps) -> Maps:
 class Volume:
     """A volume's state in memory, from which commits are made as the core makes them."""
 
-    facts: Facts
-    maps: Maps
+    record: VolumeRecord
+    maps: Bitmaps
     number: int = 0
 
     def mark(self, place: Place, offset: int, length: int) -> None:
@@ -82,17 +84,17 @@ class Volume:
     def clear(self, place: Place, offset: int, length: int) -> None:
         places(self.maps)[place].clear(offset, min(length, SIZE_BYTES - offset))
 
-    def commit(self, facts: Facts | None, emptied: list[Place]) -> Commit:
+    def commit(self, record: VolumeRecord | None, emptied: list[Place]) -> Commit:
         """Take every changed page. An emptied map sends only the pages that have bits again."""
         self.number += 1
-        commit = Commit(self.number, facts, emptied=emptied)
+        commit = Commit(self.number, record, emptied=emptied)
         for place, bitmap in places(self.maps).items():
             for page_no in bitmap.take_changed():
                 if place in emptied and not any(bitmap.page(page_no)):
                     continue
                 commit.pages.append(MapPage(*place, page_no, bitmap.page(page_no)))
-        if facts is not None:
-            self.facts = facts
+        if record is not None:
+            self.record = record
         return commit
 
 
@@ -111,23 +113,25 @@ def random_step(volume: Volume, choice: random.Random) -> Commit:
             start = choice.randrange(SIZE_BYTES)
             volume.clear(place, start, choice.choice((1 << 21, 1 << 30)))
     kind = choice.choice(("none", "none", "lineage", "flags", "clean", "peer"))
-    facts: Facts | None = None
+    record: VolumeRecord | None = None
     if kind == "lineage" or (kind == "none" and emptied):
-        counter = volume.facts.lineage[0].counter + 1 if volume.facts.lineage else 1
+        counter = volume.record.lineage[0].counter + 1 if volume.record.lineage else 1
         newest = generation(counter, choice.randrange(1, 1 << 63))
-        facts = replace(volume.facts, lineage=extend(volume.facts.lineage, newest, ()), clean=False)
+        record = replace(
+            volume.record, lineage=extend(volume.record.lineage, newest, ()), clean=False
+        )
     elif kind == "flags":
-        facts = replace(volume.facts, outdated=not volume.facts.outdated, clean=False)
+        record = replace(volume.record, outdated=not volume.record.outdated, clean=False)
     elif kind == "clean":
-        facts = replace(volume.facts, clean=True)
-    elif kind == "peer" and len(volume.facts.peers) < 3:
-        name = f"peer{len(volume.facts.peers)}"
-        facts = replace(volume.facts, peers=(*volume.facts.peers, PeerRecord(name)), clean=False)
-        volume.maps.dirty[name] = BlockMap(
+        record = replace(volume.record, clean=True)
+    elif kind == "peer" and len(volume.record.peers) < 3:
+        name = f"peer{len(volume.record.peers)}"
+        record = replace(volume.record, peers=(*volume.record.peers, PeerRecord(name)), clean=False)
+        volume.maps.dirty[name] = Bitmap(
             SIZE_BYTES, volume.maps.remaining.block_shift, volume.maps.remaining.page_bytes
         )
         volume.mark((MapName.DIRTY, name), choice.randrange(SIZE_BYTES), 1 << 22)
-    return volume.commit(facts, emptied)
+    return volume.commit(record, emptied)
 
 
 def required(
@@ -156,9 +160,9 @@ def assert_covers(loaded: Loaded, needed: dict[Place, int]) -> None:
         assert not missing, (place, f"{missing.bit_count()} bits lost")
 
 
-def assert_exactly(loaded: Loaded, facts: Facts, bits: dict[Place, int]) -> None:
+def assert_exactly(loaded: Loaded, record: VolumeRecord, bits: dict[Place, int]) -> None:
     """Nothing more, nothing less; of damage only a slot that no record has replaced yet."""
-    assert loaded.facts == facts
+    assert loaded.record == record
     found = snapshot(loaded.maps)
     assert found.keys() == bits.keys()
     assert not [place for place in bits if found[place] != bits[place]]

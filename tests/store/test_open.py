@@ -94,8 +94,8 @@ class Site:
     def use(self) -> None:
         """Open, make a first generation as the core does, write something, and close."""
         store = self.open()
-        facts = replace(store.facts, lineage=(GENERATION,), known_zeroes=False)
-        store.metadata.carry_out(store.metadata.prepare(Commit(1, facts)))
+        record = replace(store.record, lineage=(GENERATION,), known_zeroes=False)
+        store.metadata.carry_out(store.metadata.prepare(Commit(1, record)))
         store.backing.pwritev([b"data"], 4096)
         store.backing.sync()
         self.close()
@@ -112,9 +112,9 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 def test_a_new_volume_gets_metadata_and_a_sparse_backing(site: Site) -> None:
     store = site.open()
-    assert store.facts.fresh
-    assert store.facts.known_zeroes
-    assert [peer.name for peer in store.facts.peers] == ["beta"]
+    assert store.record.fresh
+    assert store.record.known_zeroes
+    assert [peer.name for peer in store.record.peers] == ["beta"]
     assert store.reports == []
     status = site.image.stat()
     assert (status.st_size, status.st_blocks) == (SIZE_BYTES, 0)
@@ -124,13 +124,13 @@ def test_a_new_volume_gets_metadata_and_a_sparse_backing(site: Site) -> None:
 
 
 def test_a_closed_volume_opens_again_as_it_was(site: Site) -> None:
-    node_id = site.open().facts.node_id
+    node_id = site.open().record.node_id
     site.close()
     site.use()
     store = site.open()
-    assert store.facts.node_id == node_id
-    assert store.facts.lineage == (GENERATION,)
-    assert not store.facts.known_zeroes
+    assert store.record.node_id == node_id
+    assert store.record.lineage == (GENERATION,)
+    assert not store.record.known_zeroes
     buffer = bytearray(4)
     store.backing.preadv([buffer], 4096)
     assert buffer == b"data"
@@ -283,7 +283,7 @@ def test_corrupt_metadata_is_refused_and_can_be_discarded(site: Site) -> None:
     damaged[: 192 << 10] = bytes(192 << 10)
     site.meta.write_bytes(damaged)
     assert site.refusal(site.open).code == "METADATA_CORRUPT"
-    assert site.adopt(discard=True).facts.fresh
+    assert site.adopt(discard=True).record.fresh
 
 
 def test_truncated_metadata_is_refused(site: Site) -> None:
@@ -298,14 +298,14 @@ def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> 
     site.use()
     site.peers = ("gamma",)
     store = site.open()
-    assert [peer.name for peer in store.facts.peers] == ["beta", "gamma"]
+    assert [peer.name for peer in store.record.peers] == ["beta", "gamma"]
     assert set(store.maps.dirty) == {"beta", "gamma"}
     bits = b"\x01" + bytes(4031)
     page = MapPage(MapName.DIRTY, "gamma", 0, bits)
-    store.metadata.carry_out(store.metadata.prepare(Commit(1, store.facts, [page])))
+    store.metadata.carry_out(store.metadata.prepare(Commit(1, store.record, [page])))
     site.close()
     store = site.open()
-    assert [peer.name for peer in store.facts.peers] == ["beta", "gamma"]
+    assert [peer.name for peer in store.record.peers] == ["beta", "gamma"]
     assert store.maps.dirty["gamma"].count == 1
 
 
@@ -353,7 +353,7 @@ def test_a_making_that_was_interrupted_is_finished_by_the_next_opening(
         site.open()
     monkeypatch.undo()
     store = site.open()
-    assert store.facts.known_zeroes
+    assert store.record.known_zeroes
     assert site.image.stat().st_size == SIZE_BYTES
     assert not store.metadata.stamp.creating
     site.close()
@@ -382,8 +382,8 @@ def test_a_foreign_file_that_turned_up_during_the_making_is_not_taken(
 def test_an_unknown_backing_is_adopted_with_its_data(site: Site) -> None:
     site.image.write_bytes(b"precious" * (SIZE_BYTES // 8))
     store = site.adopt(discard=False)
-    assert store.facts.fresh
-    assert not store.facts.known_zeroes
+    assert store.record.fresh
+    assert not store.record.known_zeroes
     site.close()
     assert site.image.read_bytes()[:8] == b"precious"
     site.open()
@@ -414,9 +414,9 @@ def test_adopting_a_volume_that_has_data_is_refused(site: Site) -> None:
 
 
 def test_adopting_a_fresh_volume_opens_it(site: Site) -> None:
-    node_id = site.open().facts.node_id
+    node_id = site.open().record.node_id
     site.close()
-    assert site.adopt(discard=False).facts.node_id == node_id
+    assert site.adopt(discard=False).record.node_id == node_id
 
 
 def test_discarding_retires_the_metadata_and_makes_a_new_node_id(site: Site) -> None:
@@ -425,9 +425,9 @@ def test_discarding_retires_the_metadata_and_makes_a_new_node_id(site: Site) -> 
     node_ids = set()
     for _ in range(2):
         store = site.adopt(discard=True)
-        assert store.facts.fresh
-        assert not store.facts.known_zeroes
-        node_ids.add(store.facts.node_id)
+        assert store.record.fresh
+        assert not store.record.known_zeroes
+        node_ids.add(store.record.node_id)
         site.close()
     assert len(node_ids) == 2
     assert site.meta.with_name("r0.meta.retired-1").read_bytes() == old
@@ -442,8 +442,8 @@ def test_a_new_disk_under_old_metadata_is_made_by_discarding(site: Site) -> None
     site.use()
     site.image.unlink()
     store = site.adopt(discard=True)
-    assert store.facts.fresh
-    assert not store.facts.known_zeroes
+    assert store.record.fresh
+    assert not store.record.known_zeroes
     assert site.image.stat().st_size == SIZE_BYTES
 
 
@@ -453,7 +453,7 @@ def test_a_foreign_backing_can_be_discarded(site: Site) -> None:
     site.image.write_bytes(b"z" * SIZE_BYTES)
     site.adopt(discard=True)
     site.close()
-    assert site.open().facts.fresh
+    assert site.open().record.fresh
 
 
 # The metadata file itself.

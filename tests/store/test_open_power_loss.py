@@ -28,10 +28,10 @@ def node_id_in(root: Path, monkeypatch: pytest.MonkeyPatch) -> int:
         for name in ("fsync", "fdatasync"):
             unsynced.setattr(os, name, lambda fd: None)  # it is only looked at
         store = site.open()
-    assert store.facts.fresh and not store.metadata.stamp.creating
+    assert store.record.fresh and not store.metadata.stamp.creating
     assert site.image.stat().st_size == SIZE_BYTES
     site.close()
-    return store.facts.node_id
+    return store.record.node_id
 
 
 def test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made(
@@ -41,7 +41,7 @@ def test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made(
     folder = PowerLossFolder(site.root)
     with monkeypatch.context() as recording:
         folder.install(recording)
-        node_id = site.open().facts.node_id
+        node_id = site.open().record.node_id
     site.close()
     for left in folder.cuts(tmp_path):
         node_id_in(left, monkeypatch)
@@ -61,7 +61,7 @@ def test_a_volume_whose_making_was_killed_outlives_a_loss_of_power_once_it_is_op
             try:
                 site.open()
             except Killed:
-                node_id = site.open().facts.node_id
+                node_id = site.open().record.node_id
             else:
                 break
         site.close()
@@ -80,7 +80,7 @@ def test_metadata_that_is_discarded_is_kept_whenever_power_is_lost(
     folder = PowerLossFolder(site.root)
     with monkeypatch.context() as recording:
         folder.install(recording)
-        node_id = site.adopt(discard=True).facts.node_id
+        node_id = site.adopt(discard=True).record.node_id
     site.close()
     for left in folder.cuts(tmp_path):
         assert old in [path.read_bytes() for path in (left / "state" / "volumes").iterdir()]

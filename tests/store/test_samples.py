@@ -35,8 +35,8 @@ class Replica:
     def commit(self, *, idle=False, **changes):
         intents = self.store.maps.intents
         pages = [MapPage(MapName.INTENTS, "", n, intents.page(n)) for n in intents.take_changed()]
-        facts = replace(self.store.metadata.facts, **changes) if changes else None
-        self.store.commit(Commit(next(self.numbers), facts, pages), idle)
+        record = replace(self.store.metadata.record, **changes) if changes else None
+        self.store.commit(Commit(next(self.numbers), record, pages), idle)
 
     def write(self, offset, data):
         if self.store.maps.intents.mark(offset, len(data)):

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from repl.core.cluster import identity, replacement
-from repl.core.cluster.generations import Changes
+from repl.core.cluster.generations import Generations
 from repl.core.cluster.promotion import last_resort
 from repl.core.cluster.splitbrain import SplitBrain
 from repl.core.model.states import Phase
@@ -20,9 +20,9 @@ from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
 
 
-def adopt(volume: VolumeState, changes: Changes, number: int) -> None:
+def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
     """Create the first generation with this node as its only member, or refuse the command."""
-    if not volume.facts.fresh:
+    if not volume.record.fresh:
         verdict = refused(
             "ADOPT_NOT_NEEDED",
             "this copy belongs to the volume already",
@@ -32,10 +32,10 @@ def adopt(volume: VolumeState, changes: Changes, number: int) -> None:
         return
     for peer in volume.peers.values():
         if peer.refusal_code == replacement.REFUSAL_CODE:
-            volume.answer(number, refused("ADOPT_NOT_NEEDED", *identity.refusal_and_mend(peer)))
+            volume.answer(number, refused("ADOPT_NOT_NEEDED", *identity.refusal_and_fix(peer)))
             return
     holder = next((s.name for s in volume.peers.values() if s.shows_data), "")
-    if volume.facts.inconsistent or holder:
+    if volume.record.inconsistent or holder:
         wait = f"replctl wait {volume.name} --for in-sync"
         verdict = refused(
             "ADOPT_NOT_NEEDED",
@@ -49,7 +49,7 @@ def adopt(volume: VolumeState, changes: Changes, number: int) -> None:
         return
     for peer in volume.peers.values():
         peer.drop("this copy was declared the one")
-    changes.adopt(lambda: volume.answer(number, granted("this copy is the one")))
+    generations.adopt(lambda: volume.answer(number, granted("this copy is the one")))
 
 
 def judge_discard(volume: VolumeState, splits: Iterable[SplitBrain]) -> Verdict:
@@ -74,7 +74,7 @@ def handover_peer(volume: VolumeState) -> str:
     its cache, or already lost in a power failure. The caller must therefore run a full comparison
     from that peer first. It invalidates this replica only once the peer has everything durably.
     """
-    if volume.failed or volume.facts.fresh or volume.facts.inconsistent:
+    if volume.failed or volume.record.fresh or volume.record.inconsistent:
         return ""
     in_sync = (Phase.ESTABLISHED, Phase.TARGET)
     return next((peer.name for peer in volume.peers.values() if peer.phase in in_sync), "")
@@ -86,8 +86,8 @@ def _may_be_last_replica(volume: VolumeState, splits: Iterable[SplitBrain]) -> b
     That can be true of an outdated replica too. It may have agreed to be left behind, after which
     the peer that took over lost its unsynced writes.
     """
-    facts = volume.facts
-    if facts.fresh or facts.inconsistent or volume.failed:
+    record = volume.record
+    if record.fresh or record.inconsistent or volume.failed:
         return False
     # Never discard the replica chosen to survive a split-brain: the peer may already be rolling
     # back its own.

@@ -1,6 +1,6 @@
 """The life cycle of a peer's connection: handshake, in sync, down.
 
-`handshake.decide` makes the decision from the two hellos. This module exchanges the frames, stores
+`decision.decide` makes the decision from the two hellos. This module exchanges the frames, stores
 what the decision requires, and starts whatever follows: a resync, a rollback or a split-brain.
 """
 
@@ -10,10 +10,10 @@ from dataclasses import replace
 from typing import Any
 
 from repl.core.cluster import identity, replacement
-from repl.core.cluster.generations import Changes
-from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.generations import Generations
+from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
-from repl.core.cluster.rollback import give_up_unanswered
+from repl.core.cluster.rollback import discard_unacknowledged
 from repl.core.cluster.splitbrain import SplitBrain
 from repl.core.cluster.token_renewal import TokenRenewal
 from repl.core.handshake import hello as hellos
@@ -34,13 +34,18 @@ class Session:
     """The protocol with one peer. It owns the parts that live for one connection."""
 
     def __init__(
-        self, peer: Peer, writes: ClientWrites, absence: Absence, changes: Changes, roles: Roles
+        self,
+        peer: Peer,
+        writes: ClientWrites,
+        process_pause: ProcessPause,
+        generations: Generations,
+        roles: Roles,
     ) -> None:
         self.peer = peer
         self._volume = peer.volume
         self._writes = writes
-        self._absence = absence
-        self._changes = changes
+        self._process_pause = process_pause
+        self._generations = generations
         self._roles = roles
         self._create_parts()
 
@@ -69,25 +74,25 @@ class Session:
         """
         assert self.peer.phase is Phase.DOWN
         self._reset_connection()
-        self.peer.move(Phase.GREETING)
-        self.greet()
+        self.peer.move(Phase.HANDSHAKE)
+        self.send_hello()
 
-    def greet(self) -> None:
+    def send_hello(self) -> None:
         """Send HELLO once the volume record is stored and no generation change is in progress.
 
         This does not wait for commits of bitmaps or intents: under load, one is always pending.
         """
         peer = self.peer
         volume = self._volume
-        if peer.phase is not Phase.GREETING or peer.my_hello or volume.is_changing_generation:
+        if peer.phase is not Phase.HANDSHAKE or peer.my_hello or volume.is_changing_generation:
             return
         if peer.shows_replacement:
             # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
             return
         if volume.abandoned_writes:
             return  # `on_handshakes_unblocked` follows the last abandoned write
-        if volume.facts is not volume.commits.stored:
-            volume.commits.request(self.greet)
+        if volume.record is not volume.commits.stored:
+            volume.commits.request(self.send_hello)
             return
         peer.my_hello = self._build_hello()
         peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello))
@@ -103,10 +108,10 @@ class Session:
             return
         volume = self._volume
         was, progress = peer.phase, peer.progress
-        went_on = identity.went_on(peer)
-        if went_on:
-            identity.went_on_without(volume)
-        returns = went_on or was in (Phase.ESTABLISHED, Phase.JOINING)
+        has_newer_generation = identity.has_newer_generation(peer)
+        if has_newer_generation:
+            identity.mark_superseded(volume)
+        returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
         peer.move(Phase.DOWN)
         self._writes.lost(peer.name)
         if returns:
@@ -114,7 +119,7 @@ class Session:
         # Discard the frames that the data path has not been given yet. They were not acknowledged.
         volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
         peer.keep_outstanding()
-        identity.lost(peer)
+        identity.on_disconnected(peer)
         self.receiver.ended()
         if self.source is not None:
             self.source.ended()
@@ -125,7 +130,7 @@ class Session:
         events.connection_ended(peer, was, reason, progress, broken=broken)
         # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
         self._roles.connection_ended(peer)
-        self._absence.connection_ended(peer)
+        self._process_pause.connection_ended(peer)
 
     def established(self) -> None:
         """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
@@ -138,7 +143,7 @@ class Session:
         self.source = None
         peer.source = None
         peer.confirmed = True
-        identity.settled(peer)
+        identity.on_in_sync(peer)
         self._writes.release_waiting(peer)
         volume.end_agreement(peer)
         volume.send_status()
@@ -151,7 +156,7 @@ class Session:
             "role": fields.text("role", 40),
             "disk_state": fields.text("disk_state", 40),
         }
-        self.peer.their_wish = throttle.wish_from(fields)
+        self.peer.their_throttle = throttle.settings_from(fields)
         self.token_renewal.on_status(fields)
         self._volume.outbox.changed = True
 
@@ -160,7 +165,7 @@ class Session:
         peer = self.peer
         peer.refusal, peer.refusal_code = fields.text("sentence"), fields.text("code", 40)
         if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
-            identity.went_on_without(self._volume)
+            identity.mark_superseded(self._volume)
         events.refused(peer)
         peer.drop(f"{peer.name} refused: {peer.refusal}")
 
@@ -173,7 +178,7 @@ class Session:
             node=volume.node,
             volume=volume.name,
             peer=self.peer.name,
-            facts=volume.facts,
+            record=volume.record,
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect),
@@ -183,7 +188,7 @@ class Session:
     def on_hello(self, body: dict[str, Any]) -> None:
         """Handle the peer's HELLO. Raises `PeerError` if it is unexpected or invalid."""
         peer = self.peer
-        if peer.phase is not Phase.GREETING or peer.their_hello is not None:
+        if peer.phase is not Phase.HANDSHAKE or peer.their_hello is not None:
             raise PeerError("HELLO: not expected now")
         peer.refusal = peer.refusal_code = ""
         peer.their_hello = hellos.from_json(body)
@@ -197,7 +202,7 @@ class Session:
             replacement.refuse(peer)
         elif peer.shows_replacement:
             peer.shows_replacement = False
-            self.greet()
+            self.send_hello()
         else:
             self._try_decide()
 
@@ -220,9 +225,9 @@ class Session:
         self._decided = True
         volume = self._volume
         events.decided(peer, decision)
-        token = identity.record(peer, decision, theirs)
+        token = identity.record_handshake(peer, decision, theirs)
         body = {"action": decision.action.value, "rule": decision.rule, "token": token}
-        volume.commits.when_stored(volume.facts, lambda: self._send_decision(mine, body))
+        volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))
 
     def _retires_member(self, decision: Decision) -> bool:
         """On a primary, drop a member whose replica was replaced before accepting the new replica.
@@ -237,12 +242,12 @@ class Session:
             return False
         if not volume.is_changing_generation:
             permit = f"{peer.name} shows a new copy in place of the one that was a member"
-            self._changes.lose([peer], permit)
+            self._generations.lose([peer], permit)
         return True
 
     def _send_decision(self, mine: Hello, body: dict[str, Any]) -> None:
         peer = self.peer
-        if peer.phase is not Phase.GREETING or peer.my_hello is not mine or self._volume.failed:
+        if peer.phase is not Phase.HANDSHAKE or peer.my_hello is not mine or self._volume.failed:
             return
         peer.send_control(Type.DECISION, body)
         self._decision_sent = True
@@ -253,7 +258,7 @@ class Session:
 
     def on_decision(self, fields: Fields) -> None:
         """Handle the peer's DECISION, which must be the mirror image of this node's."""
-        if self.peer.phase is not Phase.GREETING or self._their_decision is not None:
+        if self.peer.phase is not Phase.HANDSHAKE or self._their_decision is not None:
             raise PeerError("DECISION: not expected now")
         self._their_decision = fields.text("action"), fields.number("token")
         self._try_act()
@@ -269,7 +274,7 @@ class Session:
                 f"the two sides decided {peer.decision.action.value} and {theirs}, "
                 "which do not fit together"
             )
-        identity.accept(peer, peer.decision.action, token)
+        identity.on_peer_decision(peer, peer.decision.action, token)
         self._act(peer.decision.action)
 
     def _act(self, action: Action) -> None:
@@ -281,11 +286,11 @@ class Session:
                 self.split = SplitBrain(peer)
                 self.split.begin()
         elif action is Action.YIELD:
-            give_up_unanswered(peer, self._roles)
+            discard_unacknowledged(peer, self._roles)
         elif action is Action.PART:
-            self._changes.part(peer)
+            self._generations.part(peer)
         elif action in SOURCE_ACTIONS:
-            identity.began(peer, action)
+            identity.on_handshake_agreed(peer, action)
             peer.move(Phase.SOURCE_STARTING)
             self.source = Source(peer, action, self._writes)
             peer.source = self.source
@@ -295,8 +300,8 @@ class Session:
             # acknowledged nothing that the peer lacks, and can safely step down.
             self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
         else:
-            identity.began(peer, action)
+            identity.on_handshake_agreed(peer, action)
             peer.move(Phase.TARGET_STARTING)
         # This can release client replies, so it comes last: a step-down must happen before it.
         if peer.connected and action not in AWAITED:
-            self._absence.shook_hands(peer)
+            self._process_pause.on_handshake_done(peer)

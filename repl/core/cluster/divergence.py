@@ -12,15 +12,15 @@ from typing import Any
 
 from repl.core.handshake.decision import base_covers
 from repl.core.model import lineage
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.lineage import Generation, Lineage
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields, PeerError, Type
 
 #: Interval between updates to the peer.
-TELL_INTERVAL_S = 2.0
+REPORT_INTERVAL_S = 2.0
 #: Limits of a FORK frame: the number of client names, and the length of each.
-CLIENTS_TOLD = 32
+CLIENTS_SENT = 32
 CLIENT_NAME_MAX = 120
 #: Most generations shown for each node: the first one after the fork, plus the newest ones.
 GENERATIONS_SHOWN = 24
@@ -32,44 +32,44 @@ class Divergence:
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._volume = peer.volume
-        self._told_at_s = 0.0
-        #: Hashes of the bitmap pages as last sent, by page number. `_told` is the last FORK body.
-        self._pages_told: dict[int, int] = {}
-        self._told: dict[str, Any] | None = None
+        self._sent_at_s = 0.0
+        #: Hashes of the bitmap pages as last sent, by page number. `_sent` is the last FORK body.
+        self._pages_sent: dict[int, int] = {}
+        self._sent: dict[str, Any] | None = None
         mine = peer.volume.maps.remaining
-        self._their_map = BlockMap(mine.size_bytes, mine.block_shift, mine.page_bytes)
+        self._their_map = Bitmap(mine.size_bytes, mine.block_shift, mine.page_bytes)
         #: The peer's last FORK body, or None before the first. The peer sends its whole bitmap
         #: before the first FORK.
-        self._heard: dict[str, Any] | None = None
+        self._received: dict[str, Any] | None = None
 
     # Exchange with the peer.
 
     def tick(self, kept: bool, agreed: bool) -> None:
-        """Send an update if `TELL_INTERVAL_S` has passed since the last one."""
-        if self._volume.now - self._told_at_s >= TELL_INTERVAL_S:
-            self.tell(kept, agreed)
+        """Send an update if `REPORT_INTERVAL_S` has passed since the last one."""
+        if self._volume.now - self._sent_at_s >= REPORT_INTERVAL_S:
+            self.send_report(kept, agreed)
 
-    def tell(self, kept: bool, agreed: bool) -> None:
+    def send_report(self, kept: bool, agreed: bool) -> None:
         """Send the changed pages of the dirty bitmap, then FORK if anything changed."""
         volume, peer = self._volume, self._peer
-        self._told_at_s = volume.now
+        self._sent_at_s = volume.now
         changed = volume.maps.dirty[peer.name]
         news = False
         for page_no in changed.set_pages():
             bits = changed.page(page_no)
-            if self._pages_told.get(page_no) != hash(bits):
-                self._pages_told[page_no] = hash(bits)
+            if self._pages_sent.get(page_no) != hash(bits):
+                self._pages_sent[page_no] = hash(bits)
                 peer.send(Type.MAP, offset=page_no, source=bits)
                 news = True
-        names = [name[:CLIENT_NAME_MAX] for name in volume.client_names[:CLIENTS_TOLD]]
+        names = [name[:CLIENT_NAME_MAX] for name in volume.client_names[:CLIENTS_SENT]]
         body = {
             "clients": len(volume.client_names),
             "client_names": names,
             "kept": kept,
             "agreed": agreed,
         }
-        if news or body != self._told:
-            self._told = body
+        if news or body != self._sent:
+            self._sent = body
             peer.send_control(Type.FORK, body)
 
     def map_page(self, page_no: int, bits: bytes) -> None:
@@ -81,9 +81,9 @@ class Divergence:
 
     def on_fork(self, fields: Fields) -> None:
         """Store the peer's clients and its progress in resolving the split-brain."""
-        self._heard = {
+        self._received = {
             "clients": fields.number("clients"),
-            "client_names": list(fields.texts("client_names", CLIENTS_TOLD, CLIENT_NAME_MAX)),
+            "client_names": list(fields.texts("client_names", CLIENTS_SENT, CLIENT_NAME_MAX)),
             "kept": fields.flag("kept"),
             "agreed": fields.flag("agreed"),
         }
@@ -91,25 +91,25 @@ class Divergence:
 
     # The report for operators.
 
-    def picture(self, kept: bool, agreed: bool) -> dict[str, Any]:
+    def describe(self, kept: bool, agreed: bool) -> dict[str, Any]:
         """Return the fork point, each node's history since then, and how many bytes may differ."""
         volume, peer = self._volume, self._peer
         mine, theirs = peer.my_hello, peer.their_hello
         assert mine is not None and theirs is not None
-        ancestor = lineage.common_ancestor(volume.facts.lineage, theirs.lineage)
+        ancestor = lineage.common_ancestor(volume.record.lineage, theirs.lineage)
         assert ancestor is not None
         here = {
             "node": volume.node,
             "role": volume.role_text,
             "disk_state": volume.disk_state_text,
             "clients": len(volume.client_names),
-            "client_names": list(volume.client_names[:CLIENTS_TOLD]),
+            "client_names": list(volume.client_names[:CLIENTS_SENT]),
             "kept": kept,
             "agreed": agreed,
             "changed_bytes_at_most": None,
-            **self._told_of(volume.facts.lineage, ancestor),
+            **self._history_of(volume.record.lineage, ancestor),
         }
-        status, heard = peer.peer_status, self._heard or {}
+        status, heard = peer.peer_status, self._received or {}
         there = {
             "node": peer.name,
             "role": status.get("role", "unknown"),
@@ -119,12 +119,12 @@ class Divergence:
             "kept": heard.get("kept", False),
             "agreed": heard.get("agreed", False),
             "changed_bytes_at_most": None,
-            **self._told_of(theirs.lineage, ancestor),
+            **self._history_of(theirs.lineage, ancestor),
         }
         changed = volume.maps.dirty[peer.name]
         if base_covers(mine, theirs, ancestor.id):
             here["changed_bytes_at_most"] = changed.set_bytes
-        if base_covers(theirs, mine, ancestor.id) and self._heard is not None:
+        if base_covers(theirs, mine, ancestor.id) and self._received is not None:
             there["changed_bytes_at_most"] = self._their_map.set_bytes
         known = None not in (here["changed_bytes_at_most"], there["changed_bytes_at_most"])
         differing = volume.size_bytes
@@ -142,7 +142,7 @@ class Divergence:
             "differing_known_from_maps": known,
         }
 
-    def _told_of(self, entries: Lineage, ancestor: Generation) -> dict[str, Any]:
+    def _history_of(self, entries: Lineage, ancestor: Generation) -> dict[str, Any]:
         """Describe one node's generations since the fork, newest first, and count those omitted."""
         since = lineage.since(entries, ancestor.id)
         shown = since

@@ -1,12 +1,12 @@
 """`replctl resync --full --from PEER`: compare this whole replica with the peer's.
 
-The node durably invalidates its replica ("gives up its claim"): the replica becomes inconsistent
+The node durably invalidates its replica: the replica becomes inconsistent
 and no block of it is trusted. The next handshake makes it the target of a full comparison, which
 copies only the blocks that differ. The command is refused where it is known to risk an acknowledged
 write: on a primary, if the source is not up-to-date, and if this replica is the newer one.
 
 Until the source has synced, this replica may hold writes that a power loss there would destroy. So
-`Comparison` first hands over like a node that stops. It stores that it agrees to be dropped and
+`FullResync` first hands over like a node that stops. It stores that it agrees to be dropped and
 sends LEAVE. The peer syncs and, if it is primary, stores a generation without this node. The
 replica is invalidated only on proof of that: LEAVE_STORED from a secondary, or the new generation
 in a primary's next hello. Without proof the command is refused, and the next handshake makes this
@@ -14,7 +14,7 @@ replica an ordinary member again.
 
 If the nodes share no contact token or no history, as after a restore from backup, the handshake
 would refuse forever. This replica must then be reset to a fresh one. The core cannot do that, so
-`judge` returns `Ordered.BECOME_NEW` to its caller.
+`judge` returns `FullResyncMethod.RESET` to its caller.
 """
 
 from __future__ import annotations
@@ -30,49 +30,49 @@ from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
 
 #: Handshake refusals between replicas of one volume that a reset and a full comparison resolve.
-RULES_BECOME_NEW = frozenset({"no-common-contact", "unrelated", "not-a-member"})
+RULES_NEEDING_RESET = frozenset({"no-common-contact", "unrelated", "not-a-member"})
 #: Timeout of the command. It is long enough for a sync on the peer and a reconnect.
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 _COMPARABLE = frozenset({Phase.ESTABLISHED, Phase.TARGET, Phase.TARGET_STARTING, Phase.IDLE})
 
 
-class Ordered(enum.Enum):
+class FullResyncMethod(enum.Enum):
     """The way in which this replica becomes the target of a full comparison."""
 
-    GIVE_UP_CLAIM = "this copy gives up its claim; it stays the copy that it is"
-    BECOME_NEW = "this copy becomes a new one; the blocks in its backing stay"
+    INVALIDATE = "this copy gives up its claim; it stays the copy that it is"
+    RESET = "this copy becomes a new one; the blocks in its backing stay"
 
 
-def judge(volume: VolumeState, peer_name: str) -> Ordered | Verdict:
+def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
     """Return how the comparison can be started, or the refusal. Has no side effects."""
     peer = volume.peers.get(peer_name)
     if peer is None:
         known = ", ".join(volume.peers) or "it has none"
         return refused("NO_SUCH_PEER", f"the volume has no peer {peer_name}", f"its peers: {known}")
-    bar = _own_bar(volume) or _source_bar(volume, peer)
-    if bar is not None:
-        return bar
+    refusal = _local_refusal(volume) or _source_refusal(volume, peer)
+    if refusal is not None:
+        return refusal
     decision = peer.decision
     if peer.phase is Phase.REFUSED:
         assert decision is not None
-        if decision.rule not in RULES_BECOME_NEW:
+        if decision.rule not in RULES_NEEDING_RESET:
             return refused("RESYNC_SOURCE", decision.sentence, decision.next_step)
-        return Ordered.BECOME_NEW
-    return Ordered.GIVE_UP_CLAIM
+        return FullResyncMethod.RESET
+    return FullResyncMethod.INVALIDATE
 
 
-def _own_bar(volume: VolumeState) -> Verdict | None:
-    facts, name = volume.facts, volume.name
+def _local_refusal(volume: VolumeState) -> Verdict | None:
+    record, name = volume.record, volume.name
     if volume.failed:
         return refused("DISK_FAILED", f"the local copy failed: {volume.failed}", "")
-    if facts.fresh:
+    if record.fresh:
         return refused(
             "ALREADY",
             "this copy is new: all of it is copied anyway",
             f"replctl wait {name} --for in-sync",
         )
     peers = ", ".join(volume.peers)
-    if facts.is_primary and not volume.is_primary:
+    if record.is_primary and not volume.is_primary:
         return refused(
             "RESYNC_PRIMARY",
             f"{volume.node} was primary when it stopped, and waits to resume",
@@ -92,7 +92,7 @@ def _own_bar(volume: VolumeState) -> Verdict | None:
     return None
 
 
-def _source_bar(volume: VolumeState, peer: Peer) -> Verdict | None:
+def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
     peer_name, name, theirs = peer.name, volume.name, peer.their_hello
     if not peer.connected:
         return refused(
@@ -100,7 +100,7 @@ def _source_bar(volume: VolumeState, peer: Peer) -> Verdict | None:
             f"{peer_name} is not connected: nobody knows whether its copy is whole",
             f"replctl wait {name} --for connected",
         )
-    if peer.phase is Phase.GREETING or theirs is None:
+    if peer.phase is Phase.HANDSHAKE or theirs is None:
         return refused(
             "VOLUME_BUSY", f"the handshake with {peer_name} goes on", "try again in a moment"
         )
@@ -126,20 +126,20 @@ def _source_bar(volume: VolumeState, peer: Peer) -> Verdict | None:
             f"{peer_name} is being brought up to this copy",
             f"replctl wait {name} --for in-sync",
         )
-    return _newer_bar(volume, peer, theirs)
+    return _newer_refusal(volume, peer, theirs)
 
 
-def _newer_bar(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | None:
+def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | None:
     if peer.phase is Phase.ESTABLISHED:
         return None
-    relation = lineage.relate(volume.facts.lineage, theirs.lineage)
+    relation = lineage.relate(volume.record.lineage, theirs.lineage)
     if relation in (Relation.DESCENDANT, Relation.FORKED):
         return refused(
             "RESYNC_NEWER",
             f"this copy holds writes that {peer.name}'s lacks",
             f"run it on {peer.name}:  replctl resync {volume.name} --full --from {volume.node}",
         )
-    if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.facts.cache_lost:
+    if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.record.cache_lost:
         name = volume.name
         return refused(
             "RESYNC_NEWER",
@@ -151,16 +151,16 @@ def _newer_bar(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | None
     return None
 
 
-def order(volume: VolumeState, roles: Roles, number: int, peer: str, by: str) -> None:
+def start(volume: VolumeState, roles: Roles, number: int, peer: str, by: str) -> None:
     """Start the comparison if `judge` still allows it.
 
     Command `number` gets its result once the replica is invalidated, or a refusal within
-    `PATIENCE_S`.
+    `TIMEOUT_S`.
     """
     found = judge(volume, peer)
-    if found is Ordered.GIVE_UP_CLAIM:
-        comparison = Comparison(volume, volume.peers[peer], by, roles)
-        roles.stand_back(number, comparison.poll, comparison.stored_there)
+    if found is FullResyncMethod.INVALIDATE:
+        comparison = FullResync(volume, volume.peers[peer], by, roles)
+        roles.begin_full_resync(number, comparison.poll, comparison.on_leave_stored)
     elif isinstance(found, Verdict):
         volume.answer(number, found)
     else:
@@ -176,7 +176,7 @@ class _Step(enum.Enum):
     PARTED = "the other side let go; whether it goes on alone, its hello will show"
 
 
-class Comparison:
+class FullResync:
     """The steps from the command to the invalidation of this replica.
 
     `Roles` polls it once a turn and ends it.
@@ -189,52 +189,52 @@ class Comparison:
         self._by = by
         self._step = _Step.SETTLING
         #: The number of the connection that carries LEAVE.
-        self._told_on = peer.connection_number
-        self._until_s = volume.now + PATIENCE_S
+        self._leave_connection = peer.connection_number
+        self._until_s = volume.now + TIMEOUT_S
 
     def poll(self) -> None:
         """Run the next step if its condition is now met, or refuse the command on timeout."""
         peer = self._peer
-        if self._volume.facts.inconsistent:
-            self._give_up_claim()  # no node relies on it, so no handover is needed
+        if self._volume.record.inconsistent:
+            self._invalidate()  # no node relies on it, so no handover is needed
         elif self._step is _Step.SETTLING:
-            self._stand_back()
-        elif self._step is _Step.ASKED and peer.connection_number != self._told_on:
+            self._hand_over()
+        elif self._step is _Step.ASKED and peer.connection_number != self._leave_connection:
             self._step = _Step.PARTED
         elif self._step is _Step.PARTED and peer.their_hello is not None:
-            self._look_at(peer.their_hello)
+            self._check_hello(peer.their_hello)
         elif self._volume.now >= self._until_s:
             self._refuse(f"{peer.name} has not shown in time that it has everything")
 
-    def _stand_back(self) -> None:
+    def _hand_over(self) -> None:
         peer = self._peer
         if not peer.connected:
             self._refuse(f"the connection to {peer.name} ended before the copies were equal")
-        elif self._volume.facts.holds_release:
+        elif self._volume.record.holds_release:
             # If two promotion grants crossed, both nodes could be promoted.
             self._refuse(f"{peer.name} is being stopped")
         elif peer.phase is Phase.ESTABLISHED and self._volume.agreed_to is None:
             self._step = _Step.ASKED
-            self._told_on = peer.connection_number
+            self._leave_connection = peer.connection_number
             self._volume.hand_over_for_comparison()
-            self._roles.release_to(peer, compares=True)
+            self._roles.send_leave(peer, compares=True)
         elif self._volume.now >= self._until_s:
             self._refuse("this copy is still being settled")
 
-    def _look_at(self, theirs: Hello) -> None:
+    def _check_hello(self, theirs: Hello) -> None:
         """Check the first hello after the disconnect for a generation that excludes this node."""
-        facts, name = self._volume.facts, self._peer.name
-        alone = bool(theirs.lineage) and facts.node_id not in theirs.lineage[0].members
-        behind = alone and lineage.relate(facts.lineage, theirs.lineage) is Relation.ANCESTOR
+        record, name = self._volume.record, self._peer.name
+        alone = bool(theirs.lineage) and record.node_id not in theirs.lineage[0].members
+        behind = alone and lineage.relate(record.lineage, theirs.lineage) is Relation.ANCESTOR
         if behind and not theirs.inconsistent:
-            self._give_up_claim()
+            self._invalidate()
         else:
             self._refuse(f"{name} was lost before it had stored that it goes on alone")
 
-    def stored_there(self, peer: Peer) -> None:
+    def on_leave_stored(self, peer: Peer) -> None:
         """Handle LEAVE_STORED: the peer, a secondary, has synced everything that it applied."""
         assert peer is self._peer and self._step is _Step.ASKED
-        self._give_up_claim()
+        self._invalidate()
 
     def _refuse(self, reason: str) -> None:
         """Refuse the command. The replica stays valid; the next handshake undoes the handover."""
@@ -245,20 +245,23 @@ class Comparison:
             f"replctl wait {volume.name} --for in-sync, then: "
             f"replctl resync {volume.name} --full --from {name}"
         )
-        volume.answer(self._roles.end_comparison(), refused("RESYNC_SOURCE", reason, next_step))
+        volume.answer(self._roles.end_full_resync(), refused("RESYNC_SOURCE", reason, next_step))
 
-    def _give_up_claim(self) -> None:
+    def _invalidate(self) -> None:
         """Durably invalidate this replica, then complete the command.
 
         The connections are closed first, so that no frame in flight can mark the replica as valid
         again. The next handshake starts the comparison.
         """
         volume, peer_name = self._volume, self._peer.name
-        number = self._roles.end_comparison()
+        number = self._roles.end_full_resync()
         for peer in volume.peers.values():
             peer.drop("this copy is to be compared as a whole")
         volume.cancel_resume()
-        volume.facts = volume.facts.invalidate()
-        text = f"the whole copy on {volume.node} is compared with {peer_name}'s; what differs is brought"
-        volume.tell("FULL_COMPARISON_ORDERED", text, peer=peer_name, by=self._by)
+        volume.record = volume.record.invalidate()
+        text = (
+            f"the whole copy on {volume.node} is compared with {peer_name}'s; "
+            "what differs is brought"
+        )
+        volume.emit("FULL_COMPARISON_ORDERED", text, peer=peer_name, by=self._by)
         volume.commits.request(lambda: volume.answer(number, granted(text)))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from repl.core.cluster import identity, promotion
-from repl.core.cluster.permits import Alone
+from repl.core.cluster.permits import Permits
 from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
 from repl.core.model.lineage import Generation, Origin, extend
@@ -28,12 +28,12 @@ from repl.core.wire import PeerError, Type
 Step = Callable[[], None]
 
 
-class Changes:
+class Generations:
     """The generation change in progress, if any."""
 
-    def __init__(self, volume: VolumeState, writes: ClientWrites, alone: Alone) -> None:
+    def __init__(self, volume: VolumeState, writes: ClientWrites, permits: Permits) -> None:
         self._writes = writes
-        self._alone = alone
+        self._permits = permits
         self._volume = volume
         self._step: Step | None = None
         self._joining: Peer | None = None
@@ -55,35 +55,35 @@ class Changes:
         if volume.unconfirmed_peers:
             return
         for peer in volume.members():
-            if not peer.settled and peer.needed_since_s is not None and self._given_up(peer):
-                self._lose_unanswered(peer)
+            if not peer.is_established and peer.needed_since_s is not None and self._given_up(peer):
+                self._lose_unresponsive(peer)
                 return
 
     def _given_up(self, peer: Peer) -> bool:
         """Return whether a member that an acknowledgement waits for has run out of time."""
         timeouts, now = self._volume.timeouts, self._volume.now
         assert peer.needed_since_s is not None
-        if identity.went_on(peer):
+        if identity.has_newer_generation(peer):
             return False
         if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
             # The peer has reconnected and is being resynced. A crash-recovery resync gets an extra
             # `peer_timeout_s`. Resyncing an inconsistent replica may take hours, so that gets no
             # more time than a broken connection.
             limit = timeouts.reconnect_grace_s
-            if peer.source is None or not peer.source.target_is_incomplete:
+            if peer.source is None or not peer.source.target_is_inconsistent:
                 limit += timeouts.peer_timeout_s
             return now - peer.needed_since_s >= limit
         return now - peer.down_since_s >= timeouts.reconnect_grace_s
 
-    def _lose_unanswered(self, peer: Peer) -> None:
+    def _lose_unresponsive(self, peer: Peer) -> None:
         """Drop a member that timed out from the in-sync set, if a permit allows it.
 
         Without a permit, nothing is acknowledged and the member may still come back. The caller
         retries on later ticks.
         """
-        permit = self._alone.permit(peer)
+        permit = self._permits.permit(peer)
         if permit:
-            peer.probation.dropped(self._volume.now)
+            peer.rejoin_backoff.dropped(self._volume.now)
             self.lose([peer], permit)
 
     def part(self, peer: Peer) -> None:
@@ -114,7 +114,7 @@ class Changes:
 
     def _lose_synced(self, lost: list[Peer], permit: str, agreed: bool) -> None:
         volume = self._volume
-        if any(map(identity.went_on, lost)):
+        if any(map(identity.has_newer_generation, lost)):
             # A lost peer is back with a newer generation, so it was promoted in this node's place.
             # Leave the outcome to the handshake.
             self._end()
@@ -122,7 +122,7 @@ class Changes:
         # If another member disconnected during the sync, drop it in the same change.
         absent = [s for s in volume.members() if s in lost or not s.connected]
         gone = {peer.node_id for peer in absent}
-        members = tuple(m for m in volume.facts.generation.members if m not in gone)
+        members = tuple(m for m in volume.record.generation.members if m not in gone)
         # Check this only now, because the clients that were waiting at the start may have been
         # disconnected since. Also, no write is acknowledged while this node is still checking
         # whether it was superseded during a process pause.
@@ -130,7 +130,7 @@ class Changes:
             any(peer.awaited_by(Waiter.WRITE) for peer in absent) and not volume.unconfirmed_peers
         )
         answered = agreed or waits
-        self._extend(members, volume.facts.node_id, Origin.ALONE, permit, answered)
+        self._extend(members, volume.record.node_id, Origin.ALONE, permit, answered)
         if waits and not agreed:
             self._writes.on_created_with_mark()
         volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)
@@ -156,12 +156,12 @@ class Changes:
             # Either the join was stored earlier but never confirmed, or a member's replica was
             # resynced from scratch. Announce the same generation again. From then on the peer may
             # be promoted and continue degraded, so our promotion grant is void.
-            identity.void_release(volume)
+            identity.void_grant(volume)
             peer.move(Phase.JOINING)
             announce = peer.on_this_connection(lambda: self.announce(peer))
-            volume.commits.when_stored(volume.facts, announce)
+            volume.commits.when_stored(volume.record, announce)
             return
-        if not volume.is_primary and promotion.join_bar(volume) is not None:
+        if not volume.is_primary and promotion.join_refusal(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
@@ -194,8 +194,8 @@ class Changes:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits are left"
             # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
             staying = {member.node_id for member in volume.members()}
-            members = tuple(sorted({volume.facts.node_id, peer.node_id, *staying}))
-            self._extend(members, volume.facts.generation.primary, Origin.JOINED, "", False)
+            members = tuple(sorted({volume.record.node_id, peer.node_id, *staying}))
+            self._extend(members, volume.record.generation.primary, Origin.JOINED, "", False)
             volume.offer(peer.name)
             volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
 
@@ -214,14 +214,14 @@ class Changes:
 
     def announce(self, peer: Peer) -> None:
         """Send the stored current generation and its lineage to a connected peer."""
-        facts = self._volume.commits.stored
-        assert not facts.holds_release, "a promotion grant outlives an announcement"
+        record = self._volume.commits.stored
+        assert not record.holds_release, "a promotion grant outlives an announcement"
         body: dict[str, Any] = {
-            "volume_id": facts.volume_id,
-            "lineage": [hellos.generation_to_json(entry) for entry in facts.lineage],
+            "volume_id": record.volume_id,
+            "lineage": [hellos.generation_to_json(entry) for entry in record.lineage],
         }
         peer.confirmed = False
-        if peer.node_id in facts.generation.members:
+        if peer.node_id in record.generation.members:
             # Only a member must confirm. A resync target outside the set just notes the generation.
             peer.live.unconfirmed_since_s = self._volume.now
         peer.send_control(Type.GENERATION, body)
@@ -234,7 +234,7 @@ class Changes:
         volume = self._volume
         if peer.phase not in (Phase.JOINING, Phase.ESTABLISHED):
             raise PeerError("GENERATION_STORED: nothing was announced")
-        if not volume.facts.lineage or generation_id != volume.facts.generation.id:
+        if not volume.record.lineage or generation_id != volume.record.generation.id:
             return
         peer.confirmed = True
         peer.live.unconfirmed_since_s = None
@@ -243,19 +243,19 @@ class Changes:
         if peer.phase is Phase.JOINING:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
             volume.intents.clear_suspects()
-            volume.facts = volume.facts.confirm_join()
+            volume.record = volume.record.confirm_join()
             volume.commits.empty(MapName.DIRTY, peer.name)
             self._writes.on_recovery_ended(peer)
-            peer.probation.joined(volume.now)
+            peer.rejoin_backoff.joined(volume.now)
             volume.hooks.on_peer_in_sync(peer)
-            peer.clear_intents_there(peer.durable_seq)
+            peer.send_clear_intents(peer.durable_seq)
         volume.commits.request()
 
     def _first_contact(self, peer: Peer) -> None:
         volume = self._volume
         volume.begin_generation_change(ChangeKind.CREATE)
         peer.move(Phase.JOINING)
-        members = tuple(sorted({volume.facts.node_id, peer.node_id}))
+        members = tuple(sorted({volume.record.node_id, peer.node_id}))
         self._create(members, primary=0, origin=Origin.FIRST_CONTACT, answered=False)
         volume.offer(peer.name)
         volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
@@ -264,12 +264,12 @@ class Changes:
 
     def adopt(self, then: Step) -> None:
         """Create the first generation with this node as its only member, then call `then`."""
-        assert self._volume.facts.fresh and not self._volume.is_changing_generation
+        assert self._volume.record.fresh and not self._volume.is_changing_generation
         self._volume.begin_generation_change(ChangeKind.CREATE)
         self._sync(lambda: self._adopt_synced(then))
 
     def _adopt_synced(self, then: Step) -> None:
-        me = self._volume.facts.node_id
+        me = self._volume.record.node_id
         self._create((me,), primary=me, origin=Origin.ADOPTED, answered=True)
         self._volume.commits.request(lambda: self._end(then), with_maps=True)
 
@@ -280,7 +280,7 @@ class Changes:
         first = Generation(
             1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
         )
-        volume.facts = volume.facts.create(volume.random_id(), first)
+        volume.record = volume.record.create(volume.random_id(), first)
 
     # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 
@@ -300,9 +300,9 @@ class Changes:
             # The peer agreed but is not established now, as after a broken connection. Keep it in
             # the set, because dropping it takes the peer-loss rule and a permit. The exception is a
             # peer that has stored that its replica is inconsistent.
-            incomplete = asked.source is not None and asked.source.target_is_incomplete
+            incomplete = asked.source is not None and asked.source.target_is_inconsistent
             staying += [] if incomplete else [asked]
-        me = volume.facts.node_id
+        me = volume.record.node_id
         for peer in volume.peers.values():
             if peer not in staying and peer.phase is not Phase.SOURCE:
                 # Add our uncleared write intents to the dirty bitmap of a peer that is left out.
@@ -312,23 +312,23 @@ class Changes:
                 # Acknowledgements wait for a local sync only to protect a member.
                 self._writes.on_recovery_ended(peer)
         members = tuple(sorted({me, *(peer.node_id for peer in staying)}))
-        current = volume.facts.generation
+        current = volume.record.generation
         unchanged = members == current.members == (me,) and current.primary == me
         if origin is not Origin.PROMOTED or not unchanged:
             # Only a change of the set or the primary needs a new generation (the constant-set
             # rule). Plain promotions of a lone node therefore do not grow its lineage.
             self._extend(members, me, origin, permit, False)
-        volume.facts = volume.facts.become_primary()
+        volume.record = volume.record.become_primary()
         if origin is Origin.DATA_LOST:
-            self._forget_doubts()
+            self._accept_data_loss()
         for peer in staying:
             volume.offer(peer.name)
         volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
 
-    def _forget_doubts(self) -> None:
+    def _accept_data_loss(self) -> None:
         """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
         volume = self._volume
-        volume.facts = volume.facts.accept_data_loss()
+        volume.record = volume.record.accept_data_loss()
         volume.commits.empty(MapName.REMAINING)
         for name in volume.peers:
             volume.set_base(name, 0)
@@ -360,12 +360,12 @@ class Changes:
         out unless a peer's bitmap base needs them.
         """
         volume = self._volume
-        facts = volume.facts
+        record = volume.record
         assert volume.syncs.ended > self._syncs_before, "sync-first rule: no sync has ended"
-        added = {*members} - {*facts.generation.members, facts.node_id}
+        added = {*members} - {*record.generation.members, record.node_id}
         assert not added or origin is Origin.JOINED, "join rule: only a join adds a member"
         newest = Generation(
-            counter=facts.generation.counter + 1,
+            counter=record.generation.counter + 1,
             id=volume.random_id(),
             primary=primary,
             members=members,
@@ -374,14 +374,16 @@ class Changes:
             made_at_s=volume.wall_clock_s,
             permit=permit,
         )
-        keep = [identifier for peer in facts.peers for identifier in (peer.base_from, peer.base_to)]
-        grown = extend(facts.lineage, newest, keep)
+        keep = [
+            identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
+        ]
+        grown = extend(record.lineage, newest, keep)
         if origin is Origin.DATA_LOST:
             # A lineage may name only generations whose writes the replica holds, so remove the
             # others. A peer that has all of such a generation then does not look merely older, and
             # is not overwritten without an operator's decision.
-            grown = (newest, *grown[1 + facts.lacking :])
-        volume.facts = volume.facts.start_generation(grown)
+            grown = (newest, *grown[1 + record.lacking :])
+        volume.record = volume.record.start_generation(grown)
 
     def _end(self, then: Step = lambda: None) -> None:
         """Finish the change, call `then`, and resume the handshakes that waited.

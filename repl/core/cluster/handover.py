@@ -9,20 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from repl.core.cluster.generations import Changes
-from repl.core.model.record import Facts
+from repl.core.cluster.generations import Generations
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase, Task
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
 
 
-class Departure:
+class Handover:
     """The handler of the peer's LEAVE frame. `fail_task` aborts this node's own role change."""
 
     def __init__(
-        self, volume: VolumeState, changes: Changes, fail_task: Callable[[str], None]
+        self, volume: VolumeState, generations: Generations, fail_task: Callable[[str], None]
     ) -> None:
-        self._changes = changes
+        self._generations = generations
         self._fail_task = fail_task
         self._volume = volume
         self._held: Callable[[], None] | None = None
@@ -63,12 +63,12 @@ class Departure:
             # and can still be promoted with `--peer-dead`. In that case our new generation must be
             # discardable until it acknowledges a write, so it is not marked `answered` in advance.
             why = "is to be compared as a whole" if compares else "left cleanly"
-            self._changes.lose([peer], f"{peer.name} {why}", agreed=outdated)
+            self._generations.lose([peer], f"{peer.name} {why}", agreed=outdated)
 
     def _take_over(self, peer: Peer) -> None:
-        volume, facts = self._volume, self._volume.facts
-        if not facts.released or release_winner(facts, peer.node_id) == facts.node_id:
-            volume.facts = volume.facts.take_grant()
+        volume, record = self._volume, self._volume.record
+        if not record.released or grant_winner(record, peer.node_id) == record.node_id:
+            volume.record = volume.record.take_grant()
         stored = peer.on_this_connection(lambda: peer.send(Type.LEAVE_STORED))
         volume.commits.request(lambda: volume.syncs.request(stored))
         if volume.role_task is Task.COMPARING:
@@ -78,11 +78,11 @@ class Departure:
             peer.drop("both nodes stand back for each other")
 
 
-def release_winner(facts: Facts, peer_id: int) -> int:
+def grant_winner(record: VolumeRecord, peer_id: int) -> int:
     """Return the id of the one node that gets the promotion grant when both leave at once.
 
     That is the last primary if it is one of the two, and otherwise the lower node id.
     """
-    both = (facts.node_id, peer_id)
-    last_primary = facts.generation.primary
+    both = (record.node_id, peer_id)
+    last_primary = record.generation.primary
     return last_primary if last_primary in both else min(both)

@@ -12,12 +12,12 @@ from dataclasses import replace
 from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Action, Decision
 from repl.core.handshake.hello import Hello
 from repl.core.model.lineage import Origin, Relation, relate, within
-from repl.core.model.liveness import SYNC_PATIENCE
-from repl.core.model.record import TOKENS_KEPT, Facts, PeerRecord
+from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
+from repl.core.model.record import TOKENS_KEPT, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
 
-#: Handshake outcomes for which `record` stores neither the peer's id nor a token.
+#: Handshake outcomes for which `record_handshake` stores neither the peer's id nor a token.
 UNRECORDED = frozenset({Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN})
 #: The connection's phase after a decision that moves no data and needs no action on this node.
 WAITS_AT = {
@@ -29,10 +29,10 @@ WAITS_AT = {
 }
 
 #: Relations of our lineage to the peer's in which the peer has a generation that we lack.
-_WENT_ON = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELATED})
+_PEER_IS_NEWER = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELATED})
 
 #: Advice for the operator when the peer refuses the connection, by refusal code.
-_MENDS = {
+_FIXES = {
     "DISK_FULL": "make room under {volume}'s backing on {peer}; it comes back by itself",
     "REPLICA_REPLACED": (
         "if the former disk of {node} is only not mounted, mount it and restart repld; if it is "
@@ -42,22 +42,22 @@ _MENDS = {
     "disconnected": "on {peer}: replctl connect {volume}",
     "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
 }
-_MEND_OTHERWISE = "compare the configurations of {node} and {peer}"
+_FIX_OTHERWISE = "compare the configurations of {node} and {peer}"
 
 
-def refusal_and_mend(peer: Peer) -> tuple[str, str]:
+def refusal_and_fix(peer: Peer) -> tuple[str, str]:
     """Return a sentence that explains the peer's refusal to connect, and the suggested fix."""
     volume, peer_name = peer.volume, peer.name
-    mend = _MENDS.get(peer.refusal_code, _MEND_OTHERWISE)
+    fix = _FIXES.get(peer.refusal_code, _FIX_OTHERWISE)
     why = f"{peer_name} refuses the connection: {peer.refusal}"
-    return why, mend.format(volume=volume.name, node=volume.node, peer=peer_name)
+    return why, fix.format(volume=volume.name, node=volume.node, peer=peer_name)
 
 
 #: Origins of single-member generations that an operator forced and is responsible for.
-_BY_WORD = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
+_FORCED_ORIGINS = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
-def out_of_reach(peer: Peer, refusal: str = "", code: str = "") -> None:
+def on_unreachable(peer: Peer, refusal: str = "", code: str = "") -> None:
     """Record a failed connection attempt, replacing any earlier refusal as stale.
 
     `refusal` and `code` are the peer's reason for this attempt, or empty if it gave none.
@@ -65,21 +65,21 @@ def out_of_reach(peer: Peer, refusal: str = "", code: str = "") -> None:
     peer.refusal, peer.refusal_code = refusal, code
 
 
-def possibly_newer(facts: Facts) -> set[int]:
+def possibly_newer(record: VolumeRecord) -> set[int]:
     """Return the ids of the replicas that may have acknowledged writes without this node.
 
     These are the other members of the in-sync set. If this node is alone but has acknowledged
     nothing yet, the members that it left behind count too, unless an operator confirmed that they
     were down. A promotion grant from the peer rules all of them out.
     """
-    if facts.holds_release:
+    if record.holds_release:
         return set()
     members: set[int] = set()
-    for entry in facts.lineage:
+    for entry in record.lineage:
         members.update(entry.members)
-        if entry.answered or entry.origin in _BY_WORD or entry.members != (facts.node_id,):
+        if entry.answered or entry.origin in _FORCED_ORIGINS or entry.members != (record.node_id,):
             break
-    return members - {facts.node_id}
+    return members - {record.node_id}
 
 
 def removed_members(volume: VolumeState) -> list[PeerRecord]:
@@ -89,174 +89,176 @@ def removed_members(volume: VolumeState) -> list[PeerRecord]:
     and this node cannot ask it. Promotion therefore needs `--peer-dead` with that member's name, or
     a promotion grant from it.
     """
-    facts = volume.facts
+    record = volume.record
     peers = volume.peers.values()
     within_reach = {peer.node_id for peer in peers}
     # Also count ids seen in a hello but not yet recorded: the member may just have been renamed.
     within_reach |= {each.their_hello.node_id for each in peers if each.their_hello is not None}
-    members = possibly_newer(facts)
+    members = possibly_newer(record)
     return [
         known
-        for known in facts.peers
+        for known in record.peers
         if known.name not in volume.peers
         and known.node_id in members
         and known.node_id not in within_reach
     ]
 
 
-def went_on(peer: Peer) -> bool:
+def has_newer_generation(peer: Peer) -> bool:
     """Whether the handshake in progress shows that the peer has a generation that we lack.
 
     The peer may have been promoted in this node's place. The handshake decides what follows.
     """
-    mine, theirs = peer.volume.facts, peer.their_hello
-    if peer.phase is not Phase.GREETING or theirs is None or theirs.fresh or mine.fresh:
+    mine, theirs = peer.volume.record, peer.their_hello
+    if peer.phase is not Phase.HANDSHAKE or theirs is None or theirs.fresh or mine.fresh:
         return False
-    return relate(mine.lineage, theirs.lineage) in _WENT_ON
+    return relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
 
 
-def may_yet_say(peer: Peer, since_s: float) -> bool:
+def may_still_report(peer: Peer, since_s: float) -> bool:
     """Whether to keep waiting for the handshake in progress, in a wait begun at `since_s`.
 
     A peer with a newer generation must not be taken for unreachable just because a slow disk delays
     the handshake.
     """
-    if went_on(peer):
+    if has_newer_generation(peer):
         return True
     live, now, timeouts = peer.live, peer.volume.now, peer.volume.timeouts
     # A new connection has not been pinged yet, so recent traffic also counts as a sign of life.
     there = live.answers or now - live.received_s < 2 * timeouts.ping_interval_s
-    if peer.phase is not Phase.GREETING or peer.their_hello or not there:
+    if peer.phase is not Phase.HANDSHAKE or peer.their_hello or not there:
         return False
     # The peer may be committing its own promotion, and sends its hello only after that.
-    return now - since_s < SYNC_PATIENCE * timeouts.peer_timeout_s
+    return now - since_s < SYNC_TIMEOUT_FACTOR * timeouts.peer_timeout_s
 
 
-def void_release(volume: VolumeState) -> None:
+def void_grant(volume: VolumeState) -> None:
     """Void our promotion grant, because the peer may have acknowledged writes alone since."""
-    if volume.facts.holds_release:
-        volume.facts = volume.facts.void_grant()
+    if volume.record.holds_release:
+        volume.record = volume.record.void_grant()
         volume.commits.request()
 
 
-def went_on_without(volume: VolumeState) -> None:
+def mark_superseded(volume: VolumeState) -> None:
     """Note that the peer is primary or continued without us, though no handshake completed."""
     volume.set_superseded(True)
-    void_release(volume)
+    void_grant(volume)
 
 
-def taken_back(decision: Decision) -> bool:
+def suggests_restore(decision: Decision) -> bool:
     """Whether the decision suggests that one node's disks were restored to an earlier state."""
     return decision.rule == "no-common-contact"
 
 
-def _stand_back(volume: VolumeState) -> None:
+def _mark_restored(volume: VolumeState) -> None:
     """Mark this replica as outdated and not primary, because it was restored to an old state.
 
     The disks predate the peer's newest generation, so the role and rights in the record are stale.
     """
     volume.cancel_resume()
-    volume.facts = volume.facts.mark_outdated()
+    volume.record = volume.record.mark_outdated()
     volume.commits.request()
 
 
-def _ceased(volume: VolumeState) -> None:
+def _clear_stored_role(volume: VolumeState) -> None:
     """Clear the stored primary role of a superseded node when no automatic resolution exists.
 
     Otherwise the node could be restarted later, out of the peer's reach, and resume as primary.
     """
     volume.cancel_resume()
-    if volume.facts.is_primary:
-        volume.facts = volume.facts.become_secondary()
+    if volume.record.is_primary:
+        volume.record = volume.record.become_secondary()
         volume.commits.request()
 
 
-def record(peer: Peer, decision: Decision, theirs: Hello) -> int:
+def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     """Update the volume record, in memory, with the peer's identity and the handshake's result.
 
     Returns the contact token to offer to the peer, or 0 if this node offers none.
     """
     volume = peer.volume
-    facts = volume.facts
+    record = volume.record
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
     volume.set_superseded(decision.action in AWAITED and theirs.is_primary)
     volume.count_handshake()
     if decision.action in UNRECORDED:
-        if not (theirs.fresh or facts.fresh):
-            relation = relate(facts.lineage, theirs.lineage)
-            if relation in _WENT_ON:
-                void_release(volume)
+        if not (theirs.fresh or record.fresh):
+            relation = relate(record.lineage, theirs.lineage)
+            if relation in _PEER_IS_NEWER:
+                void_grant(volume)
                 if not volume.is_primary:
-                    _ceased(volume)
-                volume.set_superseded(taken_back(decision) or decision.action is Action.SPLIT_BRAIN)
+                    _clear_stored_role(volume)
+                volume.set_superseded(
+                    suggests_restore(decision) or decision.action is Action.SPLIT_BRAIN
+                )
             older = relation is Relation.ANCESTOR and not theirs.inconsistent
-            if older and taken_back(decision) and not volume.is_primary:
-                _stand_back(volume)
+            if older and suggests_restore(decision) and not volume.is_primary:
+                _mark_restored(volume)
         return 0
-    known = facts.peer(peer.name)
+    known = record.peer(peer.name)
     if known.node_id != theirs.node_id:
         if decision.action in SOURCE_ACTIONS and not (volume.is_primary or theirs.defers):
-            assert known.node_id not in possibly_newer(facts), "a newer replica would be forgotten"
+            assert known.node_id not in possibly_newer(record), "a newer replica would be forgotten"
         known = replace(known, node_id=theirs.node_id, tokens=(), base_from=0, base_to=0)
     shown = 0 if theirs.fresh else theirs.lineage[0].id
-    if within(facts.lineage, shown, known.base_from, known.base_to):
+    if within(record.lineage, shown, known.base_from, known.base_to):
         # Narrow the bitmap base to the generation that the peer actually stored. Otherwise, if a
         # peer is lost during every join, the lineage would keep each generation offered to it and
         # eventually exceed the size limit of a hello.
         known = replace(known, base_from=shown, base_to=shown)
     token = 0
-    if facts.node_id < theirs.node_id:
+    if record.node_id < theirs.node_id:
         token = _choose_token(peer, known.tokens, theirs)
         if token not in known.tokens:
             known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
     volume.update_peer(known)
     # Our promotion grant is void if the peer may have continued without us. A fresh replica cannot
     # have done so.
-    if facts.holds_release and not theirs.fresh:
-        volume.facts = volume.facts.void_grant()
+    if record.holds_release and not theirs.fresh:
+        volume.record = volume.record.void_grant()
     return token
 
 
-def gives_way(peer: Peer) -> bool:
+def is_about_to_yield(peer: Peer) -> bool:
     """Whether the peer is about to discard or start a generation, before a new handshake."""
     decision = peer.decision
     return peer.phase is Phase.IDLE and decision is not None and decision.action in AWAITED
 
 
-def began(peer: Peer, action: Action) -> None:
+def on_handshake_agreed(peer: Peer, action: Action) -> None:
     """Record the contact when both nodes act on the handshake. Nothing waits for the commit."""
-    known = peer.volume.facts.peer(peer.name)
+    known = peer.volume.record.peer(peer.name)
     if known.contact_lost_s:
         peer.last_away = (known.contact_lost_s, peer.volume.wall_clock_s)
     # A resync target still lacks writes that the source acknowledged, and has not yet stored that
     # fact. Its time of last contact must stay as it is.
     if action not in (Action.RESYNC_TARGET, Action.FULL_TARGET):
-        _made(peer)
+        _record_contact(peer)
 
 
-def _made(peer: Peer) -> None:
+def _record_contact(peer: Peer) -> None:
     """Record contact with the peer: this replica has every write that the peer acknowledged."""
-    peer.met = True
+    peer.in_contact = True
     peer.volume.note_contact()
-    known = peer.volume.facts.peer(peer.name)
+    known = peer.volume.record.peer(peer.name)
     if known.contact_lost_s:
         peer.volume.update_peer(replace(known, contact_lost_s=0))
         peer.volume.commits.request()
 
 
-def lost(peer: Peer) -> None:
+def on_disconnected(peer: Peer) -> None:
     """Store the time of last contact when a connection ends.
 
     The time stored is when this node sent the last ping that the peer answered. The peer may have
     continued degraded at any point after that, long before this node noticed.
 
-    A connection that never reached `Peer.met` is ignored, because it says nothing about when the
-    peer's data was last known.
+    A connection that never reached `Peer.in_contact` is ignored, because it says nothing about
+    when the peer's data was last known.
     """
     volume = peer.volume
-    if peer.met:
-        known = volume.facts.peer(peer.name)
+    if peer.in_contact:
+        known = volume.record.peer(peer.name)
         volume.update_peer(replace(known, contact_lost_s=peer.live.answered_wall_s))
         volume.commits.request()
 
@@ -267,22 +269,22 @@ def lost_at(peer: Peer) -> tuple[int | None, int | None]:
     If the time was not recorded, the upper bound is when the volume was opened. Both are None if
     the peer is in contact or has never been seen.
     """
-    known = peer.volume.facts.peer(peer.name)
+    known = peer.volume.record.peer(peer.name)
     # A connection without a handshake is not contact: a hung node's kernel still accepts TCP.
-    if peer.phase not in (Phase.DOWN, Phase.GREETING) or not known.node_id:
+    if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) or not known.node_id:
         return None, None
     if known.contact_lost_s:
         return known.contact_lost_s, None
     return None, peer.volume.opened_wall_s
 
 
-def settled(peer: Peer) -> None:
+def on_in_sync(peer: Peer) -> None:
     """Record that both replicas have every write and that both nodes have stored this."""
-    _made(peer)
+    _record_contact(peer)
     peer.trust_newest_only()
 
 
-def accept(peer: Peer, action: Action, token: int) -> None:
+def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
     """Handle the peer's DECISION: store its contact token (0 for none) and clear `released`.
 
     If the peer recorded the handshake, it has also stored that it no longer holds our promotion
@@ -291,20 +293,20 @@ def accept(peer: Peer, action: Action, token: int) -> None:
     configuration, `released` stays set until an operator confirms that the holder is down.
     """
     volume = peer.volume
-    known = volume.facts.peer(peer.name)
+    known = volume.record.peer(peer.name)
     if token and token not in known.tokens:
         known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
-    released = volume.facts.released and (action in UNRECORDED or bool(removed_members(volume)))
-    if known is not volume.facts.peer(peer.name) or released != volume.facts.released:
+    released = volume.record.released and (action in UNRECORDED or bool(removed_members(volume)))
+    if known is not volume.record.peer(peer.name) or released != volume.record.released:
         volume.update_peer(known)
-        if released != volume.facts.released:
-            volume.facts = volume.facts.end_handover()
+        if released != volume.record.released:
+            volume.record = volume.record.end_handover()
         volume.commits.request()
 
 
 def _choose_token(peer: Peer, mine: tuple[int, ...], theirs: Hello) -> int:
     volume = peer.volume
-    known_to_peer = theirs.tokens if theirs.known_peer_id == volume.facts.node_id else ()
+    known_to_peer = theirs.tokens if theirs.known_peer_id == volume.record.node_id else ()
     if mine and mine[0] not in known_to_peer[:1] and not theirs.fresh:
         # The peer has not stored our newest token, so offer it again instead of making another. A
         # fresh peer does get a new token: its former replica may have stored the newest one, and an

@@ -24,11 +24,11 @@ FREEZE = "no leave to go on alone"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.
 SHOWN_MAX = 8
 #: Origins of the generations whose permits `status` shows.
-_TOLD_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
+_SHOWN_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PermitRequest:
     """A request to continue without `peer`, valid for one generation only."""
 
     peer: str
@@ -43,7 +43,7 @@ class Provider(Protocol):
     #: fields `peer` and `volume`.
     next_step: str
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Return the text of the permit, or "" if there is none yet."""
 
     def withdraw(self) -> None:
@@ -58,7 +58,7 @@ class Manual:
 
     next_step = ""
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Grant the permit, since the configuration allows it in advance."""
         return f"manual: {question.peer} did not answer"
 
@@ -72,9 +72,9 @@ class AskOperator:
     next_step = "bring {peer} back; or go on without it:  replctl continue {volume}"
 
     def __init__(self) -> None:
-        self._given: tuple[Question, str] | None = None
+        self._given: tuple[PermitRequest, str] | None = None
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Return the permit if an operator gave one for exactly this request."""
         if self._given is None or self._given[0] != question:
             return ""
@@ -84,20 +84,20 @@ class AskOperator:
         """Forget the permit, so that it does not apply to the peer's next outage."""
         self._given = None
 
-    def give(self, question: Question, by: str) -> None:
+    def give(self, question: PermitRequest, by: str) -> None:
         """Record an operator's permit for this request."""
         words = f"{operator(by)} continued without {question.peer}, which did not answer"
         self._given = (question, words)
 
 
-class Alone:
+class Permits:
     """The open request for a permit, if any, and the freeze that lasts while it is open."""
 
     def __init__(self, volume: VolumeState, provider: Provider, writes: ClientWrites) -> None:
         self._writes = writes
         self._volume = volume
         self.provider = provider
-        self.question: Question | None = None
+        self.question: PermitRequest | None = None
         #: When the freeze began: on the volume's clock, and on the wall clock for display.
         self.since_s = 0.0
         self.since_wall_s = 0
@@ -115,11 +115,11 @@ class Alone:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
         if not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
             return f"{peer.name} did not answer, and nobody is answered by this"
-        if peer.source is not None and peer.source.target_is_incomplete:
+        if peer.source is not None and peer.source.target_is_inconsistent:
             return f"{peer.name} has stored that its copy is incomplete"
         volume = self._volume
-        generation = volume.facts.generation
-        question = Question(peer.name, generation.id, generation.counter)
+        generation = volume.record.generation
+        question = PermitRequest(peer.name, generation.id, generation.counter)
         permit = self.provider.ask(question)
         if not permit:
             if self.question is None:
@@ -127,12 +127,12 @@ class Alone:
             self.question = question
         return permit
 
-    def _begin(self, question: Question) -> None:
+    def _begin(self, question: PermitRequest) -> None:
         volume = self._volume
         self.question = question
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
         volume.freeze(FREEZE)
-        volume.tell(
+        volume.emit(
             "FROZEN",
             f"{volume.name} is frozen: {question.peer} did not answer, and nobody has permitted "
             f"{volume.node} to go on without it",
@@ -160,7 +160,7 @@ class Alone:
         why = f"{question.peer} is back" if back else f"it goes on without {question.peer}"
         if not waiting:
             why = f"{volume.node} is not primary any more"
-        volume.tell(
+        volume.emit(
             "THAWED",
             f"{volume.name} was frozen for {passed_s:.1f} s: {why}",
             frozen_s=round(passed_s, 1),
@@ -184,7 +184,7 @@ class Alone:
             return False
         assert self.question is not None and isinstance(provider, AskOperator)
         provider.give(self.question, by)
-        volume.tell(
+        volume.emit(
             "ALONE_PERMITTED",
             f"{operator(by)} lets {volume.node} go on without {self.question.peer}",
             by=by,
@@ -216,13 +216,13 @@ def standing(volume: VolumeState) -> list[dict[str, Any]]:
 
     A permit is relevant until all configured peers have been in the in-sync set again.
     """
-    facts = volume.facts
-    peers = {record.node_id for record in facts.peers if record.name in volume.peers}
+    record = volume.record
+    peers = {known.node_id for known in record.peers if known.name in volume.peers}
     found: list[dict[str, Any]] = []
-    for entry in facts.lineage:
+    for entry in record.lineage:
         if len(found) == SHOWN_MAX or (peers and peers <= set(entry.members)):
             break
-        if entry.origin in _TOLD_ORIGINS:
+        if entry.origin in _SHOWN_ORIGINS:
             found.append(
                 {
                     "generation": entry.counter,

@@ -13,7 +13,7 @@ the peer-loss rule applies as for any unreachable peer.
 A primary that is the only member of its set, and has acknowledged a write since that became so,
 does not wait. Any node promoted in its place lacks that write, so only an operator can choose
 between the two. A primary that has acknowledged nothing yet can still discard its generation, so it
-does wait. If it has set the generation's `answered` mark but sent no reply under it yet, it clears
+does wait. If it has set the generation's `on_pong` mark but sent no reply under it yet, it clears
 the mark again.
 """
 
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from repl.core.cluster import identity
 from repl.core.model.states import Phase, Task
-from repl.core.model.timeouts import SHORT_S
+from repl.core.model.timeouts import SHORT_PAUSE_S
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer, VolumeState
 
@@ -30,34 +30,34 @@ _FREEZE = "absent"
 _BECOMING = (Task.ASKING, Task.PROMOTING)
 #: Only longer pauses emit an event. A busy machine or a slow disk explains a shorter one, and a
 #: single ping resolves it.
-LONG_S = 3.0
+LONG_PAUSE_S = 3.0
 
 
-class Absence:
+class ProcessPause:
     """The procedure that fills and empties `VolumeState.unconfirmed_peers`."""
 
     def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
         self._writes = writes
         self._volume = volume
-        self._back_at_s = self._doubtful_since_s = volume.now
+        self._back_at_s = self._unconfirmed_since_s = volume.now
         #: Length of the longest pause during this node's promotion; 0 if there was none.
-        self._away_before_s = 0.0
+        self._promotion_pause_s = 0.0
 
-    def ended(self, away_s: float) -> None:
-        """Handle a process pause of `away_s` seconds, at the start of the first turn after it."""
+    def on_pause_ended(self, pause_s: float) -> None:
+        """Handle a process pause of `pause_s` seconds, at the start of the first turn after it."""
         volume = self._volume
         for peer in volume.peers.values():
             # The peer only seemed silent or slow, because this node was not listening.
-            peer.live.excuse(away_s)
-            peer.progress.excuse(away_s)
-        volume.note_pause(away_s)
+            peer.live.excuse(pause_s)
+            peer.progress.excuse(pause_s)
+        volume.note_pause(pause_s)
         box = volume.outbox
         replies, reads = box.replies, box.reads
         if replies or reads:
             box.replies, box.reads = [], []
         if volume.role_task in _BECOMING and not volume.is_primary:
-            self._away_before_s = max(self._away_before_s, away_s)
-        self._doubt(away_s)
+            self._promotion_pause_s = max(self._promotion_pause_s, pause_s)
+        self._revalidate(pause_s)
         if replies or reads:
             # The local disk hung in the middle of a turn. These replies were approved with the
             # clock value from before the hang, so they must be checked again.
@@ -68,59 +68,59 @@ class Absence:
 
         The evidence for the promotion predates the pause, and a peer may have become primary since.
         """
-        away_s, self._away_before_s = self._away_before_s, 0.0
-        if away_s:
-            self._doubt(away_s)
+        pause_s, self._promotion_pause_s = self._promotion_pause_s, 0.0
+        if pause_s:
+            self._revalidate(pause_s)
 
-    def _doubt(self, away_s: float) -> None:
+    def _revalidate(self, pause_s: float) -> None:
         volume = self._volume
         in_split_brain = any(peer.phase is Phase.SPLIT_BRAIN for peer in volume.peers.values())
         if volume.is_primary and not in_split_brain:
-            self._writes.take_back_mark()
-        to_meet = volume.members()
-        if not to_meet and not volume.is_sole_survivor:
-            to_meet = list(volume.peers.values())
-        if not volume.is_primary or not to_meet:
+            self._writes.remove_mark()
+        to_confirm = volume.members()
+        if not to_confirm and not volume.is_sole_survivor:
+            to_confirm = list(volume.peers.values())
+        if not volume.is_primary or not to_confirm:
             return
-        if volume.unconfirmed_peers and away_s < SHORT_S:
+        if volume.unconfirmed_peers and pause_s < SHORT_PAUSE_S:
             # Keep the time already waited. A busy machine pauses repeatedly, and restarting the
             # timer each time would make it wait forever for a dead peer.
-            self._back_at_s += away_s
-            self._doubtful_since_s += away_s
+            self._back_at_s += pause_s
+            self._unconfirmed_since_s += pause_s
         else:
-            self._back_at_s = self._doubtful_since_s = volume.now
-        for peer in to_meet:
+            self._back_at_s = self._unconfirmed_since_s = volume.now
+        for peer in to_confirm:
             volume.await_confirmation(peer, peer.ping() if peer.connected else 0)
         volume.freeze(_FREEZE)
         names = ", ".join(volume.unconfirmed_peers)
-        if away_s > LONG_S:
-            text = f"this node did not run for {away_s:.1f} s: clients wait for word of {names}"
-            volume.tell("NODE_WAS_ABSENT", text, away_s=round(away_s, 1))
+        if pause_s > LONG_PAUSE_S:
+            text = f"this node did not run for {pause_s:.1f} s: clients wait for word of {names}"
+            volume.emit("NODE_WAS_ABSENT", text, pause_s=round(pause_s, 1))
 
-    def answered(self, peer: Peer, number: int) -> None:
+    def on_pong(self, peer: Peer, number: int) -> None:
         """Handle the peer's reply to ping `number` of the current connection."""
         wanted = self._volume.unconfirmed_peers.get(peer.name, 0)
         if not wanted or number < wanted:
             return
-        if peer.phase in (Phase.GREETING, Phase.IDLE):
+        if peer.phase in (Phase.HANDSHAKE, Phase.IDLE):
             # The peer is alive but may have been promoted. Only a completed handshake shows that.
             self._volume.await_confirmation(peer, 0)
         else:
-            self._met(peer)
+            self._confirm(peer)
 
-    def shook_hands(self, peer: Peer) -> None:
+    def on_handshake_done(self, peer: Peer) -> None:
         """Confirm the peer after a completed handshake.
 
         If the connection predates the pause, the handshake may be stale. In that case only the
         reply to the ping confirms the peer.
         """
         if self._volume.unconfirmed_peers.get(peer.name) == 0:
-            self._met(peer)
+            self._confirm(peer)
 
-    def _met(self, peer: Peer) -> None:
+    def _confirm(self, peer: Peer) -> None:
         self._volume.confirm_peer(peer)
         if not self._volume.unconfirmed_peers:
-            self._go_on()
+            self._proceed()
 
     def connection_ended(self, peer: Peer) -> None:
         """Require a handshake from an unconfirmed peer whose ping can no longer be answered."""
@@ -130,27 +130,29 @@ class Absence:
     def tick(self) -> None:
         """Stop waiting after `meeting_s`, the time that two reachable nodes need to reconnect."""
         volume = self._volume
-        unmet = [volume.peers[name] for name in volume.unconfirmed_peers]
-        greeting = any(identity.may_yet_say(peer, self._doubtful_since_s) for peer in unmet)
+        unconfirmed = [volume.peers[name] for name in volume.unconfirmed_peers]
+        greeting = any(
+            identity.may_still_report(peer, self._unconfirmed_since_s) for peer in unconfirmed
+        )
         # The peer may have closed the old connection long ago and be ready for a new one. It does
         # not count as unreachable until that connection has timed out and been dropped.
         asked = any(volume.unconfirmed_peers.values())
-        # The timer also restarts while a cleared `answered` mark is being committed, because this
+        # The timer also restarts while a cleared `on_pong` mark is being committed, because this
         # node sends no hello before that.
-        if self._writes.taking_back or greeting or asked:
+        if self._writes.mark_removals_pending or greeting or asked:
             self._back_at_s = volume.now
         if volume.unconfirmed_peers and volume.now - self._back_at_s >= volume.timeouts.meeting_s:
             volume.note(
                 "warning", f"{', '.join(volume.unconfirmed_peers)} cannot be reached: going on"
             )
-            self.forget()
+            self.end_revalidation()
 
-    def forget(self) -> None:
+    def end_revalidation(self) -> None:
         """End the revalidation, because it timed out or this node is no longer primary."""
         if self._volume.unconfirmed_peers:
             self._volume.clear_unconfirmed_peers()
-            self._go_on()
+            self._proceed()
 
-    def _go_on(self) -> None:
+    def _proceed(self) -> None:
         self._writes.thaw(_FREEZE)
-        self._writes.answer_waiting()
+        self._writes.reply_to_waiting()

@@ -76,17 +76,19 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
 
 
 def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
-    bar = _barred(volume)
-    if bar is None:
-        bar = _lost_data_bar(volume, request) if request.lose_data else _copy_bar(volume)
-    if bar is not None:
-        return Evidence(bar)
+    refusal = _busy_or_unusable(volume)
+    if refusal is None:
+        refusal = (
+            _lost_data_refusal(volume, request) if request.lose_data else _replica_refusal(volume)
+        )
+    if refusal is not None:
+        return Evidence(refusal)
     if request.lose_data:
         half = ", of a half copied volume even" if request.accept_half_copied else ""
         accepted = f"an operator accepted the loss of data by name{half}"
-        return Evidence(granted(accepted + _giver(request)))
+        return Evidence(granted(accepted + _caller(request)))
     if request.peer_dead:
-        return Evidence(_vouched(volume, request))
+        return Evidence(_judge_peer_dead(volume, request))
     return _evidence(volume)
 
 
@@ -108,11 +110,11 @@ def awaits_handshake(volume: VolumeState, code: str) -> bool:
     if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in peers):
         return False
     if code == "PROMOTE_FRESH":
-        return volume.facts.known_zeroes
+        return volume.record.known_zeroes
     return code in _LIFTED_BY_PEER and bool(peers) and revalidation.expects_contact(volume)
 
 
-def _barred(volume: VolumeState) -> Verdict | None:
+def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
     name = volume.name
     if volume.failed:
         return refused(
@@ -120,10 +122,10 @@ def _barred(volume: VolumeState) -> Verdict | None:
             f"the local copy failed: {volume.failed}",
             after_failure(volume),
         )
-    if volume.facts.fresh:
+    if volume.record.fresh:
         for peer in volume.peers.values():
             if peer.refusal_code == replacement.REFUSAL_CODE:
-                return refused("PROMOTE_FRESH", *identity.refusal_and_mend(peer))
+                return refused("PROMOTE_FRESH", *identity.refusal_and_fix(peer))
         return refused(
             "PROMOTE_FRESH",
             "the volume is new on this node and holds no data yet",
@@ -146,7 +148,7 @@ def _barred(volume: VolumeState) -> Verdict | None:
 def after_failure(volume: VolumeState) -> str:
     """Return advice for the operator of a replica whose disk failed."""
     name, peers = volume.name, ", ".join(volume.peers)
-    if not volume.facts.alone:
+    if not volume.record.alone:
         return (
             "let the peer serve; then mend or replace the disk (or free its space) and restart "
             f"repld; a disk that is new: replctl volume adopt {name} --discard"
@@ -163,17 +165,17 @@ def last_resort(volume: VolumeState) -> str:
 
     Returns "" if the replica is not known to lack any data.
     """
-    facts, name = volume.facts, volume.name
+    record, name = volume.record, volume.name
     adopt, promote = f"replctl volume adopt {name}", f"replctl promote {name} --lose-data {name}"
-    if facts.fresh:
-        return f"{adopt} --discard, then: {adopt}" if facts.inconsistent else adopt
-    if facts.inconsistent:
+    if record.fresh:
+        return f"{adopt} --discard, then: {adopt}" if record.inconsistent else adopt
+    if record.inconsistent:
         return f"{promote} --accept-half-copied"
-    return promote if facts.outdated or (facts.cache_lost and not facts.alone) else ""
+    return promote if record.outdated or (record.cache_lost and not record.alone) else ""
 
 
-def _lost_data_bar(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
-    if volume.facts.inconsistent and not request.accept_half_copied:
+def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
+    if volume.record.inconsistent and not request.accept_half_copied:
         return refused(
             "PROMOTE_INCONSISTENT",
             "the copy is half copied: files on it may be damaged",
@@ -182,20 +184,20 @@ def _lost_data_bar(volume: VolumeState, request: PromoteRequest) -> Verdict | No
     return None
 
 
-def vouching_helps(volume: VolumeState) -> bool:
+def peer_dead_would_help(volume: VolumeState) -> bool:
     """Whether `--peer-dead` would succeed where a plain promotion fails, with the peer away."""
-    bar = _barred(volume) or _facts_bar(volume)
-    return bar is None and not _evidence(volume).verdict.ok
+    refusal = _busy_or_unusable(volume) or _record_refusal(volume)
+    return refusal is None and not _evidence(volume).verdict.ok
 
 
-def vouching(volume: VolumeState, peers: str) -> str:
+def peer_dead_advice(volume: VolumeState, peers: str) -> str:
     """Return advice that gives the `--peer-dead` command and the conditions for using it.
 
     A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
     operator must also ensure that the peer is not promoted.
     """
     lasting = ""
-    if volume.facts.released:
+    if volume.record.released:
         lasting = ", and will not be promoted before the two have met again"
     return (
         f"if {peers} is stopped and acknowledged nothing after contact was lost{lasting}: "
@@ -203,17 +205,17 @@ def vouching(volume: VolumeState, peers: str) -> str:
     )
 
 
-def _copy_bar(volume: VolumeState) -> Verdict | None:
-    return _connection_bar(volume) or _facts_bar(volume)
+def _replica_refusal(volume: VolumeState) -> Verdict | None:
+    return _connection_refusal(volume) or _record_refusal(volume)
 
 
 def _may_not_be(volume: VolumeState, decision: Decision) -> bool:
     """Whether the refused peer's replica may be the authoritative one instead of ours."""
-    went_on = identity.taken_back(decision) and volume.superseded
-    return went_on or decision.rule in _NO_RELATION
+    has_newer_generation = identity.suggests_restore(decision) and volume.superseded
+    return has_newer_generation or decision.rule in _NO_RELATION
 
 
-def _connection_bar(volume: VolumeState) -> Verdict | None:
+def _connection_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the state of any connection forbids a promotion."""
     name = volume.name
     wait = f"replctl wait {name} --for promotable"
@@ -222,7 +224,7 @@ def _connection_bar(volume: VolumeState) -> Verdict | None:
             return refused(
                 "PROMOTE_SETTLING", f"this copy is being brought up to {peer.name}'s", wait
             )
-        if peer.phase is Phase.GREETING or identity.gives_way(peer):
+        if peer.phase is Phase.HANDSHAKE or identity.is_about_to_yield(peer):
             return refused("PROMOTE_HANDSHAKE", f"the handshake with {peer.name} goes on", wait)
         if peer.phase is Phase.SPLIT_BRAIN:
             return refused(
@@ -243,32 +245,32 @@ def _connection_bar(volume: VolumeState) -> Verdict | None:
             )
         # A peer that has stored that its replica is inconsistent does not block the promotion. It
         # is left out of the in-sync set, however long its resync takes.
-        incomplete = peer.source is not None and peer.source.target_is_incomplete
+        incomplete = peer.source is not None and peer.source.target_is_inconsistent
         settling = peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
         if (settling and peer.is_member) or peer.phase is Phase.JOINING:
             return refused("PROMOTE_SETTLING", f"{peer.name} is being settled from here", wait)
     return None
 
 
-def _facts_bar(volume: VolumeState) -> Verdict | None:
+def _record_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the volume record shows that this replica may lack writes."""
-    facts, name = volume.facts, volume.name
+    record, name = volume.record, volume.name
     wait = f"replctl wait {name} --for promotable"
-    if facts.inconsistent:
+    if record.inconsistent:
         return refused(
             "PROMOTE_INCONSISTENT",
             "this copy is incomplete: half copied, or its disk failed",
             f"connect the node with the complete copy, then: {wait}   (if none is left:  "
             f"{last_resort(volume)})",
         )
-    if facts.outdated:
+    if record.outdated:
         return refused(
             "PROMOTE_OUTDATED",
             "this copy is outdated: its node agreed to be left behind, when it was stopped or when "
             "a split-brain was resolved, or its disks were taken back to an earlier time",
             f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
         )
-    if facts.cache_lost and not facts.alone:
+    if record.cache_lost and not record.alone:
         return refused(
             "PROMOTE_CACHE_LOST",
             "this node lost power: writes that its peer still has may be missing here",
@@ -277,22 +279,22 @@ def _facts_bar(volume: VolumeState) -> Verdict | None:
     return None
 
 
-def join_bar(volume: VolumeState) -> Verdict | None:
+def join_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if this node must not add a member to its set while no node is primary.
 
     After the join, both replicas would appear fully in sync. That would hide any writes that other
     nodes acknowledged without this one.
     """
     if removed := [known.name for known in identity.removed_members(volume)]:
-        return _removed_bar(volume, removed)
-    return _facts_bar(volume)
+        return _removed_refusal(volume, removed)
+    return _record_refusal(volume)
 
 
-def _giver(request: PromoteRequest) -> str:
+def _caller(request: PromoteRequest) -> str:
     return f" ({request.by})" if request.by else ""
 
 
-def _vouched(volume: VolumeState, request: PromoteRequest) -> Verdict:
+def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
     peer_name = request.peer_dead
     peer = volume.peers.get(peer_name)
     removed = [known.name for known in identity.removed_members(volume)]
@@ -303,23 +305,23 @@ def _vouched(volume: VolumeState, request: PromoteRequest) -> Verdict:
             f"name one of: {', '.join([*volume.peers, *removed])}",
         )
     if removed and peer_name not in removed:
-        return _removed_bar(volume, removed)
+        return _removed_refusal(volume, removed)
     if peer is not None and peer.connected:
         return refused(
             "PEER_IS_CONNECTED",
             f"{peer_name} is connected: it is not dead",
             f"replctl promote {volume.name}",
         )
-    return granted(f"an operator vouched that {peer_name} is stopped{_giver(request)}")
+    return granted(f"an operator vouched that {peer_name} is stopped{_caller(request)}")
 
 
-def _removed_bar(volume: VolumeState, removed: list[str]) -> Verdict:
+def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
     names = ", ".join(removed)
     return refused(
         "PROMOTE_NO_EVIDENCE",
         f"{names} had every write when this node was last in contact with it, is no peer of "
         f"{volume.name} in the configuration any more, and may be primary or hold newer writes",
-        f"put {names} back into the configuration; or {vouching(volume, removed[0])}",
+        f"put {names} back into the configuration; or {peer_dead_advice(volume, removed[0])}",
     )
 
 
@@ -333,16 +335,16 @@ def _refuses_alive(peer: Peer) -> bool:
 
 
 def _evidence(volume: VolumeState) -> Evidence:
-    facts = volume.facts
+    record = volume.record
     removed = [known.name for known in identity.removed_members(volume)]
     if removed:
-        return Evidence(_removed_bar(volume, removed))
+        return Evidence(_removed_refusal(volume, removed))
     for peer in volume.peers.values():
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
             return Evidence(granted(f"{peer.name} is connected and agreed"), peer)
     peers = ", ".join(volume.peers)
     survives = volume.is_sole_survivor and not volume.superseded
-    if (survives or facts.holds_release) and revalidation.has_to_wait(volume):
+    if (survives or record.holds_release) and revalidation.has_to_wait(volume):
         return Evidence(
             refused(
                 "PROMOTE_HANDSHAKE",
@@ -354,29 +356,29 @@ def _evidence(volume: VolumeState) -> Evidence:
     if survives:
         return Evidence(granted("this node was the last one to acknowledge writes, alone"))
     alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
-    if facts.holds_release and alive is not None:
+    if record.holds_release and alive is not None:
         return Evidence(
             refused(
                 "PROMOTE_PEER_REFUSED",
                 f"{alive.name} runs, refuses the connection ({alive.refusal}), and may have gone "
                 "on since it released the volume",
-                f"let {alive.name} connect; or {vouching(volume, alive.name)}",
+                f"let {alive.name} connect; or {peer_dead_advice(volume, alive.name)}",
             )
         )
-    if facts.holds_release:
+    if record.holds_release:
         return Evidence(granted("the last primary released the volume to this node"))
-    if facts.released:
+    if record.released:
         return Evidence(
             refused(
                 "PROMOTE_RELEASED",
                 f"this node gave its right to be promoted to {peers} when it was stopped",
-                f"start {peers}, or promote there; {vouching(volume, peers)}",
+                f"start {peers}, or promote there; {peer_dead_advice(volume, peers)}",
             )
         )
     return Evidence(
         refused(
             "PROMOTE_NO_EVIDENCE",
             f"{peers} is not connected and may be primary, or may hold newer writes",
-            f"connect {peers}; or {vouching(volume, peers)}",
+            f"connect {peers}; or {peer_dead_advice(volume, peers)}",
         )
     )

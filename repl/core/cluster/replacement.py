@@ -25,12 +25,12 @@ REFUSAL_CODE: Final = "REPLICA_REPLACED"
 def former_may_be_newer(peer: Peer) -> bool:
     """Whether the replica on record for this peer may hold acknowledged writes that ours lacks."""
     volume = peer.volume
-    return not volume.is_primary and peer.node_id in identity.possibly_newer(volume.facts)
+    return not volume.is_primary and peer.node_id in identity.possibly_newer(volume.record)
 
 
 def needs_confirmation(peer: Peer, theirs: Hello, decision: Decision) -> bool:
     """Whether acting on this decision would forget a former replica that may be newer than ours."""
-    known = peer.volume.facts.peer(peer.name)
+    known = peer.volume.record.peer(peer.name)
     # The same id without a generation is normal until the peer has confirmed storing its first.
     lost_history = theirs.node_id != known.node_id or (theirs.fresh and bool(known.base_from))
     overwrites_peer = decision.action in SOURCE_ACTIONS or decision.action in AWAITED
@@ -48,7 +48,7 @@ def refuse(peer: Peer) -> None:
     if not peer.shows_replacement:
         peer.shows_replacement = True
         text = why_and_next(peer)[0]
-        volume.tell("PEER_REFUSED", text, peer=peer.name, rule="replica-replaced")
+        volume.emit("PEER_REFUSED", text, peer=peer.name, rule="replica-replaced")
     peer.drop("its replica was replaced, and no operator has confirmed that")
     # Releases that do not know the code show only this sentence.
     sentence = (
@@ -62,12 +62,12 @@ def why_and_next(peer: Peer) -> tuple[str, str]:
     """Return the reason and the advice for the status and for a refused promotion."""
     volume, peer_name = peer.volume, peer.name
     why = (
-        f"{peer_name} came back with a new replica; its former one may hold acknowledged writes that "
-        f"{volume.node} lacks"
+        f"{peer_name} came back with a new replica; its former one may hold acknowledged writes "
+        f"that {volume.node} lacks"
     )
     next_step = (
-        f"if the former disk of {peer_name} is only not mounted, mount it and restart repld there; if "
-        f"it is gone for good, accept the loss of those writes: replctl promote {volume.name} "
-        f"--lose-data {volume.name}"
+        f"if the former disk of {peer_name} is only not mounted, mount it and restart repld "
+        "there; if it is gone for good, accept the loss of those writes: "
+        f"replctl promote {volume.name} --lose-data {volume.name}"
     )
     return why, next_step

@@ -29,7 +29,7 @@ def has_to_wait(volume: VolumeState) -> bool:
 
     Two nodes that can reach each other connect within `meeting_s`.
     """
-    if volume.facts.generation.id != volume.generation_at_start:
+    if volume.record.generation.id != volume.generation_at_start:
         return False
     in_time = expects_contact(volume)
     return any(_may_report(peer, in_time) for peer in volume.peers.values())
@@ -44,9 +44,9 @@ def expects_contact(volume: VolumeState) -> bool:
 def _may_report(peer: Peer, in_time: bool) -> bool:
     if peer.phase is Phase.DOWN:
         return in_time and not peer.refusal
-    if peer.phase is Phase.GREETING:
+    if peer.phase is Phase.HANDSHAKE:
         # Once the peer's hello is here, the decision waits only for our own hello, which is sent
         # when the volume record is stored.
         undecided = in_time if peer.their_hello is None else peer.my_hello is None
-        return undecided or identity.may_yet_say(peer, peer.volume.running_since_s)
-    return peer.phase not in _HEARD or identity.gives_way(peer)
+        return undecided or identity.may_still_report(peer, peer.volume.running_since_s)
+    return peer.phase not in _HEARD or identity.is_about_to_yield(peer)

@@ -3,8 +3,8 @@
 Each change is a procedure of a few steps. `Roles.poll` runs once per turn and retries the step that
 is waiting. Only one procedure runs at a time, and a forced step-down aborts it.
 
-In identifiers, "leave" is the handover, and "release" is the promotion grant that the peer gets by
-it. See `docs/internals/replication.md` for the conditions of a promotion.
+A handover sends the LEAVE frame, by which the peer gets a promotion grant (`holds_release` in its
+record). See `docs/internals/replication.md` for the conditions of a promotion.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Any
 
 from repl.core.cluster import revalidation
-from repl.core.cluster.generations import Changes
-from repl.core.cluster.handover import Departure
-from repl.core.cluster.process_pause import Absence
+from repl.core.cluster.generations import Generations
+from repl.core.cluster.handover import Handover
+from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.promotion import PromoteRequest, judge, next_after_refusal
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase, Role, Task
@@ -35,13 +35,13 @@ class Roles:
         volume: VolumeState,
         writes: ClientWrites,
         checkpoints: Checkpoints,
-        absence: Absence,
-        changes: Changes,
+        process_pause: ProcessPause,
+        generations: Generations,
     ) -> None:
         self._writes = writes
         self._checkpoints = checkpoints
-        self._absence = absence
-        self._changes = changes
+        self._process_pause = process_pause
+        self._generations = generations
         self._volume = volume
         #: The first commit after the start is durable. From then on, a sole survivor resumes as
         #: soon as it has revalidated its peers.
@@ -54,7 +54,7 @@ class Roles:
         #: The command number of a clean stop that waits for the current procedure, or 0.
         self._leave_number = 0
         self._resume_after_stop = False
-        self.departure = Departure(volume, changes, self.fail_task)
+        self.handover = Handover(volume, generations, self.fail_task)
         self._asked: Peer | None = None
         self._ask_number = 0
         self._granted: Callable[[], None] | None = None
@@ -72,7 +72,7 @@ class Roles:
         waits = self._volume.resume_pending and self._opened and not self._volume.is_changing_role
         if waits and revalidation.may_resume_alone(self._volume):
             self._resumed()
-        self.departure.poll()
+        self.handover.poll()
         if self._leave_number and self._volume.role_task is None:
             number, self._leave_number = self._leave_number, 0
             self.leave(number, resume=self._resume_after_stop)
@@ -95,7 +95,7 @@ class Roles:
         if request.lose_data:
             for peer in volume.peers.values():
                 peer.drop("an operator promotes this copy as it is")
-        self._granted = lambda: self._go(origin, permit, evidence.ask)
+        self._granted = lambda: self._start_promotion(origin, permit, evidence.ask)
         if evidence.ask is not None:
             self._ask(evidence.ask, resume=False)
         else:
@@ -129,11 +129,11 @@ class Roles:
             self._refuse_own(f"{peer.name} asked at the same time and has the lower node id")
         volume.agree_to_promotion(None if fields.flag("resume") else peer)
         volume.cancel_resume()
-        if volume.facts.is_primary:
-            volume.facts = volume.facts.become_secondary()
+        if volume.record.is_primary:
+            volume.record = volume.record.become_secondary()
         yes = {"number": number, "agree": True, "reason": ""}
         agree = peer.on_this_connection(lambda: peer.send_control(Type.PROMOTE_ANSWER, yes))
-        volume.commits.when_stored(volume.facts, agree)
+        volume.commits.when_stored(volume.record, agree)
 
     def _objection(self, peer: Peer, generation_id: int) -> str:
         volume = self._volume
@@ -143,7 +143,7 @@ class Roles:
             return f"{node} is primary; first, on {node}: replctl demote {volume.name}"
         if peer.phase not in (Phase.ESTABLISHED, Phase.TARGET):
             return f"{volume.node} has not finished the handshake"
-        if volume.role_task is Task.ASKING and volume.facts.node_id < peer.node_id:
+        if volume.role_task is Task.ASKING and volume.record.node_id < peer.node_id:
             return f"{volume.node} is being promoted itself"
         if volume.is_handing_over or volume.role_task in (Task.PROMOTING, Task.DEMOTING):
             assert volume.role_task is not None
@@ -181,16 +181,16 @@ class Roles:
             next_step = next_after_refusal(self._volume)
             self._volume.answer(number, refused("PROMOTE_PEER_REFUSED", reason, next_step))
 
-    def _go(self, origin: Origin, permit: str, asked: Peer | None) -> None:
+    def _start_promotion(self, origin: Origin, permit: str, asked: Peer | None) -> None:
         volume = self._volume
         joining = any(peer.phase is Phase.JOINING for peer in volume.peers.values())
         if volume.is_changing_generation or joining:
-            self._step = lambda: self._go(origin, permit, asked)
+            self._step = lambda: self._start_promotion(origin, permit, asked)
             volume.begin_role_task(Task.PROMOTING)
             return
         volume.begin_role_task(Task.PROMOTING)
         self._step = None
-        self._changes.promote(origin, permit, self._during(self._promoted), asked)
+        self._generations.promote(origin, permit, self._during(self._promoted), asked)
 
     def _promoted(self) -> None:
         number, self._number = self._number, 0
@@ -221,13 +221,13 @@ class Roles:
         if peer.phase is Phase.ESTABLISHED:
             self._granted = self._resumed
             self._ask(peer, resume=True)
-        elif peer.phase is Phase.SOURCE and self._volume.facts.alone:
+        elif peer.phase is Phase.SOURCE and self._volume.record.alone:
             self._resumed()
 
     def _resumed(self) -> None:
         self._volume.cancel_resume()
         self._end()
-        self._volume.tell("RESUMED", "resuming as primary after a restart")
+        self._volume.emit("RESUMED", "resuming as primary after a restart")
         self._volume.intents.connection_ended()
         self._become_primary()
 
@@ -242,8 +242,8 @@ class Roles:
         volume = self._volume
         if not volume.is_primary and volume.role_task is None:
             volume.cancel_resume()
-            if volume.facts.is_primary:
-                volume.facts = volume.facts.become_secondary()
+            if volume.record.is_primary:
+                volume.record = volume.record.become_secondary()
             volume.commits.request(lambda: volume.answer(number, granted("it was not primary")))
             return
         if volume.is_changing_role or (volume.full and volume.is_changing_generation):
@@ -272,9 +272,9 @@ class Roles:
         volume.freeze("demoting")
         if drop_clients:
             volume.outbox.abandon_clients = True
-            self._writes.go_silent()
+            self._writes.suppress_replies()
         for peer in volume.peers.values():
-            if peer.phase is Phase.GREETING:
+            if peer.phase is Phase.HANDSHAKE:
                 peer.drop("demotion does not wait for a handshake")
         self._step = lambda: self._demotion_drained(then)
 
@@ -299,7 +299,7 @@ class Roles:
             return
         self._step = None
         self._checkpoints.clear_all()
-        volume.facts = volume.facts.become_secondary()
+        volume.record = volume.record.become_secondary()
         volume.commits.request(self._during(lambda: self._stepped_down(then)), with_maps=True)
 
     def _stepped_down(self, then: Callable[[], None]) -> None:
@@ -320,13 +320,13 @@ class Roles:
     def step_down(self, reason: str) -> None:
         """Become secondary at once and drop all peers. Writes in flight never get a reply."""
         volume = self._volume
-        volume.tell("STEPPED_DOWN", f"this node steps down: {reason}", reason=reason)
+        volume.emit("STEPPED_DOWN", f"this node steps down: {reason}", reason=reason)
         self.fail_task(reason)
         volume.outbox.abandon_clients = True
         self._writes.abandon()
         self._become_secondary()
         self._writes.thaw("demoting")
-        volume.facts = volume.facts.become_secondary()
+        volume.record = volume.record.become_secondary()
         volume.cancel_resume()
         volume.commits.request(with_maps=True)
         for peer in volume.peers.values():
@@ -373,21 +373,21 @@ class Roles:
     def _hand_over(self) -> None:
         volume = self._volume
         members = volume.established_members()
-        if not members or volume.failed or volume.facts.holds_release:
+        if not members or volume.failed or volume.record.holds_release:
             self._left()
             return
         peer = members[0]
         self._step = lambda: self._await_left(peer)
-        self.release_to(peer, compares=False)
+        self.send_leave(peer, compares=False)
 
-    def release_to(self, peer: Peer, *, compares: bool) -> None:
+    def send_leave(self, peer: Peer, *, compares: bool) -> None:
         """Store that this node will not be promoted without contact, then send LEAVE.
 
         `compares` is true if the reason is a full comparison of this replica rather than a stop.
         """
         volume = self._volume
         behind_primary = peer.peer_status.get("role") == "primary"
-        volume.facts = volume.facts.give_grant(outdated=behind_primary)
+        volume.record = volume.record.give_grant(outdated=behind_primary)
         body = {"outdated": behind_primary, "compares": compares}
         leave = peer.on_this_connection(lambda: peer.send_control(Type.LEAVE, body))
         volume.commits.request(leave)
@@ -413,15 +413,15 @@ class Roles:
         if number:
             self._volume.answer(number, granted("left"))
 
-    # Full comparison of this replica (see `Comparison`).
+    # Full comparison of this replica (see `FullResync`).
 
-    def stand_back(
+    def begin_full_resync(
         self, number: int, poll: Callable[[], None], on_leave_stored: Callable[[Peer], None]
     ) -> None:
         """Start a full comparison: hand over to the peer, then mark this replica inconsistent.
 
         This node must be a secondary with no procedure in progress. `poll` runs once a turn until
-        `end_comparison`.
+        `end_full_resync`.
         """
         assert not self._volume.is_changing_role and not self._volume.is_primary
         self._volume.begin_role_task(Task.COMPARING)
@@ -429,7 +429,7 @@ class Roles:
         self._on_comparison_stored = on_leave_stored
         self._step = poll
 
-    def end_comparison(self) -> int:
+    def end_full_resync(self) -> int:
         """End the comparison procedure, whatever its outcome, and return its command number."""
         number, self._number = self._number, 0
         self._end()
@@ -441,21 +441,21 @@ class Roles:
         """Switch to the primary role. The role and its generation must already be stored."""
         volume = self._volume
         assert volume.commits.stored.is_primary and not volume.is_primary
-        assert volume.commits.stored.generation.primary == volume.facts.node_id
+        assert volume.commits.stored.generation.primary == volume.record.node_id
         volume.set_role(Role.PRIMARY)
-        volume.tell("ROLE_PRIMARY", f"{volume.node} is primary of {volume.name}")
+        volume.emit("ROLE_PRIMARY", f"{volume.node} is primary of {volume.name}")
         self._writes.release_held()
         volume.send_status()
-        self._absence.became_primary()
+        self._process_pause.became_primary()
 
     def _become_secondary(self) -> None:
         """Switch to the secondary role. Only a forced step-down does so before storing it."""
         volume = self._volume
         volume.set_role(Role.SECONDARY)
-        self._absence.forget()
+        self._process_pause.end_revalidation()
         self._checkpoints.abort()
         volume.intents.connection_ended()
-        volume.tell("ROLE_SECONDARY", f"{volume.node} is secondary of {volume.name}")
+        volume.emit("ROLE_SECONDARY", f"{volume.node} is secondary of {volume.name}")
         volume.send_status()
 
     def connection_ended(self, peer: Peer) -> None:
@@ -508,13 +508,13 @@ def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) 
     """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
     fields: dict[str, Any] = {
         "evidence": evidence,
-        "generation": volume.facts.generation.counter,
+        "generation": volume.record.generation.counter,
         "by": request.by,
     }
     if request.peer_dead:
         fields["peer_dead"] = request.peer_dead
-        fields["contact_lost_s"] = volume.facts.peer(request.peer_dead).contact_lost_s or None
+        fields["contact_lost_s"] = volume.record.peer(request.peer_dead).contact_lost_s or None
     if request.lose_data:
         fields["lose_data"] = True
         fields["accept_half_copied"] = request.accept_half_copied
-    volume.tell("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)
+    volume.emit("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)

@@ -14,7 +14,7 @@ from repl.core.model.lineage import Generation
 from repl.core.state.volume_state import Peer
 
 
-def give_up_unanswered(peer: Peer, roles: Roles) -> None:
+def discard_unacknowledged(peer: Peer, roles: Roles) -> None:
     """Discard diverged generations that acknowledged no write, and step down.
 
     The handshake orders this (`Action.YIELD`) without an operator. If a write was acknowledged
@@ -22,37 +22,37 @@ def give_up_unanswered(peer: Peer, roles: Roles) -> None:
     """
     volume = peer.volume
     ancestor = _fork_point(peer)
-    if lineage.answered_since(volume.facts.lineage, ancestor.id):
+    if lineage.answered_since(volume.record.lineage, ancestor.id):
         peer.drop("a write was answered during the handshake: it begins anew")
         return
-    take_back(peer)
+    roll_back(peer)
     reason = f"it answered nothing under its own; the copy of {peer.name} goes on"
-    volume.tell("FORK_DISCARDED", f"{volume.node} gives up a generation: {reason}")
+    volume.emit("FORK_DISCARDED", f"{volume.node} gives up a generation: {reason}")
     roles.step_down(reason)
 
 
-def take_back(peer: Peer) -> None:
+def roll_back(peer: Peer) -> None:
     """Roll the lineage back to the common ancestor and mark the replica inconsistent, in memory.
 
     Every block that this node may have changed since the fork goes into the resync bitmap. If the
     dirty bitmap's base does not cover the ancestor, that is the whole volume.
     """
     volume = peer.volume
-    mine, theirs = volume.facts, peer.their_hello
+    mine, theirs = volume.record, peer.their_hello
     assert theirs is not None
     ancestor = _fork_point(peer)
-    record = mine.peer(peer.name)
+    known = mine.peer(peer.name)
     remaining = volume.maps.remaining
     remaining.merge(volume.maps.dirty[peer.name])
     volume.intents.mark_all_in(remaining)
-    if not lineage.within(mine.lineage, ancestor.id, record.base_from, record.base_to):
+    if not lineage.within(mine.lineage, ancestor.id, known.base_from, known.base_to):
         remaining.mark_all()
     index = [entry.id for entry in mine.lineage].index(ancestor.id)
-    volume.facts = volume.facts.roll_back(mine.lineage[index:], theirs.lineage[0].id)
+    volume.record = volume.record.roll_back(mine.lineage[index:], theirs.lineage[0].id)
 
 
 def _fork_point(peer: Peer) -> Generation:
     assert peer.their_hello is not None
-    ancestor = lineage.common_ancestor(peer.volume.facts.lineage, peer.their_hello.lineage)
+    ancestor = lineage.common_ancestor(peer.volume.record.lineage, peer.their_hello.lineage)
     assert ancestor is not None, "a fork has a point where it began"
     return ancestor

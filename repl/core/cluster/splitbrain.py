@@ -15,8 +15,7 @@ resync copies the differences. After an interruption between steps 2 and 3, the 
 DISCARD on every new connection.
 
 No data is copied or changed before step 3 is durable. The two replicas are never both discarded,
-and a primary is never discarded. In identifiers, "give up" means discard, and an "order" is the
-operator's command.
+and a primary is never discarded.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from typing import Any
 
 from repl.core.cluster import identity
 from repl.core.cluster.divergence import Divergence
-from repl.core.cluster.rollback import take_back
+from repl.core.cluster.rollback import roll_back
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -57,23 +56,23 @@ class Step(enum.Enum):
     #: This node agreed to be discarded, and waits for DISCARD.
     AGREED = "agreed"
     #: This node is storing, or has stored, its rollback to the common ancestor.
-    GIVING_UP = "giving-up"
+    DISCARDING = "giving-up"
 
 
 STEPS: dict[Step, frozenset[Step]] = {
-    Step.NONE: frozenset({Step.FORWARDED, Step.ASKING, Step.AGREED, Step.TELLING, Step.GIVING_UP}),
-    Step.FORWARDED: frozenset({Step.NONE, Step.ASKING, Step.AGREED, Step.GIVING_UP}),
-    Step.ASKING: frozenset({Step.NONE, Step.KEEPING, Step.AGREED, Step.GIVING_UP}),
+    Step.NONE: frozenset({Step.FORWARDED, Step.ASKING, Step.AGREED, Step.TELLING, Step.DISCARDING}),
+    Step.FORWARDED: frozenset({Step.NONE, Step.ASKING, Step.AGREED, Step.DISCARDING}),
+    Step.ASKING: frozenset({Step.NONE, Step.KEEPING, Step.AGREED, Step.DISCARDING}),
     Step.KEEPING: frozenset({Step.TELLING}),
     Step.TELLING: frozenset({Step.NONE}),
-    Step.AGREED: frozenset({Step.AGREED, Step.GIVING_UP}),
-    Step.GIVING_UP: frozenset(),
+    Step.AGREED: frozenset({Step.AGREED, Step.DISCARDING}),
+    Step.DISCARDING: frozenset(),
 }
 
 
 #: By `keep_me`: the steps in which that same choice is already being carried out. A command for it
 #: then waits for the result instead of being refused as busy.
-_SAME_ORDER = {
+_SAME_CHOICE = {
     True: frozenset({Step.ASKING, Step.KEEPING, Step.TELLING}),
     False: frozenset({Step.FORWARDED, Step.AGREED}),
 }
@@ -92,14 +91,14 @@ class SplitBrain:
         self.divergence = Divergence(peer)
         self.step = Step.NONE
         #: The peer's reason for refusing a DISCARD, if it did.
-        self.disobeyed: Verdict | None = None
+        self.discard_refusal: Verdict | None = None
         self._number = 0
         self._asks = 0
 
     # Queries for the rest of the core.
 
     @property
-    def speaks(self) -> bool:
+    def peer_can_resolve(self) -> bool:
         """Whether the peer's protocol version supports split-brain resolution."""
         hello = self._peer.their_hello
         return hello is not None and hello.protocol >= RESOLVE_PROTOCOL
@@ -107,12 +106,12 @@ class SplitBrain:
     @property
     def kept(self) -> bool:
         """Whether this node has stored, or is storing, that the peer's generation is discarded."""
-        return self._their_generation in self._volume.facts.discarded
+        return self._their_generation in self._volume.record.discarded
 
     @property
     def agreed(self) -> bool:
         """Whether this node has agreed to be discarded, on this connection or an earlier one."""
-        return self._volume.facts.outdated
+        return self._volume.record.outdated
 
     @property
     def _their_generation(self) -> int:
@@ -126,16 +125,19 @@ class SplitBrain:
         decision = self._peer.decision
         assert decision is not None
         show = f"replctl splitbrain show {volume.name}"
-        if self.disobeyed is not None:
+        if self.discard_refusal is not None:
             why = f"{volume.node} is kept, but {peer_name} does not give up its copy: "
-            return why + self.disobeyed.reason, self.disobeyed.next_step
+            return why + self.discard_refusal.reason, self.discard_refusal.next_step
         if self.kept:
             return (
                 f"{volume.node} is kept; {peer_name} is giving up what only it has",
                 "nothing to do",
             )
         if self.agreed:
-            why = f"{volume.node} agreed to be given up for {peer_name}, which has not stored its choice"
+            why = (
+                f"{volume.node} agreed to be given up for {peer_name}, "
+                "which has not stored its choice"
+            )
             return why, f"replctl splitbrain resolve {volume.name} --keep {peer_name}"
         both = volume.is_primary and self._peer.peer_status.get("role") == "primary"
         more = " Both are primary: their clients see different data." if both else ""
@@ -146,15 +148,15 @@ class SplitBrain:
     def begin(self) -> None:
         """Start the exchange after the handshake. Repeat DISCARD if this node is already kept."""
         self._volume.send_status()
-        if not self.speaks:
+        if not self.peer_can_resolve:
             return
-        self.divergence.tell(self.kept, self.agreed)
+        self.divergence.send_report(self.kept, self.agreed)
         if self.kept:
-            self._tell()
+            self._send_discard()
 
     def tick(self) -> None:
         """Send the peer any change in this node's divergence report. Called on each timer tick."""
-        if self.speaks and self._peer.phase is Phase.SPLIT_BRAIN:
+        if self.peer_can_resolve and self._peer.phase is Phase.SPLIT_BRAIN:
             self.divergence.tick(self.kept, self.agreed)
 
     def ended(self) -> None:
@@ -164,7 +166,10 @@ class SplitBrain:
         if self.step is Step.TELLING:
             self._answer(granted(self._kept_sentence("it is told at the next contact")))
         elif self.step in (Step.FORWARDED, Step.AGREED):
-            why = f"the connection to {peer_name} broke; if {peer_name} has stored the choice, it goes on"
+            why = (
+                f"the connection to {peer_name} broke; if {peer_name} has stored the choice, "
+                "it goes on"
+            )
             self._answer(refused("RESOLVE_INTERRUPTED", why, again))
         elif self.step is Step.ASKING:
             why = f"the connection to {peer_name} broke before the choice was stored"
@@ -187,27 +192,27 @@ class SplitBrain:
 
     # An operator's command.
 
-    def order(self, number: int, keep_me: bool) -> None:
+    def resolve(self, number: int, keep_me: bool) -> None:
         """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
         volume, peer_name = self._volume, self._peer.name
-        if not self._number and self.step in _SAME_ORDER[keep_me]:
+        if not self._number and self.step in _SAME_CHOICE[keep_me]:
             # The same choice is already in progress, started on the peer or resumed after an
             # interruption. Wait for its result.
             self._number = number
             return
-        bar: Verdict | None = None
-        if not self.speaks:
-            bar = refused(
+        refusal: Verdict | None = None
+        if not self.peer_can_resolve:
+            refusal = refused(
                 "RESOLVE_PEER_REFUSED",
                 f"{peer_name} runs a version that cannot resolve a split-brain",
                 f"upgrade repld on {peer_name}",
             )
         elif self.step is not Step.NONE or volume.is_changing_generation or volume.is_changing_role:
-            bar = refused("VOLUME_BUSY", "another change of this volume is in progress")
+            refusal = refused("VOLUME_BUSY", "another change of this volume is in progress")
         elif not keep_me:
-            bar = self._bar_to_giving_up()
-        if bar is not None:
-            volume.answer(number, bar)
+            refusal = self._refusal_to_discard()
+        if refusal is not None:
+            volume.answer(number, refusal)
             return
         self._number = number
         if keep_me:
@@ -232,18 +237,18 @@ class SplitBrain:
     def on_ask(self, fields: Fields) -> None:
         """Handle RESOLVE_ASK: the peer asks to be kept, or forwards a command to keep this node."""
         number, keep_it = fields.number("number"), fields.flag("keep_me")
-        given_up = fields.number("generation")
+        discarded_id = fields.number("generation")
         mine = self._volume.commits.stored.generation.id
-        if given_up != (mine if keep_it else self._their_generation):
+        if discarded_id != (mine if keep_it else self._their_generation):
             # One node has created a generation since the handshake. Reconnect to compare again.
             self._peer.drop("a copy changed its generation while it was being chosen")
             return
-        bar = self._bar_to_giving_up() if keep_it else self._bar_to_keeping()
-        if bar is not None:
-            self._send_answer(number, bar)
+        refusal = self._refusal_to_discard() if keep_it else self._refusal_to_keep()
+        if refusal is not None:
+            self._send_answer(number, refusal)
             if keep_it and self.step is Step.FORWARDED:
                 self._go(Step.NONE)
-                self._answer(bar)
+                self._answer(refusal)
             return
         if keep_it:
             self._agree(number)
@@ -256,7 +261,7 @@ class SplitBrain:
         body |= {"reason": verdict.reason, "next": verdict.next_step}
         self._peer.send_control(Type.RESOLVE_ANSWER, body)
 
-    def _bar_to_giving_up(self) -> Verdict | None:
+    def _refusal_to_discard(self) -> Verdict | None:
         """Return why this replica cannot be discarded, or None if it can."""
         volume, peer_name, name = self._volume, self._peer.name, self._volume.name
         if self.kept:
@@ -275,17 +280,17 @@ class SplitBrain:
                 f"on {volume.node}: replctl demote {name} --drop-clients   "
                 f"(then again: replctl splitbrain resolve {name} --keep {peer_name})",
             )
-        if volume.is_changing_generation or volume.is_changing_role or self.step is Step.GIVING_UP:
+        if volume.is_changing_generation or volume.is_changing_role or self.step is Step.DISCARDING:
             return refused("VOLUME_BUSY", f"another change of {name} is in progress")
-        if self.step is Step.ASKING and volume.facts.node_id < self._peer.node_id:
+        if self.step is Step.ASKING and volume.record.node_id < self._peer.node_id:
             return self._raced(volume.node)
         return None
 
-    def _bar_to_keeping(self) -> Verdict | None:
+    def _refusal_to_keep(self) -> Verdict | None:
         """Return why a forwarded command to keep this replica must be refused, or None."""
-        if self.step in (Step.AGREED, Step.GIVING_UP):
+        if self.step in (Step.AGREED, Step.DISCARDING):
             return refused("VOLUME_BUSY", f"{self._volume.node} is being given up already")
-        if self.step is Step.FORWARDED and self._volume.facts.node_id < self._peer.node_id:
+        if self.step is Step.FORWARDED and self._volume.record.node_id < self._peer.node_id:
             return self._raced(self._volume.node)
         return None
 
@@ -312,45 +317,45 @@ class SplitBrain:
             self._lose_race()
         self._go(Step.AGREED)
         volume.cancel_resume()
-        volume.facts = volume.facts.mark_outdated()
+        volume.record = volume.record.mark_outdated()
 
         def agree() -> None:
             self._send_answer(number, granted(f"{volume.node} agrees to be given up"))
             volume.send_status()
 
-        volume.commits.when_stored(volume.facts, peer.on_this_connection(agree))
+        volume.commits.when_stored(volume.record, peer.on_this_connection(agree))
 
     def on_discard(self, generation_id: int) -> None:
         """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
         volume, peer_name = self._volume, self._peer.name
-        bar: Verdict | None = None
-        if generation_id != volume.facts.generation.id or volume.is_changing_generation:
-            bar = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
+        refusal: Verdict | None = None
+        if generation_id != volume.record.generation.id or volume.is_changing_generation:
+            refusal = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
         elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
             # A replica discards its writes only if its own stored record shows that it agreed. A
             # replica restored from a backup may have no such record.
-            bar = self._bar_to_giving_up() or refused(
+            refusal = self._refusal_to_discard() or refused(
                 "RESOLVE_PEER_REFUSED",
                 f"{volume.node} does not remember that it agreed to be given up",
                 f"replctl splitbrain resolve {volume.name} --keep {peer_name}",
             )
-        if bar is not None:
-            self._send_answer(0, bar)
+        if refusal is not None:
+            self._send_answer(0, refusal)
             return
         if self.step is Step.ASKING:
             self._answer(self._raced(peer_name))
-        self._go(Step.GIVING_UP)
+        self._go(Step.DISCARDING)
         text = f"{peer_name} is kept: what only {volume.node} has is given up"
-        volume.tell("COPY_GIVEN_UP", text, peer=peer_name)
-        take_back(self._peer)
-        volume.commits.request(lambda: self._given_up(generation_id), with_maps=True)
+        volume.emit("COPY_GIVEN_UP", text, peer=peer_name)
+        roll_back(self._peer)
+        volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
 
-    def _given_up(self, generation_id: int) -> None:
+    def _rollback_stored(self, generation_id: int) -> None:
         peer_name = self._peer.name
         self._answer(
             granted(
-                f"{peer_name} is kept; what only {self._volume.node} has is given up, and the blocks "
-                f"that differ are copied from {peer_name}"
+                f"{peer_name} is kept; what only {self._volume.node} has is given up, and the "
+                f"blocks that differ are copied from {peer_name}"
             )
         )
         if self._alive:
@@ -377,7 +382,7 @@ class SplitBrain:
         )
         if number == 0 and self.step is Step.TELLING and not agree:
             self._go(Step.NONE)
-            self.disobeyed = refusal
+            self.discard_refusal = refusal
             self._volume.note("warning", f"{self._peer.name} is not given up: {reason}")
             self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
         elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
@@ -393,23 +398,23 @@ class SplitBrain:
 
         From then on this node refuses to be discarded in favour of that generation.
         """
-        volume, given_up = self._volume, self._their_generation
+        volume, discarded_id = self._volume, self._their_generation
         self._go(Step.KEEPING)
-        older = [known for known in volume.facts.discarded if known != given_up]
-        volume.facts = volume.facts.win_split_brain((given_up, *older)[:DISCARDED_KEPT])
+        older = [known for known in volume.record.discarded if known != discarded_id]
+        volume.record = volume.record.win_split_brain((discarded_id, *older)[:DISCARDED_KEPT])
         volume.commits.request(self._stored)
 
     def _stored(self) -> None:
         volume, peer_name = self._volume, self._peer.name
         text = f"{volume.node} is kept; {peer_name} is to give up what only it has"
-        volume.tell("COPY_KEPT", text, peer=peer_name)
+        volume.emit("COPY_KEPT", text, peer=peer_name)
         if self._alive and not volume.failed:
-            self._tell()
+            self._send_discard()
             volume.send_status()
         else:
             self._answer(granted(self._kept_sentence("it is told at the next contact")))
 
-    def _tell(self) -> None:
+    def _send_discard(self) -> None:
         assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
         self._go(Step.TELLING)
         self._peer.send(Type.DISCARD, self._their_generation)
@@ -425,8 +430,8 @@ class SplitBrain:
         node, peer_name = self._volume.node, self._peer.name
         self._answer(
             granted(
-                f"{node} is kept; {peer_name} has given up what only it had, and the blocks that differ "
-                f"are copied to it"
+                f"{node} is kept; {peer_name} has given up what only it had, and the blocks "
+                f"that differ are copied to it"
             )
         )
         # The command has its result. Reset the step so that `ended` reports nothing more.
@@ -434,7 +439,7 @@ class SplitBrain:
         self._peer.drop(f"{peer_name} gave up its own writes and shakes hands again")
 
 
-def order(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
+def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
     """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`.
 
     `splits` are the open split-brains, by peer name.
@@ -449,7 +454,7 @@ def order(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, ke
     peers = [s for s in volume.peers.values() if keep in (volume.node, s.name)]
     for peer in peers:
         if peer.name in splits:
-            splits[peer.name].order(number, keep == volume.node)
+            splits[peer.name].resolve(number, keep == volume.node)
             return
     volume.answer(number, not_split(volume, peers))
 
@@ -464,7 +469,7 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
         return refused("NOT_SPLIT", f"{name} has no peer", f"replctl status {name}")
     peer = peers[0]
     peer_name, decision = peer.name, peer.decision
-    if peer.phase is Phase.GREETING:
+    if peer.phase is Phase.HANDSHAKE:
         return refused(
             "VOLUME_BUSY", f"the handshake with {peer_name} goes on", "try again in a moment"
         )
@@ -474,18 +479,18 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
             if cut_by
             else f"{peer_name} is not connected"
         )
-        mend = (
+        fix = (
             f"replctl connect {name}"
             if cut_by
             else f"start repld on {peer_name} or look at the network"
         )
         if peer.refusal and not cut_by:
-            away, mend = identity.refusal_and_mend(peer)
+            away, fix = identity.refusal_and_fix(peer)
         return refused(
             "NOT_SPLIT",
             f"{away.rstrip('.')}: whether the copies went apart shows at contact, and both sides "
             "take part in choosing",
-            f"{mend}, then: replctl status {name}",
+            f"{fix}, then: replctl status {name}",
         )
     if peer.phase is Phase.ESTABLISHED:
         return refused(

@@ -47,10 +47,10 @@ class TokenRenewal:
     def tick(self) -> None:
         """Start a renewal if this node is the maker and data was replicated since the last one."""
         peer, volume = self._peer, self._peer.volume
-        if not peer.settled or not self._is_maker or self._offered or volume.failed:
+        if not peer.is_established or not self._is_maker or self._offered or volume.failed:
             return
         frames = peer.sent_seq + self._receiver.applied_seq
-        known = volume.facts.peer(peer.name)
+        known = volume.record.peer(peer.name)
         if frames == self._frames or volume.now < self._due_s or len(known.tokens) != 1:
             return
         self._frames, self._due_s = frames, volume.now + RENEWAL_INTERVAL_S
@@ -63,7 +63,7 @@ class TokenRenewal:
         peer, volume = self._peer, self._peer.volume
         if fields.has("token") and peer.phase in _TAKING and not self._is_maker:
             token = fields.number("token")
-            volume.update_peer(replace(volume.facts.peer(peer.name), tokens=(token,)))
+            volume.update_peer(replace(volume.record.peer(peer.name), tokens=(token,)))
             self._send_when_stored("token_stored", token)
         if fields.has("token_stored") and 0 < fields.number("token_stored") == self._offered:
             self._offered = 0
@@ -71,7 +71,7 @@ class TokenRenewal:
 
     @property
     def _is_maker(self) -> bool:
-        return self._peer.volume.facts.node_id < self._peer.node_id
+        return self._peer.volume.record.node_id < self._peer.node_id
 
     def _send_when_stored(self, key: str, token: int) -> None:
         peer = self._peer

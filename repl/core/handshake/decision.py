@@ -316,7 +316,7 @@ def _settle(mine: Hello, theirs: Hello) -> Decision:
             "Both nodes claim to be primary of one generation.",
             f"on the node whose clients can be closed: replctl demote {mine.volume} --drop-clients",
         )
-    action = Action.SETTLE_SOURCE if _is_settle_source(mine, theirs) else Action.SETTLE_TARGET
+    action = Action.SETTLE_SOURCE if _is_recovery_source(mine, theirs) else Action.SETTLE_TARGET
     if mine.has_dirt or theirs.has_dirt or mine.cache_lost or theirs.cache_lost:
         return Decision(
             action,
@@ -326,7 +326,7 @@ def _settle(mine: Hello, theirs: Hello) -> Decision:
     return Decision(action, "equal", "Both copies have the same writes.")
 
 
-def _is_settle_source(mine: Hello, theirs: Hello) -> bool:
+def _is_recovery_source(mine: Hello, theirs: Hello) -> bool:
     if mine.is_primary != theirs.is_primary:
         return mine.is_primary
     if mine.cache_lost != theirs.cache_lost:
@@ -348,7 +348,7 @@ def _answered_since(one: Hello, other: Hello, ancestor: Generation) -> bool:
     - A newer generation of `one` has the `answered` mark.
     - `other` was primary of such a generation. Only the primary has the mark, and `other` removed
       the generation from its lineage because it lost writes acknowledged under it
-      (`Facts.lacking`).
+      (`VolumeRecord.lacking`).
     - Both nodes removed the same generation from their lineages. Each may hold a part of it.
     """
     newer = lineage.since(one.lineage, ancestor.id)

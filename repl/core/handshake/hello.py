@@ -1,6 +1,6 @@
 """The hello: everything that the handshake needs to know about one node.
 
-Each node sends one, and both run `handshake.decide` on the same pair. A hello is built only from a
+Each node sends one, and both run `decision.decide` on the same pair. A hello is built only from a
 durable volume record, because the sync-first rule forbids showing a generation before it is stored.
 """
 
@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from repl.core.model.lineage import Generation, Lineage, Origin
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.core.wire import Fields, PeerError
 
 #: Version of the hello and of the frames that may follow it. docs/internals/peer-protocol.md lists
@@ -64,36 +64,36 @@ def build(
     node: str,
     volume: str,
     peer: str,
-    facts: Facts,
+    record: VolumeRecord,
     block_shift: int,
     primary: bool,
     has_dirt: bool,
     defers: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
-    record = facts.peer(peer)
+    known = record.peer(peer)
     return Hello(
         protocol=PROTOCOL_VERSION,
         node=node,
         volume=volume,
-        node_id=facts.node_id,
-        volume_id=facts.volume_id,
-        size_bytes=facts.size_bytes,
+        node_id=record.node_id,
+        volume_id=record.volume_id,
+        size_bytes=record.size_bytes,
         block_shift=block_shift,
-        lineage=facts.lineage,
+        lineage=record.lineage,
         is_primary=primary,
-        cache_lost=facts.cache_lost,
-        crashed=facts.crashed,
-        inconsistent=facts.inconsistent,
-        everything_suspect=facts.everything_suspect,
-        outdated=facts.outdated,
-        known_zeroes=facts.known_zeroes,
+        cache_lost=record.cache_lost,
+        crashed=record.crashed,
+        inconsistent=record.inconsistent,
+        everything_suspect=record.everything_suspect,
+        outdated=record.outdated,
+        known_zeroes=record.known_zeroes,
         has_dirt=has_dirt,
-        known_peer_id=record.node_id,
-        tokens=record.tokens,
-        base_from=record.base_from,
-        base_to=record.base_to,
-        defers=defers and facts.fresh,
+        known_peer_id=known.node_id,
+        tokens=known.tokens,
+        base_from=known.base_from,
+        base_to=known.base_to,
+        defers=defers and record.fresh,
     )
 
 

@@ -18,7 +18,7 @@ DIRTY_PAGE_BYTES = 4032
 INTENT_PAGE_BYTES = 448
 
 
-class BlockMap:
+class Bitmap:
     """One bit for each block of `1 << block_shift` bytes of a volume of `size_bytes`."""
 
     __slots__ = (
@@ -233,7 +233,7 @@ class BlockMap:
             yield base + first, base + last
             first = digits.find("1", last)
 
-    def merge(self, other: BlockMap) -> int:
+    def merge(self, other: Bitmap) -> int:
         """Set every byte range that is set in `other` (of any granularity); return new bits."""
         assert other.size_bytes == self.size_bytes
         added = 0
@@ -243,9 +243,9 @@ class BlockMap:
             added += self.mark(start, stop - start)
         return added
 
-    def copy(self) -> BlockMap:
+    def copy(self) -> Bitmap:
         """Return an independent map with the same bits and no changed pages."""
-        twin = BlockMap(self.size_bytes, self.block_shift, self.page_bytes)
+        twin = Bitmap(self.size_bytes, self.block_shift, self.page_bytes)
         twin._pages = {number: bytearray(page) for number, page in self._pages.items()}
         twin._in_page = dict(self._in_page)
         twin.count = self.count
@@ -262,8 +262,8 @@ class BlockMap:
         """Set every bit that is set in `bits`; bits beyond the volume's end are ignored."""
         assert len(bits) == self.page_bytes and 0 <= page_no < self.page_count
         base = page_no * self.page_bytes * 8
-        room = min(self.page_bytes * 8, self.bits - base)
-        number = int.from_bytes(bits, "little") & ((1 << room) - 1)
+        slots = min(self.page_bytes * 8, self.bits - base)
+        number = int.from_bytes(bits, "little") & ((1 << slots) - 1)
         if not number:
             return
         page = self._pages.get(page_no)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 
 #: The number of intent slots: the most extents that may be hot (4 GiB with 1 MiB extents). A write
 #: that needs more waits for free slots. Only a single write larger than the limit may exceed it.
@@ -20,7 +20,7 @@ HOT_EXTENTS_MAX = 4096
 AHEAD_EXTENTS = 7
 #: The same for resync writes. It is larger because a resync writes much data in ascending order,
 #: and each commit may have to wait for a sync of all the data before it.
-AHEAD_OF_A_COPY_EXTENTS = 63
+RESYNC_AHEAD_EXTENTS = 63
 
 
 class Intents:
@@ -33,7 +33,7 @@ class Intents:
       until a crash-recovery resync or a join has made the replicas identical.
     """
 
-    def __init__(self, bitmap: BlockMap) -> None:
+    def __init__(self, bitmap: Bitmap) -> None:
         self.bitmap = bitmap
         self.shift = bitmap.block_shift
         self.hot: dict[int, int] = {}
@@ -57,7 +57,7 @@ class Intents:
         extents = range(offset >> self.shift, ((offset + length - 1) >> self.shift) + 1)
         return sum(extent not in hot for extent in extents)
 
-    def has_room(self, extents: int) -> bool:
+    def has_free_slots(self, extents: int) -> bool:
         """Whether `extents` more extents may become hot.
 
         A request for more than the whole limit is allowed if the limit is not already exceeded.
@@ -91,8 +91,8 @@ class Intents:
         return ready
 
     def _mark_ahead(self, first: int, number: int, ahead_extents: int) -> None:
-        room = self.limit - len(self.hot) - self.clearing
-        for extent in range(first, min(first + min(ahead_extents, room), self.bitmap.bits)):
+        slots = self.limit - len(self.hot) - self.clearing
+        for extent in range(first, min(first + min(ahead_extents, slots), self.bitmap.bits)):
             if extent not in self.hot and self.bitmap.mark_blocks(extent, extent + 1):
                 self.coming.add(extent)
                 self.hot[extent] = number
@@ -109,7 +109,7 @@ class Intents:
         extents = range(first, last + 1)
         return self.coming.isdisjoint(extents) and all(map(self.bitmap.is_set, extents))
 
-    def any_rested(self, number: int) -> bool:
+    def any_idle(self, number: int) -> bool:
         """Whether `clear_up_to(number)` would clear an extent, now or after a pending commit."""
         return any(
             last <= number and extent not in self.suspect for extent, last in self.hot.items()
@@ -130,7 +130,7 @@ class Intents:
             self.bitmap.clear_blocks(extent, extent + 1)
         return len(rested)
 
-    def make_room(self, number: int, keep: int) -> int:
+    def free_slots(self, number: int, keep: int) -> int:
         """Free slots, least recently written first, until only `keep` extents are hot.
 
         Only extents last written at or below `number` are eligible. A suspect extent gives up its
@@ -154,7 +154,7 @@ class Intents:
         """
         if everything:
             return self.clear_up_to(number)
-        return self.make_room(number, self.limit // 2) if self.crowded else 0
+        return self.free_slots(number, self.limit // 2) if self.crowded else 0
 
     def any_ended(self, number: int) -> bool:
         """Whether `make_room(number, ...)` has any eligible extent."""
@@ -176,15 +176,15 @@ class Intents:
                 self.bitmap.clear_blocks(extent, extent + 1)
         self.suspect.clear()
 
-    def mark_suspects_in(self, blocks: BlockMap) -> None:
+    def mark_suspects_in(self, blocks: Bitmap) -> None:
         """Set every block of `blocks` that a suspect extent covers."""
         self._mark(self.suspect, blocks)
 
-    def mark_all_in(self, blocks: BlockMap) -> None:
+    def mark_all_in(self, blocks: Bitmap) -> None:
         """Set every block of `blocks` that any marked extent covers."""
         self._mark((*self.suspect, *self.hot), blocks)
 
-    def _mark(self, extents: Iterable[int], blocks: BlockMap) -> None:
+    def _mark(self, extents: Iterable[int], blocks: Bitmap) -> None:
         for extent in extents:
             start = extent << self.shift
             blocks.mark(start, min(1 << self.shift, blocks.size_bytes - start))

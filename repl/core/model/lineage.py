@@ -4,7 +4,7 @@ A generation records which nodes hold every acknowledged write. It names the pri
 set. Any change to either creates a child of the current generation (the constant-set rule). A
 node's lineage is its current generation followed by its ancestors, newest first.
 
-This module makes no decisions. `handshake.decide` does, based on the result of `relate`.
+This module makes no decisions. `decision.decide` does, based on the result of `relate`.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ def since(lineage: Lineage, ancestor_id: int) -> Lineage:
 def left_out(newer: Lineage, ancestor: Generation) -> set[int]:
     """Return the counters that `--lose-data` promotions removed between `ancestor` and `newer`.
 
-    The replica may hold some writes of those generations and lack others (see `Facts.lacking`).
+    The replica may hold some writes of those generations and lack others
+    (see `VolumeRecord.lacking`).
     """
     chain = pairwise((*newer, ancestor))
     forced = [pair for pair in chain if pair[0].origin is Origin.DATA_LOST]
@@ -118,7 +119,8 @@ def sole_and_answered(lineage: Lineage, node_id: int) -> bool:
 
     If so, the node is a sole survivor: no other node can have been promoted unless an operator
     forced it. Only an unbroken run of newest generations counts. A gap in the counters ends the
-    run, because the removed generation had other members (see `Facts.lacking`).
+    run, because the removed generation had other members
+    (see `VolumeRecord.lacking`).
     """
     for age, entry in enumerate(lineage):
         if entry.members != (node_id,) or entry.counter != lineage[0].counter - age:

@@ -1,6 +1,6 @@
 """Timing of a connected peer's outstanding requests: pings, writes, syncs and confirmations.
 
-Each connection has one `Liveness`. It only measures; `Upkeep` decides when to drop the peer. Times
+Each connection has one `Liveness`. It only measures; `Timers` decides when to drop the peer. Times
 are in seconds on the volume's clock unless they are named as wall-clock times.
 """
 
@@ -13,14 +13,14 @@ from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
 
 #: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
-SYNC_PATIENCE = 6
+SYNC_TIMEOUT_FACTOR = 6
 #: A peer is shown as slow once a request has used this fraction of its timeout.
 SLOW_PART = 0.4
 #: A slow peer is reported as recovered after it has not been slow for this long.
 PROMPT_S = 2.0
 
 
-class Debt(NamedTuple):
+class Outstanding(NamedTuple):
     """An outstanding request: its description, age, timeout, and the fraction of that used."""
 
     what: str
@@ -53,7 +53,7 @@ class Liveness:
         #: Round-trip time of the last ping; None before the first reply.
         self.round_trip_s: float | None = None
         #: Whether the peer is currently reported as slow. `_slow_s` is when it was last slow.
-        self.said_slow = False
+        self.reported_slow = False
         self._slow_s = now_s
 
     def pinged(self) -> int:
@@ -73,7 +73,7 @@ class Liveness:
         self.pinged_s = now_s
         self._asked_s.append((now_s, wall_s))
 
-    def pong_came(self, now_s: float) -> None:
+    def on_pong(self, now_s: float) -> None:
         """Update the round-trip time and `answered_wall_s` from the oldest unanswered ping."""
         if self._asked_s:
             sent_s, self.answered_wall_s = self._asked_s.popleft()
@@ -92,28 +92,28 @@ class Liveness:
         """Whether the ping with this number was answered."""
         return self._pongs >= ping
 
-    def excuse(self, away_s: float) -> None:
+    def excuse(self, pause_s: float) -> None:
         """Exclude a pause of this process from the time that the peer has taken."""
-        self.received_s += away_s
+        self.received_s += pause_s
         if self.unapplied_since_s is not None:
-            self.unapplied_since_s += away_s
+            self.unapplied_since_s += pause_s
         if self.unsynced_since_s is not None:
-            self.unsynced_since_s += away_s
+            self.unsynced_since_s += pause_s
         if self.unconfirmed_since_s is not None:
-            self.unconfirmed_since_s += away_s
+            self.unconfirmed_since_s += pause_s
         if self.unagreed_since_s is not None:
-            self.unagreed_since_s += away_s
+            self.unagreed_since_s += pause_s
         self._asked_s = deque((None, wall_s) for _, wall_s in self._asked_s)
 
     def used_up(self, now_s: float, timeouts: Timeouts) -> tuple[float, float]:
         """Return the `worst` request's age in seconds and the fraction of its timeout used."""
-        debt = self.worst(now_s, timeouts)
-        return debt.for_s, debt.part
+        outstanding = self.worst(now_s, timeouts)
+        return outstanding.for_s, outstanding.part
 
-    def worst(self, now_s: float, timeouts: Timeouts) -> Debt:
+    def worst(self, now_s: float, timeouts: Timeouts) -> Outstanding:
         """Return the outstanding request that has used the largest fraction of its timeout."""
         timeout_s = timeouts.peer_timeout_s
-        patience_s = SYNC_PATIENCE * timeout_s
+        sync_limit_s = SYNC_TIMEOUT_FACTOR * timeout_s
         silent_s = now_s - self.received_s
         unapplied_s = _since(self.unapplied_since_s, now_s)
         unsynced_s = _since(self.unsynced_since_s, now_s)
@@ -123,22 +123,24 @@ class Liveness:
         generations = "it has not stored a new generation"
         agreements = "it has not stored what it was asked to agree to"
         return max(
-            Debt(writes, unapplied_s, timeout_s, unapplied_s / timeout_s),
-            Debt(syncs, unsynced_s, patience_s, unsynced_s / patience_s),
-            Debt(generations, unconfirmed_s, patience_s, unconfirmed_s / patience_s),
-            Debt(agreements, unagreed_s, patience_s, unagreed_s / patience_s),
-            Debt("it has said nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)),
-            key=lambda debt: debt.part,
+            Outstanding(writes, unapplied_s, timeout_s, unapplied_s / timeout_s),
+            Outstanding(syncs, unsynced_s, sync_limit_s, unsynced_s / sync_limit_s),
+            Outstanding(generations, unconfirmed_s, sync_limit_s, unconfirmed_s / sync_limit_s),
+            Outstanding(agreements, unagreed_s, sync_limit_s, unagreed_s / sync_limit_s),
+            Outstanding(
+                "it has said nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)
+            ),
+            key=lambda outstanding: outstanding.part,
         )
 
-    def slowness_changed(self, now_s: float, debt: Debt) -> bool:
+    def slowness_changed(self, now_s: float, outstanding: Outstanding) -> bool:
         """Update whether the peer counts as slow, and return whether that changed."""
-        if debt.part >= SLOW_PART:
+        if outstanding.part >= SLOW_PART:
             self._slow_s = now_s
-            news, self.said_slow = not self.said_slow, True
+            news, self.reported_slow = not self.reported_slow, True
             return news
-        if self.said_slow and now_s - self._slow_s >= PROMPT_S:
-            self.said_slow = False
+        if self.reported_slow and now_s - self._slow_s >= PROMPT_S:
+            self.reported_slow = False
             return True
         return False
 
@@ -166,11 +168,11 @@ def _since(begun_s: float | None, now_s: float) -> float:
 
 #: A peer that is dropped within this time of joining must wait before it rejoins. The wait starts
 #: at 1 s and doubles each time, up to `JOIN_WAIT_S_MAX`.
-JOIN_PROBATION_S = 60.0
+JOIN_STABLE_S = 60.0
 JOIN_WAIT_S_MAX = 16.0
 
 
-class Probation:
+class RejoinBackoff:
     """The wait of a peer that is dropped soon after it joined, on the volume's clock.
 
     Each join and each loss costs the primary a new generation and briefly stalls client writes. The
@@ -188,7 +190,7 @@ class Probation:
 
     def dropped(self, now_s: float) -> None:
         """Record that the peer was dropped from the in-sync set, and set its next wait."""
-        hasty = self._joined_at_s is not None and now_s - self._joined_at_s < JOIN_PROBATION_S
+        hasty = self._joined_at_s is not None and now_s - self._joined_at_s < JOIN_STABLE_S
         self._wait_s = min(JOIN_WAIT_S_MAX, max(1.0, 2 * self._wait_s)) if hasty else 0.0
         self._wait_since_s = now_s
 

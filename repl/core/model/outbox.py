@@ -17,7 +17,7 @@ import enum
 from collections.abc import Hashable, MutableSequence
 from dataclasses import dataclass, field
 
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
 from repl.events import Note
@@ -52,14 +52,14 @@ class Commit:
     """One metadata transaction, in three steps that become durable in order.
 
     1. The `pages` of the dirty bitmaps and the resync bitmap.
-    2. The superblock, if `facts` is given, with a new epoch for every bitmap in `emptied`.
+    2. The superblock, if `record` is given, with a new epoch for every bitmap in `emptied`.
     3. The `pages` of the intent bitmap.
 
     A step with nothing to write is skipped, so a commit that only sets intents costs one sync.
     """
 
     number: int
-    facts: Facts | None = None
+    record: VolumeRecord | None = None
     pages: list[MapPage] = field(default_factory=list)
     #: (bitmap, peer) for each bitmap whose earlier pages must read as zero after this commit.
     emptied: list[tuple[MapName, str]] = field(default_factory=list)

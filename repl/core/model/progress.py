@@ -55,11 +55,11 @@ class Progress:
         """Record resync activity that finished no bytes, so that it does not count as a stall."""
         self._moved_s = now_s
 
-    def excuse(self, away_s: float) -> None:
+    def excuse(self, pause_s: float) -> None:
         """Exclude a process pause from the rate and from the stall timer."""
-        self._moved_s += away_s
-        self._begun_s += away_s
-        self._measured_s += away_s
+        self._moved_s += pause_s
+        self._begun_s += pause_s
+        self._measured_s += pause_s
 
     def measure(self, now_s: float) -> None:
         """Update the rate if a full sampling interval has passed. Called on every tick."""
@@ -93,10 +93,10 @@ class Progress:
         """
         rate = 0.0 if self.is_stalled(now_s) else self.rate_bytes_per_s
         watched = self._measured_s - self._begun_s >= WATCHED_S_MIN
-        told = watched and rate >= 1 and self._spread <= rate
+        reported = watched and rate >= 1 and self._spread <= rate
         return {
             "done_bytes": self.done_bytes,
             "remaining_bytes": remaining_bytes,
             "rate_bytes_per_s": int(rate),
-            "eta_s": round(remaining_bytes / rate, 1) if told else None,
+            "eta_s": round(remaining_bytes / rate, 1) if reported else None,
         }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 
 
-class Spans:
+class Ranges:
     """A set of disjoint half-open ranges."""
 
     __slots__ = ("_ends", "_starts")

@@ -1,7 +1,7 @@
 """The volume record: the durable state of one volume, as kept in the metadata superblock.
 
-`Facts` is immutable. Each change creates a new record, which a `Commit` makes durable before
-anything that depends on it happens. `Maps` holds the bitmaps that go with the record.
+`VolumeRecord` is immutable. Each change creates a new record, which a `Commit` makes durable before
+anything that depends on it happens. `Bitmaps` holds the bitmaps that go with the record.
 docs/internals/metadata-format.md defines the on-disk format, and this module defines what each
 field means.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import dataclass, field, replace
 
-from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, BlockMap
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.lineage import Generation, Lineage, mark_answered
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
@@ -43,7 +43,7 @@ class PeerRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class VolumeRecord:
     """The durable record of one volume on one node."""
 
     node_id: int
@@ -123,7 +123,7 @@ class Facts:
     # Transitions. Each returns a new record, which takes effect on disk with the next commit.
     # Opening and closing.
 
-    def open(self, boot_id: str, configured_peers: Container[str]) -> Facts:
+    def open(self, boot_id: str, configured_peers: Container[str]) -> VolumeRecord:
         """Mark the volume as open, and record what an unclean close may have lost.
 
         No dirty bits are kept for a peer that was removed from the configuration, so its bitmap
@@ -143,33 +143,33 @@ class Facts:
             peers=peers,
         )
 
-    def close(self, *, resume: bool) -> Facts:
+    def close(self, *, resume: bool) -> VolumeRecord:
         """Mark a clean close. With `resume`, the next start asks for the primary role again."""
         return replace(self, clean=True, is_primary=resume)
 
-    def with_peer(self, known: PeerRecord) -> Facts:
+    def with_peer(self, known: PeerRecord) -> VolumeRecord:
         """Replace the record of one peer."""
         peers = tuple(known if old.name == known.name else old for old in self.peers)
         return replace(self, peers=peers)
 
     # Generations.
 
-    def create(self, volume_id: int, first: Generation) -> Facts:
+    def create(self, volume_id: int, first: Generation) -> VolumeRecord:
         """Give a fresh replica its volume id and its first generation."""
         return replace(self, volume_id=volume_id, lineage=(first,), known_zeroes=False)
 
-    def start_generation(self, lineage: Lineage) -> Facts:
+    def start_generation(self, lineage: Lineage) -> VolumeRecord:
         """Take a lineage that this node has extended.
 
         A promotion grant is valid only for the in-sync set in which it was given, so it ends.
         """
         return replace(self, lineage=lineage, holds_release=False)
 
-    def set_answered(self, answered: bool) -> Facts:
+    def set_answered(self, answered: bool) -> VolumeRecord:
         """Set or remove the `answered` mark of the current generation."""
         return replace(self, lineage=mark_answered(self.lineage, answered))
 
-    def join(self, volume_id: int, lineage: Lineage, *, released: bool) -> Facts:
+    def join(self, volume_id: int, lineage: Lineage, *, released: bool) -> VolumeRecord:
         """Take the peer's lineage as a member of its newest generation, and become up-to-date.
 
         `released` keeps a handover in force, and with it the `outdated` flag.
@@ -189,47 +189,47 @@ class Facts:
             known_zeroes=False,
         )
 
-    def confirm_join(self) -> Facts:
+    def confirm_join(self) -> VolumeRecord:
         """Record on the resync source that the peer has stored its join."""
         return replace(self, cache_lost=False, crashed=False, outdated=False, released=False)
 
     # Roles and promotion grants.
 
-    def become_primary(self) -> Facts:
+    def become_primary(self) -> VolumeRecord:
         """Take the primary role, which uses up a promotion grant."""
         return replace(
             self, is_primary=True, outdated=False, holds_release=False, known_zeroes=False
         )
 
-    def become_secondary(self) -> Facts:
+    def become_secondary(self) -> VolumeRecord:
         """Give up the primary role, and with it the right to resume that role."""
         return replace(self, is_primary=False)
 
-    def give_grant(self, *, outdated: bool) -> Facts:
+    def give_grant(self, *, outdated: bool) -> VolumeRecord:
         """Hand over: this node will not be promoted before its next contact with the peer."""
         return replace(self, released=True, is_primary=False, outdated=outdated)
 
-    def end_handover(self) -> Facts:
+    def end_handover(self) -> VolumeRecord:
         """Record that the peer no longer holds the promotion grant that this node gave it."""
         return replace(self, released=False)
 
-    def take_grant(self) -> Facts:
+    def take_grant(self) -> VolumeRecord:
         """Hold the promotion grant from the peer's handover."""
         return replace(self, holds_release=True)
 
-    def void_grant(self) -> Facts:
+    def void_grant(self) -> VolumeRecord:
         """Drop the promotion grant that this node holds."""
         return replace(self, holds_release=False)
 
     # The state of the replica.
 
-    def mark_failed(self) -> Facts:
+    def mark_failed(self) -> VolumeRecord:
         """Record a disk error, after which no block can be trusted."""
         return replace(
             self, inconsistent=True, everything_suspect=True, is_primary=False, source_generation=0
         )
 
-    def invalidate(self) -> Facts:
+    def invalidate(self) -> VolumeRecord:
         """Distrust every block, so that the next handshake starts a full comparison."""
         return replace(
             self,
@@ -239,11 +239,11 @@ class Facts:
             holds_release=False,
         )
 
-    def mark_outdated(self) -> Facts:
+    def mark_outdated(self) -> VolumeRecord:
         """Record that the peer may have newer data, and give up the primary role."""
         return replace(self, outdated=True, is_primary=False)
 
-    def become_target(self, source_generation: int) -> Facts:
+    def become_target(self, source_generation: int) -> VolumeRecord:
         """Become the inconsistent target of a resync."""
         return replace(
             self,
@@ -253,15 +253,15 @@ class Facts:
             known_zeroes=False,
         )
 
-    def follow_source(self, source_generation: int) -> Facts:
+    def follow_source(self, source_generation: int) -> VolumeRecord:
         """Record on a resync target that the source has started a generation without it."""
         return replace(self, source_generation=source_generation)
 
-    def finish_crash_recovery(self) -> Facts:
+    def finish_crash_recovery(self) -> VolumeRecord:
         """Record that a crash-recovery resync has made the replicas identical."""
         return replace(self, cache_lost=False, crashed=False, outdated=False)
 
-    def accept_data_loss(self) -> Facts:
+    def accept_data_loss(self) -> VolumeRecord:
         """Declare this replica authoritative as it is, for `--lose-data`."""
         return replace(
             self,
@@ -272,13 +272,13 @@ class Facts:
             crashed=False,
         )
 
-    def roll_back(self, lineage: Lineage, source_generation: int) -> Facts:
+    def roll_back(self, lineage: Lineage, source_generation: int) -> VolumeRecord:
         """Return to an earlier lineage. The replica is inconsistent until it is resynced."""
         return replace(
             self, lineage=lineage, inconsistent=True, source_generation=source_generation
         )
 
-    def win_split_brain(self, discarded: tuple[int, ...]) -> Facts:
+    def win_split_brain(self, discarded: tuple[int, ...]) -> VolumeRecord:
         """Record that this replica is kept and that the `discarded` generations are not.
 
         This cancels any agreement to an earlier, opposite command that the peer never stored.
@@ -300,25 +300,25 @@ def extent_shift_for(size_bytes: int) -> int:
 
 
 @dataclass(slots=True)
-class Maps:
+class Bitmaps:
     """The in-memory bitmaps of one volume, which are authoritative between commits."""
 
-    intents: BlockMap
+    intents: Bitmap
     #: The resync bitmap: blocks of this replica that an unfinished resync may still have to copy.
-    remaining: BlockMap
+    remaining: Bitmap
     #: The dirty bitmaps, by peer name: blocks that the peer may lack.
-    dirty: dict[str, BlockMap] = field(default_factory=dict)
+    dirty: dict[str, Bitmap] = field(default_factory=dict)
 
     @classmethod
-    def empty(cls, size_bytes: int, peers: tuple[str, ...]) -> Maps:
+    def empty(cls, size_bytes: int, peers: tuple[str, ...]) -> Bitmaps:
         """Return empty bitmaps with the right granularity for a volume of this size."""
         block_shift = block_shift_for(size_bytes)
 
-        def blank() -> BlockMap:
-            return BlockMap(size_bytes, block_shift, DIRTY_PAGE_BYTES)
+        def blank() -> Bitmap:
+            return Bitmap(size_bytes, block_shift, DIRTY_PAGE_BYTES)
 
         return cls(
-            intents=BlockMap(size_bytes, extent_shift_for(size_bytes), INTENT_PAGE_BYTES),
+            intents=Bitmap(size_bytes, extent_shift_for(size_bytes), INTENT_PAGE_BYTES),
             remaining=blank(),
             dirty={name: blank() for name in peers},
         )

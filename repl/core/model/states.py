@@ -68,7 +68,7 @@ class Phase(enum.Enum):
 
     DOWN = "down"
     #: Connected. The nodes exchange HELLO frames and each computes the handshake's decision.
-    GREETING = "greeting"
+    HANDSHAKE = "greeting"
     #: In these three, the handshake ended with no data to exchange. IDLE means that both replicas
     #: are fresh, or that this node waits for the peer to change its generation.
     IDLE = "idle"
@@ -87,8 +87,8 @@ class Phase(enum.Enum):
 
 
 PHASE_TRANSITIONS: dict[Phase, frozenset[Phase]] = {
-    Phase.DOWN: frozenset({Phase.GREETING}),
-    Phase.GREETING: frozenset(
+    Phase.DOWN: frozenset({Phase.HANDSHAKE}),
+    Phase.HANDSHAKE: frozenset(
         {
             Phase.DOWN,
             Phase.IDLE,

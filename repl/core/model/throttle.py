@@ -22,7 +22,7 @@ RATE_BYTES_PER_S_MAX = 1 << 60
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class ThrottleSettings:
     """One node's throttle settings. A rate of 0 means no limit, and `by` names the operator."""
 
     paused: bool = False
@@ -32,21 +32,21 @@ class Wish:
     since_s: int = 0
 
 
-class Pacing:
+class Throttle:
     """This node's throttle settings for a volume, and the byte budget of its outgoing resyncs."""
 
-    def __init__(self, wish: Wish, now_s: float) -> None:
-        self.own = wish
+    def __init__(self, throttle_settings: ThrottleSettings, now_s: float) -> None:
+        self.own = throttle_settings
         self._budget_bytes = 0.0
         self._filled_s = now_s
 
-    def limit(self, theirs: Wish) -> int:
+    def limit(self, theirs: ThrottleSettings) -> int:
         """Return the stricter of both nodes' limits in bytes per second, or 0 for no limit."""
         return min(
             (w.rate_bytes_per_s for w in (self.own, theirs) if w.rate_bytes_per_s), default=0
         )
 
-    def may_read(self, theirs: Wish, now_s: float) -> bool:
+    def may_read(self, theirs: ThrottleSettings, now_s: float) -> bool:
         """Refill the budget, and return whether the next resync chunk may be read now."""
         if self.own.paused or theirs.paused:
             return False
@@ -66,26 +66,26 @@ class Pacing:
         self._budget_bytes -= count_bytes
 
 
-def wish_to_json(wish: Wish) -> dict[str, Any]:
+def settings_to_json(throttle_settings: ThrottleSettings) -> dict[str, Any]:
     """Return the throttle settings as the fields of a STATUS frame."""
     return {
-        "paused": wish.paused,
-        "rate_bytes_per_s": wish.rate_bytes_per_s,
-        "paused_by": wish.by,
-        "paused_since_s": wish.since_s,
+        "paused": throttle_settings.paused,
+        "rate_bytes_per_s": throttle_settings.rate_bytes_per_s,
+        "paused_by": throttle_settings.by,
+        "paused_since_s": throttle_settings.since_s,
     }
 
 
-def wish_from(fields: Fields) -> Wish:
+def settings_from(fields: Fields) -> ThrottleSettings:
     """Parse the peer's throttle settings from STATUS. An older version sends none.
 
     Raises `PeerError` if the rate exceeds `RATE_BYTES_PER_S_MAX`.
     """
     if not fields.has("paused"):
-        return Wish()
+        return ThrottleSettings()
     rate = fields.number("rate_bytes_per_s")
     if rate > RATE_BYTES_PER_S_MAX:
         raise PeerError("STATUS: the rate limit is beyond all rates")
-    return Wish(
+    return ThrottleSettings(
         fields.flag("paused"), rate, fields.text("paused_by", 200), fields.number("paused_since_s")
     )

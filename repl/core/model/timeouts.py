@@ -1,4 +1,4 @@
-"""The core's timeouts and process-pause thresholds. `Upkeep` and others enforce them."""
+"""The core's timeouts and process-pause thresholds. `Timers` and others enforce them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 
 #: A longer gap between two turns counts as a process pause. This is far less than the time needed
 #: to notice the pause and promote a peer instead. A false alarm costs one ping.
-AWAY_S: Final = 0.5
+PAUSE_S: Final = 0.5
 #: A process pause shorter than this does not interrupt connecting or a handshake. The wait for
 #: peers (`meeting_s`) is extended by its length instead of starting again.
-SHORT_S = 1.0
+SHORT_PAUSE_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)

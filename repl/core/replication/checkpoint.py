@@ -25,26 +25,26 @@ class Checkpoints:
         self._writes = writes
         self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
         self._checkpointing = False
-        #: The barrier that `make_room` is waiting for, if any.
-        self._room: Barrier | None = None
+        #: The barrier that `free_slots` is waiting for, if any.
+        self._slots_barrier: Barrier | None = None
         #: The number of the last write when the previous checkpoint was due. An extent that has not
         #: been written since is idle.
-        self._rested_number = 0
+        self._idle_number = 0
 
     def tick(self) -> None:
         """Free intent slots if they run short, and start a checkpoint if one is due."""
         volume = self._volume
-        if self._room is not None:
-            self._pass_hung_targets(self._room)
+        if self._slots_barrier is not None:
+            self._pass_hung_targets(self._slots_barrier)
         if volume.intents.crowded:
-            self.make_room()
+            self.free_slots()
         if volume.now >= self._checkpoint_at_s:
             self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
             self._checkpoint()
 
     def abort(self) -> None:
         """Abandon the current checkpoint, whose barrier will never complete, so another can run."""
-        self._checkpointing, self._room = False, None
+        self._checkpointing, self._slots_barrier = False, None
 
     def _checkpoint(self) -> None:
         """Clear the intents of idle extents once their data is durable here and on all members.
@@ -60,37 +60,37 @@ class Checkpoints:
             or volume.failed
         ):
             return
-        if not self._nothing_is_copied():
+        if not self._no_resync_runs():
             return
-        number, self._rested_number = self._rested_number, self._writes.written_number
-        clear_there = [peer.rested() for peer in volume.members()]
-        if not (intents.suspect or intents.any_rested(number)):
+        number, self._idle_number = self._idle_number, self._writes.written_number
+        clear_on_peers = [peer.begin_checkpoint() for peer in volume.members()]
+        if not (intents.suspect or intents.any_idle(number)):
             return
         self._checkpointing = True
-        generation = volume.facts.generation.id
+        generation = volume.record.generation.id
         self._writes.barrier(
-            Waiter.UPKEEP, lambda: self._checkpoint_durable(number, generation, clear_there)
+            Waiter.CHECKPOINT, lambda: self._checkpoint_durable(number, generation, clear_on_peers)
         )
 
-    def _nothing_is_copied(self) -> bool:
+    def _no_resync_runs(self) -> bool:
         """Return whether all members are established and no other peer may be resyncing.
 
         A checkpoint must wait otherwise. A resync clears dirty bits as it goes, and clears the
         suspect intents itself when it ends.
         """
         return all(
-            peer.settled if peer.is_member else peer.phase in (Phase.DOWN, Phase.SPLIT_BRAIN)
+            peer.is_established if peer.is_member else peer.phase in (Phase.DOWN, Phase.SPLIT_BRAIN)
             for peer in self._volume.peers.values()
         )
 
     def _checkpoint_durable(
-        self, number: int, generation: int, clear_there: list[Callable[[], None]]
+        self, number: int, generation: int, clear_on_peers: list[Callable[[], None]]
     ) -> None:
         volume = self._volume
         self._checkpointing = False
-        if not volume.is_primary or volume.facts.generation.id != generation:
+        if not volume.is_primary or volume.record.generation.id != generation:
             return
-        if not self._nothing_is_copied():
+        if not self._no_resync_runs():
             return
         outside = [peer for peer in volume.peers.values() if not peer.is_member]
         for peer in outside:
@@ -98,7 +98,7 @@ class Checkpoints:
             volume.intents.mark_suspects_in(volume.maps.dirty[peer.name])
         volume.intents.clear_suspects()
         cleared = volume.intents.clear_up_to(number)
-        for clear in clear_there:
+        for clear in clear_on_peers:
             clear()
         self._cleared(cleared, with_maps=bool(outside))
 
@@ -107,15 +107,15 @@ class Checkpoints:
 
         All writes must already be durable here and on every established member.
         """
-        if all(peer.settled for peer in self._volume.peers.values()):
+        if all(peer.is_established for peer in self._volume.peers.values()):
             self._volume.intents.clear_suspects()
             if self._volume.intents.clear_up_to(self._writes.number):
                 for peer in self._volume.peers.values():
-                    peer.clear_intents_there(peer.sent_seq)
+                    peer.send_clear_intents(peer.sent_seq)
 
     # Freeing intent slots.
 
-    def make_room(self) -> None:
+    def free_slots(self) -> None:
         """Free intent slots by clearing the least recently written hot extents.
 
         Clients wait for this. So unlike a checkpoint, it does not wait for a resync, a generation
@@ -133,14 +133,14 @@ class Checkpoints:
             return
         self._checkpointing = True
         mirrors = [peer for peer in volume.peers.values() if peer.mirroring]
-        clear_there = [self._told_there(peer) for peer in mirrors]
-        barrier = self._room = Barrier(
+        clear_on_peers = [self._clear_on_peer_later(peer) for peer in mirrors]
+        barrier = self._slots_barrier = Barrier(
             {peer.name for peer in mirrors},
-            Waiter.UPKEEP,
-            lambda: self._room_durable(number, clear_there),
+            Waiter.CHECKPOINT,
+            lambda: self._slots_durable(number, clear_on_peers),
         )
         for peer in mirrors:
-            peer.require_durable(barrier, settled=False)
+            peer.require_durable(barrier, established=False)
         self._pass_hung_targets(barrier)
         volume.syncs.request(barrier.local_done)
 
@@ -163,26 +163,26 @@ class Checkpoints:
                 source.keep_marked()
                 barrier.peer_done(peer.name)
 
-    def _told_there(self, peer: Peer) -> Callable[[], None]:
+    def _clear_on_peer_later(self, peer: Peer) -> Callable[[], None]:
         seq = peer.sent_seq
 
-        def tell() -> None:
+        def send() -> None:
             # A write that waits for free space here is not durable. Both nodes keep its intent.
-            if peer.settled and not self._volume.full:
-                peer.clear_intents_there(seq)
+            if peer.is_established and not self._volume.full:
+                peer.send_clear_intents(seq)
 
-        return peer.on_this_connection(tell)
+        return peer.on_this_connection(send)
 
-    def _room_durable(self, number: int, clear_there: list[Callable[[], None]]) -> None:
+    def _slots_durable(self, number: int, clear_on_peers: list[Callable[[], None]]) -> None:
         volume, intents = self._volume, self._volume.intents
-        self._checkpointing, self._room = False, None
+        self._checkpointing, self._slots_barrier = False, None
         if not volume.is_primary:
             return
         # Free enough slots for the first waiting write. If it needs more than the limit, free all
         # that can be freed; it is then admitted beyond the limit.
-        wanted = min(self._writes.room.wanted, intents.limit)
-        cleared = intents.make_room(number, min(intents.limit // 2, intents.limit - wanted))
-        for clear in clear_there:
+        wanted = min(self._writes.slots.wanted, intents.limit)
+        cleared = intents.free_slots(number, min(intents.limit // 2, intents.limit - wanted))
+        for clear in clear_on_peers:
             clear()
         self._cleared(cleared, with_maps=True)
 
@@ -196,6 +196,6 @@ class Checkpoints:
 
         def stored() -> None:
             intents.clearing -= extents
-            self._writes.room_made()
+            self._writes.on_slots_freed()
 
         volume.commits.request(stored, with_maps=with_maps)

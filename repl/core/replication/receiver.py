@@ -14,7 +14,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from repl.core.model.intents import AHEAD_EXTENTS, AHEAD_OF_A_COPY_EXTENTS
+from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.state.durability import Unsynced
@@ -26,7 +26,7 @@ from repl.core.wire import DIGEST_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError, Ty
 BACKGROUND_SYNC_FRAMES = 1 << 17
 #: While resync frames keep arriving, clear write intents and store progress only once per this many
 #: bytes. Each time costs a commit, and the extents that clients write to need new intents.
-REST_BYTES = 512 << 20
+CLEAR_INTENTS_BYTES = 512 << 20
 
 _RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _WITH_PAYLOAD = frozenset({Type.WRITE, Type.RESYNC_WRITE})
@@ -63,9 +63,9 @@ class Receiver:
         self._generation_id = 0
         #: Resynced ranges as (seq, offset, length). Each is cleared from the resync bitmap
         #: (`maps.remaining`) once it is durable.
-        self._brought: deque[tuple[int, int, int]] = deque()
+        self._resynced: deque[tuple[int, int, int]] = deque()
         #: Resynced bytes that have become durable since write intents were last cleared in full.
-        self._unrested_bytes = 0
+        self._uncleared_bytes = 0
         self._ended = False
 
     # Input.
@@ -118,9 +118,9 @@ class Receiver:
         assert seq == self.applied_seq + 1, "frames are applied in their order"
         self.applied_seq = seq
 
-    def brought(self, seq: int, offset: int, length: int) -> None:
+    def on_resynced(self, seq: int, offset: int, length: int) -> None:
         """Record a resynced range, to be cleared from the resync bitmap once `seq` is durable."""
-        self._brought.append((seq, offset, length))
+        self._resynced.append((seq, offset, length))
         self._peer.progress.moved(self._volume.now)
 
     def ended(self) -> None:
@@ -128,7 +128,7 @@ class Receiver:
         self._ended = True
         self._inbox.clear()
         if self._cold is not None:
-            self._volume.commit_intents(_nobody_waits)  # its intents are already marked
+            self._volume.commit_intents(_do_nothing)  # its intents are already marked
         if (self.resync_started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
 
@@ -166,8 +166,8 @@ class Receiver:
         if self._queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
             return True
         if self._peer.phase is _TARGET:
-            return self._unsynced.is_much_for_a_copy
-        return self._unsynced.is_much
+            return self._unsynced.is_resync_sync_due
+        return self._unsynced.is_sync_due
 
     def sync(self) -> None:
         """Request a sync of all frames queued so far. A later ACK reports them as durable."""
@@ -190,15 +190,15 @@ class Receiver:
         if self._peer.phase is Phase.TARGET:
             # The source sends no data until it has stored this handshake's contact token.
             self._peer.trust_newest_only()
-        while self._brought and self._brought[0][0] <= seq:
-            _, offset, length = self._brought.popleft()
+        while self._resynced and self._resynced[0][0] <= seq:
+            _, offset, length = self._resynced.popleft()
             remaining.clear(offset, length)
-            self._unrested_bytes += length
+            self._uncleared_bytes += length
         self._peer.progress.done(before_bytes - remaining.set_bytes, volume.now)
-        if self._peer.phase is Phase.TARGET and volume.facts.inconsistent:
-            self._rest_at(seq)
+        if self._peer.phase is Phase.TARGET and volume.record.inconsistent:
+            self._clear_durable_intents(seq)
 
-    def _rest_at(self, seq: int) -> None:
+    def _clear_durable_intents(self, seq: int) -> None:
         """Clear the write intents of an inconsistent replica for frames durable up to `seq`.
 
         An inconsistent replica is never served, so it needs no intents for durable data. Writes
@@ -209,9 +209,9 @@ class Receiver:
         The target of a crash-recovery resync is still a valid replica, so it keeps its intents
         until that resync ends.
         """
-        enough = seq == self._last_seq or self._unrested_bytes >= REST_BYTES
+        enough = seq == self._last_seq or self._uncleared_bytes >= CLEAR_INTENTS_BYTES
         if enough:
-            self._unrested_bytes = 0
+            self._uncleared_bytes = 0
         if self._volume.intents.rest(seq, everything=enough):
             self._volume.commits.request(with_maps=True)
 
@@ -245,7 +245,7 @@ class Receiver:
             self._queue(job)
             return
         if kind in _RESYNC:
-            self.brought(seq, offset, length)
+            self.on_resynced(seq, offset, length)
         if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)):
             self._queue(job)
             return
@@ -273,9 +273,9 @@ class Receiver:
         self._marked_ahead = len(self._inbox)
         job, self._cold = self._cold, None
         if job is not None:
-            volume.commit_intents(lambda: self._go_on(job))
+            volume.commit_intents(lambda: self._proceed(job))
         elif not ready:
-            volume.commit_intents(_nobody_waits)
+            volume.commit_intents(_do_nothing)
 
     def _ahead_extents(self, kind: Type) -> int:
         """Return how many extents to mark ahead of a sequential stream of this frame type.
@@ -284,13 +284,13 @@ class Receiver:
         cleared after a later sync; a crash before that only causes their extents to be compared.
         Client writes mark few: they are not sequential, and would use up the intent slots.
         """
-        copied = kind in _RESYNC and self._volume.facts.inconsistent
-        return AHEAD_OF_A_COPY_EXTENTS if copied else AHEAD_EXTENTS
+        copied = kind in _RESYNC and self._volume.record.inconsistent
+        return RESYNC_AHEAD_EXTENTS if copied else AHEAD_EXTENTS
 
     def _generation(self) -> int:
         if self._generation_id:
             return self._generation_id
-        return self._volume.facts.generation.id if self._volume.facts.lineage else 0
+        return self._volume.record.generation.id if self._volume.record.lineage else 0
 
     def _check_range(self, frame: Frame) -> None:
         kind, _seq, offset, length, _generation, _flags, payload = frame
@@ -314,7 +314,7 @@ class Receiver:
             self._unsynced.add(offset, length)
         self._volume.outbox.apply.append(job)
 
-    def _go_on(self, job: ApplyJob) -> None:
+    def _proceed(self, job: ApplyJob) -> None:
         self._awaits_intents = False
         if self.is_alive:
             self._queue(job)
@@ -360,7 +360,7 @@ class Receiver:
             self._volume.commits.request()
 
 
-def _nobody_waits() -> None:
+def _do_nothing() -> None:
     """Do nothing. A frame whose intents were marked ahead checks them again when processed."""
 
 

@@ -23,8 +23,8 @@ from typing import Final
 
 from repl.core.model.intents import Intents
 from repl.core.model.outbox import Op, WriteKind
-from repl.core.model.ranges import Spans
-from repl.core.model.record import Facts
+from repl.core.model.ranges import Ranges
+from repl.core.model.record import VolumeRecord
 from repl.core.model.write import Write
 from repl.core.state.durability import Barrier, Waiter
 from repl.core.state.volume_state import Peer, VolumeState
@@ -50,7 +50,7 @@ class Reservation:
         self.epoch = -1
 
 
-class Room:
+class IntentSlots:
     """The queue of writes that wait for intent slots, in arrival order.
 
     At most `HOT_EXTENTS_MAX` extents are hot, that is, hold a write intent for recent writes. A
@@ -76,7 +76,7 @@ class Room:
         """Return True if a new write is admitted now. Otherwise queue it and return False."""
         missing = self._missing(write)
         if missing:
-            admitted = not self.waiting and self._intents.has_room(missing)
+            admitted = not self.waiting and self._intents.has_free_slots(missing)
         else:
             admitted = not self._closed
         if not admitted:
@@ -87,7 +87,7 @@ class Room:
         """Admit waiting writes while slots are free. Call once cleared intents are durable."""
         while self.waiting:
             missing = self._missing(self.waiting[0])
-            if missing and not self._intents.has_room(missing):
+            if missing and not self._intents.has_free_slots(missing):
                 self._closed = True
                 return
             admit(self.waiting.popleft())
@@ -112,16 +112,16 @@ class ClientWrites:
         self._applying: dict[Op, Write] = {}
         #: The number of the last admitted write. Each hot extent records that of its last write.
         self.number = 0
-        self.spans = Spans()
+        self.ranges = Ranges()
         #: Requests that arrived during a freeze, in arrival order: (method, arguments).
         self._held: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
         #: Writes and reservations that overlap one in flight, or an earlier entry of this list.
         self._blocked: list[Write | Reservation] = []
-        self.room = Room(volume.intents)
-        self._unanswered: list[Op] = []
-        #: A peer disconnected that may hold the only durable copy of the writes in `_unanswered`.
-        #: They must be synced locally before they are acknowledged.
-        self._sync_unanswered = False
+        self.slots = IntentSlots(volume.intents)
+        self._unacknowledged: list[Op] = []
+        #: A peer disconnected that may hold the only durable copy of the writes in
+        #: `_unacknowledged`. They must be synced locally before they are acknowledged.
+        self._sync_unacknowledged = False
         #: Members that are still recovering from a power loss or a resync. If this node lost power
         #: now, its replica would overwrite theirs, so each write is synced locally before it is
         #: acknowledged. Maps the peer's name to a sequence number; an ACK above it proves that the
@@ -130,19 +130,19 @@ class ClientWrites:
         self._flushes: dict[Op, None] = {}
         #: Incremented by `abandon`, so that late callbacks for abandoned requests do nothing.
         self._epoch = 0
-        #: Cache for `_may_answer`: the volume record in memory, the stored record, and the result.
-        self._judged: tuple[Facts | None, Facts | None, bool] = (None, None, False)
+        #: Cache for `_may_acknowledge`: the record in memory, the stored record, and the result.
+        self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
         #: The id of the generation that this process marked `answered`, until the first reply under
         #: it is sent. Otherwise 0.
         self.marked_ahead = 0
         #: The number of pending commits that remove such a mark.
-        self.taking_back = 0
+        self.mark_removals_pending = 0
 
     @property
     def drained(self) -> bool:
         """Whether no request is in flight. Requests held by a freeze have not begun."""
-        waiting = self.room.waiting or any(isinstance(entry, Write) for entry in self._blocked)
-        return not (self.in_flight or waiting or self._unanswered or self._flushes)
+        waiting = self.slots.waiting or any(isinstance(entry, Write) for entry in self._blocked)
+        return not (self.in_flight or waiting or self._unacknowledged or self._flushes)
 
     def applying(self, start: int, end: int) -> bool:
         """Return whether a launched write into start..end has yet to reach the local backing."""
@@ -175,8 +175,8 @@ class ClientWrites:
     @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
-        held = len(self._held) + len(self.room.waiting)
-        return len(self.in_flight) + len(self._blocked) + len(self._unanswered) + held
+        held = len(self._held) + len(self.slots.waiting)
+        return len(self.in_flight) + len(self._blocked) + len(self._unacknowledged) + held
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write of `length` > 0 bytes inside the volume."""
@@ -234,15 +234,15 @@ class ClientWrites:
             method, arguments = self._held.popleft()
             method(*arguments)
 
-    def go_silent(self) -> None:
+    def suppress_replies(self) -> None:
         """Suppress the replies to all requests in flight, because their clients were closed.
 
         A generation that is created only to finish those requests is then never marked `answered`.
         """
         self._volume.suppress_replies()
-        self._volume.outbox.forget += self._unanswered
-        self._unanswered.clear()
-        self.take_back_mark()
+        self._volume.outbox.forget += self._unacknowledged
+        self._unacknowledged.clear()
+        self.remove_mark()
 
     def drop_held(self) -> None:
         """Drop the requests held by a freeze, whose clients were closed. They had no effect."""
@@ -257,16 +257,16 @@ class ClientWrites:
         # Writes that the local disk is still working on are released later, in `disk_done`.
         volume.abandon_writes(self._applying)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
-        waiting = (*self.room.waiting, *self._blocked)
+        waiting = (*self.slots.waiting, *self._blocked)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
-        volume.outbox.forget += [*elsewhere, *blocked, *self._unanswered, *self._flushes]
+        volume.outbox.forget += [*elsewhere, *blocked, *self._unacknowledged, *self._flushes]
         self.drop_held()
         self.in_flight.clear()
         self._applying.clear()
-        self.spans = Spans()
+        self.ranges = Ranges()
         self._blocked.clear()
-        self.room.clear()
-        self._unanswered.clear()
+        self.slots.clear()
+        self._unacknowledged.clear()
         self._flushes.clear()
         volume.allow_replies()
         self._epoch += 1
@@ -283,7 +283,7 @@ class ClientWrites:
         if reservation in self._blocked:
             self._blocked.remove(reservation)
         elif reservation.epoch == self._epoch:
-            self.spans.remove(reservation.offset)
+            self.ranges.remove(reservation.offset)
         self._admit_blocked()
 
     def _grant(self, reservation: Reservation) -> None:
@@ -332,7 +332,7 @@ class ClientWrites:
     def release_waiting(self, peer: Peer) -> None:
         """Release the writes and barriers that wait for a peer that is in sync or left the set."""
         peer.needed_since_s = None
-        waiting, peer.orphans = peer.orphans, []
+        waiting, peer.waiting_writes = peer.waiting_writes, []
         for write in waiting:
             self.one_done(write)
         peer.release_barriers()
@@ -362,7 +362,7 @@ class ClientWrites:
         self._recovering_members.pop(peer, 0)
         for write in self._applying.values():
             write.needs_local_sync = True
-        self._sync_unanswered = bool(self._unanswered)
+        self._sync_unacknowledged = bool(self._unacknowledged)
 
     def never_done(self, ops: list[Op]) -> None:
         """Release abandoned writes that were never submitted to the local disk."""
@@ -379,7 +379,7 @@ class ClientWrites:
         """Call `then` when all writes completed so far are durable here and on every member.
 
         This is the all-members rule for flushes. If a member is not established, a checkpoint
-        barrier (`Waiter.UPKEEP`) is abandoned and never calls `then`.
+        barrier (`Waiter.CHECKPOINT`) is abandoned and never calls `then`.
         """
         members = self._volume.members()
         barrier = Barrier({peer.name for peer in members}, waiter, then)
@@ -397,18 +397,18 @@ class ClientWrites:
             other.offset < end and start < other.offset + other.length for other in self._blocked
         ):
             return False
-        return self.spans.claim(start, end)
+        return self.ranges.claim(start, end)
 
     def _admit(self, write: Write) -> None:
         intents = self._volume.intents
         most = len(intents.hot) + intents.clearing + (write.length >> intents.shift) + 2
-        if (self.room.waiting or most > intents.limit) and not self.room.takes(write):
+        if (self.slots.waiting or most > intents.limit) and not self.slots.takes(write):
             return
         self._admit_now(write)
 
-    def room_made(self) -> None:
+    def on_slots_freed(self) -> None:
         """Admit writes that wait for intent slots. Call once cleared intents are durable."""
-        self.room.made(self._admit_now)
+        self.slots.made(self._admit_now)
 
     def _admit_now(self, write: Write) -> None:
         self.in_flight[write.op] = write
@@ -432,7 +432,7 @@ class ClientWrites:
         write.waiting = 1
         for peer in volume.peers.values():
             replicate(peer, write)
-        assert write.waiting >= len(volume.facts.lineage[0].members), (
+        assert write.waiting >= len(volume.record.lineage[0].members), (
             "all-members rule: one is not waited for"
         )
         assert volume.intents.durable(write.offset, write.length), "data before its intent"
@@ -440,7 +440,7 @@ class ClientWrites:
 
     def _complete(self, write: Write) -> None:
         del self.in_flight[write.op]
-        self.spans.remove(write.offset)
+        self.ranges.remove(write.offset)
         if write.fua:
             self._flush(write.op, Waiter.WRITE)
         elif self._recovering_members or write.needs_local_sync:
@@ -476,16 +476,16 @@ class ClientWrites:
             self.reply(op, waiter)
 
     def reply(self, op: Op, waiter: Waiter = Waiter.WRITE) -> None:
-        """Reply to a finished request, now or as soon as `_may_answer` allows it."""
+        """Reply to a finished request, now or as soon as `_may_acknowledge` allows it."""
         if self._volume.replies_suppressed:
             self._volume.outbox.forget.append(op)
             return
-        if self._may_answer() or (waiter is Waiter.FLUSH and self._set_is_stored()):
+        if self._may_acknowledge() or (waiter is Waiter.FLUSH and self._set_is_stored()):
             self._volume.outbox.replies.append(op)
             return
-        self._unanswered.append(op)
-        if len(self._unanswered) == 1 and not self._volume.unconfirmed_peers:
-            # During revalidation after a process pause, leave this to `answer_waiting`. The
+        self._unacknowledged.append(op)
+        if len(self._unacknowledged) == 1 and not self._volume.unconfirmed_peers:
+            # During revalidation after a process pause, leave this to `reply_to_waiting`. The
             # generation may have been superseded, and can be discarded only while it is unmarked.
             self.mark_answered()
 
@@ -495,10 +495,10 @@ class ClientWrites:
         That suffices to reply to a flush, without the `answered` mark. A member that is promoted in
         this node's place has every write that the flush covers.
         """
-        stored, facts = self._volume.commits.stored, self._volume.facts
-        return not self._volume.unconfirmed_peers and stored.generation.id == facts.generation.id
+        stored, record = self._volume.commits.stored, self._volume.record
+        return not self._volume.unconfirmed_peers and stored.generation.id == record.generation.id
 
-    def _may_answer(self) -> bool:
+    def _may_acknowledge(self) -> bool:
         """Return whether writes may be acknowledged now.
 
         The current generation, with its in-sync set and its `answered` mark, must be durable (see
@@ -507,14 +507,14 @@ class ClientWrites:
         volume = self._volume
         if volume.unconfirmed_peers:
             return False
-        facts, stored = volume.facts, volume.commits.stored
-        if facts is not self._judged[0] or stored is not self._judged[1]:
+        record, stored = volume.record, volume.commits.stored
+        if record is not self._judged[0] or stored is not self._judged[1]:
             # Both records are immutable, so the result holds until one of them is replaced.
             generation = stored.generation
             # A pending commit that removes the mark may already have reached the disk.
-            answered = generation.answered and not self.taking_back
-            answered = answered and generation.id == facts.generation.id
-            self._judged = facts, stored, answered
+            answered = generation.answered and not self.mark_removals_pending
+            answered = answered and generation.id == record.generation.id
+            self._judged = record, stored, answered
         return self._judged[2]
 
     def mark_answered(self) -> None:
@@ -523,17 +523,17 @@ class ClientWrites:
         While this node revalidates its peers after a process pause, it neither replies nor marks a
         generation.
         """
-        facts = self._volume.facts
+        record = self._volume.record
         if self._volume.unconfirmed_peers:
-            return  # `answer_waiting` retries after the revalidation
-        if not facts.generation.answered:
-            self._volume.facts = self._volume.facts.set_answered(True)
-            self.marked_ahead = facts.generation.id
+            return  # `reply_to_waiting` retries after the revalidation
+        if not record.generation.answered:
+            self._volume.record = self._volume.record.set_answered(True)
+            self.marked_ahead = record.generation.id
         self._volume.commits.request(self._answer)
 
     def on_created_with_mark(self) -> None:
         """Record that the current generation was created `answered`, ahead of its first reply."""
-        self.marked_ahead = self._volume.facts.generation.id
+        self.marked_ahead = self._volume.record.generation.id
 
     def make_mark_final(self) -> None:
         """Keep a stored `answered` mark for good, because a reply is about to leave under it."""
@@ -541,36 +541,39 @@ class ClientWrites:
         if stored.answered and stored.id == self.marked_ahead:
             self.marked_ahead = 0
 
-    def take_back_mark(self) -> None:
+    def remove_mark(self) -> None:
         """Remove the `answered` mark if this process set it and has sent no reply under it.
 
         Call this when replies are no longer allowed. Without the mark, this node can still discard
         its generation in favour of a peer that was promoted in its place.
         """
         volume = self._volume
-        facts, marked = volume.facts, self.marked_ahead
-        if marked and marked == facts.generation.id:
+        record, marked = volume.record, self.marked_ahead
+        if marked and marked == record.generation.id:
             self.marked_ahead = 0
-            self.taking_back += 1
-            volume.facts = volume.facts.set_answered(False)
-            volume.commits.request(self._taken_back)
+            self.mark_removals_pending += 1
+            volume.record = volume.record.set_answered(False)
+            volume.commits.request(self._mark_removed)
 
-    def _taken_back(self) -> None:
-        self.taking_back -= 1
+    def _mark_removed(self) -> None:
+        self.mark_removals_pending -= 1
         self._judged = (None, None, False)
 
-    def answer_waiting(self) -> None:
+    def reply_to_waiting(self) -> None:
         """Send the replies that waited for revalidation, unless something else still holds them."""
         self._answer()
 
     def _answer(self) -> None:
-        if not self._unanswered or self._volume.unconfirmed_peers:
+        if not self._unacknowledged or self._volume.unconfirmed_peers:
             return
-        if not self._may_answer():
+        if not self._may_acknowledge():
             self.mark_answered()  # a new generation was created meanwhile, and needs its mark
             return
-        unanswered, self._unanswered = self._unanswered, []
-        sync, self._sync_unanswered = self._sync_unanswered or bool(self._recovering_members), False
+        unanswered, self._unacknowledged = self._unacknowledged, []
+        sync, self._sync_unacknowledged = (
+            self._sync_unacknowledged or bool(self._recovering_members),
+            False,
+        )
         if sync:
             for op in unanswered:
                 self._reply_synced(op)
@@ -601,8 +604,8 @@ def _mark_for_absent(peer: Peer, write: Write) -> None:
     peer.volume.maps.dirty[peer.name].mark(write.offset, write.length)
     if peer.is_member:
         write.waiting += 1
-        peer.orphans.append(write)
-        peer.need()
+        peer.waiting_writes.append(write)
+        peer.note_needed()
 
 
 def _send_pieces(peer: Peer, write: Write) -> int:

@@ -19,7 +19,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from repl.core.handshake.decision import Action
-from repl.core.model.bitmap import BlockMap, runs_of
+from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
@@ -32,10 +32,10 @@ WINDOW_BYTES = 4 << 20
 CHUNK_BYTES = PAYLOAD_BYTES_MAX
 #: Client writes queue behind resync data and compete with it for the CPU. While clients write, the
 #: window and the maximum chunk size are divided by these factors. The resync never stops entirely.
-BESIDE_WINDOW_PART = 4
-BESIDE_CHUNK_PART = 2
+BUSY_WINDOW_PART = 4
+BUSY_CHUNK_PART = 2
 #: Clients count as writing for this long after their last write.
-BESIDE_S = 0.1
+BUSY_S = 0.1
 #: If more than this share of the recently compared blocks differs, comparing costs more than it
 #: saves. Chunks are then copied outright. One in `COMPARE_ONE_IN` is still compared, to detect when
 #: the share drops again.
@@ -72,8 +72,8 @@ class Source:
         self._volume = peer.volume
         self.action = action
         blank = self._volume.maps.remaining
-        self._copy = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
-        self._compare = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._copy = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._compare = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._dirty = self._volume.maps.dirty[peer.name]
         self._chunks: dict[int, _Chunk] = {}
         #: Reservations that were requested and not yet released, whether granted or not.
@@ -85,7 +85,7 @@ class Source:
         self._cleared_durable = 0
         #: Blocks whose intents were cleared early (`keep_marked`). They must stay in the dirty
         #: bitmap until the target is durable up to `_kept_seq`.
-        self._kept = BlockMap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        self._kept = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._kept_seq = 0
         #: Unacknowledged frames: (sequence number, bytes of the window that the frame takes).
         self._window: deque[tuple[int, int]] = deque()
@@ -93,7 +93,7 @@ class Source:
         #: The current chunk size. It shrinks, down to one block, while writes make chunks stale.
         self._chunk_bytes = CHUNK_BYTES
         #: When a client wrote last.
-        self._written_s = -BESIDE_S
+        self._written_s = -BUSY_S
         #: Moving average of the share of differing blocks per chunk. The newest has weight 1/4.
         self._differing_share = 0.0
         self._not_compared = 0
@@ -117,16 +117,16 @@ class Source:
         if peer.is_member and (their_hello.cache_lost or half_copied):
             self._writes.on_recovery_started(peer)
         if self.action is Action.RESYNC_SOURCE:
-            invariants.map_covers(volume.facts, peer.name, their_hello)
+            invariants.map_covers(volume.record, peer.name, their_hello)
             for page_no in self._dirty.set_pages():
                 peer.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
-        facts = volume.facts
+        record = volume.record
         peer.send_control(
             Type.START,
             {
                 "settle": self.action is Action.SETTLE_SOURCE,
                 "whole": self.action is Action.FULL_SOURCE,
-                "generation": facts.generation.id if facts.lineage else 0,
+                "generation": record.generation.id if record.lineage else 0,
             },
         )
 
@@ -147,7 +147,7 @@ class Source:
             raise PeerError("READY: it does not answer what was started")
         self._answered = True
         peer.trust_newest_only()
-        volume.commits.when_stored(volume.facts, peer.on_this_connection(self._begin))
+        volume.commits.when_stored(volume.record, peer.on_this_connection(self._begin))
 
     def _begin(self) -> None:
         peer, volume = self._peer, self._volume
@@ -171,7 +171,7 @@ class Source:
         peer.move(Phase.SOURCE)
         volume.send_status()
         if self.total_bytes:
-            events.copy_started(peer, self.total_bytes, source=True)
+            events.resync_started(peer, self.total_bytes, source=True)
         self.advance()
         volume.hooks.on_resync_started(peer)
 
@@ -182,9 +182,9 @@ class Source:
         if not self._working or self._finishing:
             return
         window_bytes = WINDOW_BYTES
-        if self.target_is_incomplete and self._volume.now - self._written_s < BESIDE_S:
-            window_bytes //= BESIDE_WINDOW_PART
-            longest = max(CHUNK_BYTES // BESIDE_CHUNK_PART, 1 << self._copy.block_shift)
+        if self.target_is_inconsistent and self._volume.now - self._written_s < BUSY_S:
+            window_bytes //= BUSY_WINDOW_PART
+            longest = max(CHUNK_BYTES // BUSY_CHUNK_PART, 1 << self._copy.block_shift)
             self._chunk_bytes = min(self._chunk_bytes, longest)
         while self._window_bytes < window_bytes and self._may_read():
             chunk = self._next_chunk(self._copy, False)
@@ -199,7 +199,7 @@ class Source:
             self._finish()
 
     @property
-    def target_is_incomplete(self) -> bool:
+    def target_is_inconsistent(self) -> bool:
         """Whether the target marked itself inconsistent, durably, before any data was sent.
 
         Only such a resync obeys an operator's pause or rate limit. A crash-recovery resync does
@@ -209,9 +209,9 @@ class Source:
         return working and self.action in (Action.RESYNC_SOURCE, Action.FULL_SOURCE)
 
     def _may_read(self) -> bool:
-        if not self.target_is_incomplete:
+        if not self.target_is_inconsistent:
             return True
-        return self._volume.pacing.may_read(self._peer.their_wish, self._volume.now)
+        return self._volume.throttle.may_read(self._peer.their_throttle, self._volume.now)
 
     def _comparing_pays(self) -> bool:
         if self._differing_share <= DIFFERING_SHARE_MAX:
@@ -223,13 +223,13 @@ class Source:
         number = self._volume.next_chunk()
         self._chunks[number] = chunk
         self._window_bytes += chunk.length
-        if self.target_is_incomplete:
-            self._volume.pacing.spent(chunk.length)
+        if self.target_is_inconsistent:
+            self._volume.throttle.spent(chunk.length)
         self._volume.outbox.copies.append(
             (number, chunk.offset, chunk.length, chunk.compare, self._peer.name)
         )
 
-    def _next_chunk(self, todo: BlockMap, compare: bool) -> _Chunk | None:
+    def _next_chunk(self, todo: Bitmap, compare: bool) -> _Chunk | None:
         shift = todo.block_shift
         position = 0
         while (run := todo.next_run(position)) is not None:
@@ -293,7 +293,7 @@ class Source:
         todo = self._compare if chunk.compare else self._copy
         # A write that waits for this peer holds its range until the resync ends. A reservation
         # queued behind it would deadlock, so make none while such writes exist.
-        if chunk.length > block_bytes or self._peer.orphans:
+        if chunk.length > block_bytes or self._peer.waiting_writes:
             self._chunk_bytes = max(block_bytes, chunk.length // 4 // block_bytes * block_bytes)
             todo.mark(chunk.offset, chunk.length)
             return
@@ -317,10 +317,10 @@ class Source:
                 other.reach = max(other.offset + other.length, min(other.reach, chunk.offset))
         for todo in (self._copy, self._compare):
             todo.clear(chunk.offset, length)
-        if self.target_is_incomplete:
+        if self.target_is_inconsistent:
             # Refund the chunk. The rate limit protects the disks and the link, and a hole loads
             # neither.
-            self._volume.pacing.spent(-chunk.length)
+            self._volume.throttle.spent(-chunk.length)
         hello = self._peer.their_hello
         assert hello is not None
         if self.action is Action.FULL_SOURCE and hello.known_zeroes:
@@ -446,24 +446,24 @@ class Source:
             self.advance()
             return
         if self.action is Action.SETTLE_SOURCE:
-            self._end_settle()
-        elif peer.probation.over(self._volume.now) or peer.is_member:
+            self._end_crash_recovery()
+        elif peer.rejoin_backoff.over(self._volume.now) or peer.is_member:
             self._volume.hooks.on_resync_done(peer)
 
-    def _end_settle(self) -> None:
+    def _end_crash_recovery(self) -> None:
         peer, volume = self._peer, self._volume
-        volume.facts = volume.facts.finish_crash_recovery()
+        volume.record = volume.record.finish_crash_recovery()
         volume.intents.clear_suspects()
         volume.commits.empty(MapName.DIRTY, peer.name)
         volume.commits.empty(MapName.REMAINING)
-        volume.set_base(peer.name, volume.facts.generation.id)
+        volume.set_base(peer.name, volume.record.generation.id)
         peer.move(Phase.JOINING)
-        volume.commits.request(self._settle_stored)
+        volume.commits.request(self._crash_recovery_stored)
 
-    def _settle_stored(self) -> None:
+    def _crash_recovery_stored(self) -> None:
         peer = self._peer
         if peer.source is self and peer.phase is Phase.JOINING:
             peer.send(Type.SETTLED)
             self._writes.on_recovery_end_sent(peer)
             self._volume.hooks.on_peer_in_sync(peer)
-            peer.clear_intents_there(self._target_durable)
+            peer.send_clear_intents(self._target_durable)

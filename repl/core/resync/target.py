@@ -64,7 +64,7 @@ class Target:
         if not settle and source_generation:
             # The replica is inconsistent from now on, and that must be durable before any frame is
             # applied. At first contact START names no generation: both replicas are new and equal.
-            volume.facts = volume.facts.become_target(source_generation)
+            volume.record = volume.record.become_target(source_generation)
         volume.commits.request(self._ready, with_maps=True)
 
     def _ready(self) -> None:
@@ -80,7 +80,7 @@ class Target:
         peer.progress.begin(self._volume.now)
         peer.move(Phase.TARGET)
         if remaining.count:
-            events.copy_started(peer, remaining.set_bytes, source=False)
+            events.resync_started(peer, remaining.set_bytes, source=False)
         self._receiver.release()
 
     def on_settled(self) -> None:
@@ -88,11 +88,11 @@ class Target:
         if self._peer.phase is not Phase.TARGET or not self._settling:
             raise PeerError("SETTLED: no settle is going on")
         volume, name = self._volume, self._peer.name
-        volume.facts = volume.facts.finish_crash_recovery()
+        volume.record = volume.record.finish_crash_recovery()
         volume.intents.clear_suspects()
         volume.commits.empty(MapName.REMAINING)
         volume.commits.empty(MapName.DIRTY, name)
-        volume.set_base(name, volume.facts.generation.id)
+        volume.set_base(name, volume.record.generation.id)
         self._receiver.hold()
         volume.commits.request(self._joined)
 
@@ -104,19 +104,19 @@ class Target:
         entries = hellos.lineage_from_fields(fields)
         self._check_lineage(entries)
         volume_id = fields.number("volume_id")
-        if not volume_id or volume.facts.volume_id not in (0, volume_id):
+        if not volume_id or volume.record.volume_id not in (0, volume_id):
             raise PeerError("GENERATION: it belongs to another volume")
         self._receiver.hold()
         self._receiver.expect_generation(entries[0].id)
         volume.cancel_resume()
-        if volume.facts.node_id not in entries[0].members:
-            volume.facts = volume.facts.follow_source(entries[0].id)
+        if volume.record.node_id not in entries[0].members:
+            volume.record = volume.record.follow_source(entries[0].id)
             volume.commits.request(self._noted)
             return
         # Our LEAVE may have crossed this announcement on the wire. Keep `released` set, because the
         # peer will still act on that LEAVE.
-        released = volume.facts.released and volume.is_handing_over
-        volume.facts = volume.facts.join(volume_id, entries, released=released)
+        released = volume.record.released and volume.is_handing_over
+        volume.record = volume.record.join(volume_id, entries, released=released)
         if peer.phase is Phase.TARGET:
             # By the join rule, the source announces this only when all it sent is durable here.
             volume.intents.clear_suspects()
@@ -126,7 +126,7 @@ class Target:
         volume.commits.request(lambda: self._generation_stored(entries[0].id))
 
     def _check_lineage(self, entries: Lineage) -> None:
-        mine = self._volume.facts.lineage
+        mine = self._volume.record.lineage
         if not entries:
             raise PeerError("GENERATION: the lineage is empty")
         if not mine:

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
-from repl.core.model.throttle import Wish
+from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.verdict import granted, operator
 from repl.core.state.volume_state import VolumeState
 
 
-def set_throttle(volume: VolumeState, number: int, wish: Wish) -> None:
+def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSettings) -> None:
     """Apply an operator's new throttle settings and send them to the connected peers."""
-    before, volume.pacing.own = volume.pacing.own, wish
-    name, who = volume.name, operator(wish.by)
-    if wish.paused != before.paused:
-        code = "RESYNC_PAUSED" if wish.paused else "RESYNC_RESUMED"
-        text = f"{who} {'paused' if wish.paused else 'resumed'} the copies of {name}"
-        volume.tell(code, text, by=wish.by)
-    elif wish.rate_bytes_per_s != before.rate_bytes_per_s:
-        limit = f"{wish.rate_bytes_per_s} bytes/s" if wish.rate_bytes_per_s else "no limit"
+    before, volume.throttle.own = volume.throttle.own, throttle_settings
+    name, who = volume.name, operator(throttle_settings.by)
+    if throttle_settings.paused != before.paused:
+        code = "RESYNC_PAUSED" if throttle_settings.paused else "RESYNC_RESUMED"
+        text = f"{who} {'paused' if throttle_settings.paused else 'resumed'} the copies of {name}"
+        volume.emit(code, text, by=throttle_settings.by)
+    elif throttle_settings.rate_bytes_per_s != before.rate_bytes_per_s:
+        limit = (
+            f"{throttle_settings.rate_bytes_per_s} bytes/s"
+            if throttle_settings.rate_bytes_per_s
+            else "no limit"
+        )
         text = f"{who} set the rate limit of the copies of {name}: {limit}"
-        volume.tell("RESYNC_LIMITED", text, by=wish.by, rate_bytes_per_s=wish.rate_bytes_per_s)
+        volume.emit(
+            "RESYNC_LIMITED",
+            text,
+            by=throttle_settings.by,
+            rate_bytes_per_s=throttle_settings.rate_bytes_per_s,
+        )
     else:
         text = "nothing changes: that was ordered before"
     volume.outbox.changed = True
@@ -28,12 +37,12 @@ def set_throttle(volume: VolumeState, number: int, wish: Wish) -> None:
 
 def _stricter(volume: VolumeState) -> str:
     """Describe the peers' settings that are stricter than ours, for the command's result."""
-    own, said = volume.pacing.own, ""
+    own, text = volume.throttle.own, ""
     for peer in volume.peers.values():
-        theirs = peer.their_wish
+        theirs = peer.their_throttle
         if theirs.paused and not own.paused:
-            said += f"; {peer.name} still pauses them"
-        limit = volume.pacing.limit(theirs)
+            text += f"; {peer.name} still pauses them"
+        limit = volume.throttle.limit(theirs)
         if limit != own.rate_bytes_per_s:
-            said += f"; {peer.name} limits them to {limit} bytes/s"
-    return said
+            text += f"; {peer.name} limits them to {limit} bytes/s"
+    return text

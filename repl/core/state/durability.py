@@ -15,9 +15,9 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.state.invariants import record_may_follow
 
 Then = Callable[[], None]
@@ -27,7 +27,10 @@ class Commits:
     """The queue that batches requests for durable metadata into numbered commits."""
 
     def __init__(
-        self, stored: Facts, maps: Maps, tell: Callable[[Facts, Facts], None] = lambda *_: None
+        self,
+        stored: VolumeRecord,
+        maps: Bitmaps,
+        on_stored: Callable[[VolumeRecord, VolumeRecord], None] = lambda *_: None,
     ) -> None:
         #: The volume record as of the last durable commit. Only this may be shown to peers (the
         #: sync-first rule).
@@ -35,7 +38,7 @@ class Commits:
         #: The id of the stored current generation, which every frame carries; 0 while fresh.
         self.generation_id = _generation_id(stored)
         #: Called with the old and the new record after a commit, before the waiting callbacks.
-        self._tell = tell
+        self._on_stored = on_stored
         self._maps = maps
         self._number = 0
         self._in_flight: Commit | None = None
@@ -60,9 +63,9 @@ class Commits:
         if then is not None:
             self._waiting.append(then)
 
-    def when_stored(self, facts: Facts, then: Then) -> None:
-        """Call `then` once `facts` is durable: at once if it is, and no commit is requested."""
-        if facts is self.stored and not self._wanted:
+    def when_stored(self, record: VolumeRecord, then: Then) -> None:
+        """Call `then` once `record` is durable: at once if it is, and no commit is requested."""
+        if record is self.stored and not self._wanted:
             then()
         else:
             self.request(then)
@@ -78,15 +81,15 @@ class Commits:
             self._emptied.append((name, peer))
         self._wanted = True
 
-    def take(self, facts: Facts) -> Commit | None:
+    def take(self, record: VolumeRecord) -> Commit | None:
         """Build the next commit if one is requested and none is running."""
         if not self._wanted or self._in_flight is not None:
             return None
         self._number += 1
         commit = Commit(self._number)
-        if facts is not self.stored or self._emptied:
-            record_may_follow(self.stored, facts)
-            commit.facts = facts
+        if record is not self.stored or self._emptied:
+            record_may_follow(self.stored, record)
+            commit.record = record
         commit.emptied = self._emptied
         if self._with_maps or self._emptied:
             self._take_pages(commit, MapName.REMAINING, "")
@@ -104,10 +107,10 @@ class Commits:
         commit = self._in_flight
         assert commit is not None and commit.number == number, "commits end in their order"
         self._in_flight = None
-        if commit.facts is not None:
-            before, self.stored = self.stored, commit.facts
+        if commit.record is not None:
+            before, self.stored = self.stored, commit.record
             self.generation_id = _generation_id(self.stored)
-            self._tell(before, self.stored)
+            self._on_stored(before, self.stored)
         carried, self._carried = self._carried, []
         for then in carried:
             then()
@@ -120,14 +123,14 @@ class Commits:
             changed = [page_no for page_no in changed if page_no in occupied]
         commit.pages += [MapPage(name, peer, page_no, bitmap.page(page_no)) for page_no in changed]
 
-    def _bitmap(self, name: MapName, peer: str) -> BlockMap:
+    def _bitmap(self, name: MapName, peer: str) -> Bitmap:
         if name is MapName.INTENTS:
             return self._maps.intents
         return self._maps.remaining if name is MapName.REMAINING else self._maps.dirty[peer]
 
 
-def _generation_id(facts: Facts) -> int:
-    return facts.generation.id if facts.lineage else 0
+def _generation_id(record: VolumeRecord) -> int:
+    return record.generation.id if record.lineage else 0
 
 
 class Syncs:
@@ -147,10 +150,10 @@ class Syncs:
         """Call `then` when everything written to the backing before now is durable."""
         self._waiting.append(then)
 
-    def request_for_nobody(self) -> None:
+    def request_background(self) -> None:
         """Request a background sync, without a callback, to limit the amount of unsynced data."""
         if not self._waiting:
-            self._waiting.append(_nobody_waits)
+            self._waiting.append(_do_nothing)
 
     def take(self) -> int:
         """Return the number of a sync to start now, or 0."""
@@ -175,7 +178,7 @@ class Syncs:
             then()
 
 
-def _nobody_waits() -> None:
+def _do_nothing() -> None:
     """Do nothing after a background sync. A lambda here would be allocated on every turn."""
 
 
@@ -185,7 +188,7 @@ BACKGROUND_SYNC_BYTES = 512 << 20
 #: The limit on a resync target. It keeps the disk busy throughout, instead of leaving a large sync
 #: for the end. A metadata commit that a client write waits for then collides with a sync more
 #: often, but that sync is short.
-COPY_SYNC_BYTES = 32 << 20
+RESYNC_SYNC_BYTES = 32 << 20
 _EXTENT_SHIFT: Final = 20
 
 
@@ -217,14 +220,14 @@ class Unsynced:
         self._extents.clear()
 
     @property
-    def is_much(self) -> bool:
+    def is_sync_due(self) -> bool:
         """Whether a sync is due."""
         return self._reaches(BACKGROUND_SYNC_BYTES)
 
     @property
-    def is_much_for_a_copy(self) -> bool:
+    def is_resync_sync_due(self) -> bool:
         """Whether a sync is due at the target of a resync."""
-        return self._reaches(COPY_SYNC_BYTES)
+        return self._reaches(RESYNC_SYNC_BYTES)
 
     def _reaches(self, limit_bytes: int) -> bool:
         written_bytes, extents = self._written_bytes, len(self._extents)
@@ -236,14 +239,14 @@ class Waiter(enum.Enum):
 
     Only a client's request (`WRITE`, `FLUSH`) needs a permit to continue degraded. Only a `WRITE`
     sets the `answered` mark of the generation that drops the peer. `ROLE` is the flush of a
-    demotion. `UPKEEP` is background clearing of write intents, and never causes a peer to be
+    demotion. `CHECKPOINT` is background clearing of write intents, and never causes a peer to be
     dropped from the set.
     """
 
     WRITE = "write"
     FLUSH = "flush"
     ROLE = "role"
-    UPKEEP = "upkeep"
+    CHECKPOINT = "upkeep"
 
 
 class Barrier:

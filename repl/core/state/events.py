@@ -11,9 +11,9 @@ from typing import Any
 
 from repl.core.handshake.decision import Action, Decision
 from repl.core.model.lineage import Generation, Origin
-from repl.core.model.liveness import Debt
+from repl.core.model.liveness import Outstanding
 from repl.core.model.progress import Progress
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
 
@@ -31,24 +31,24 @@ _ORIGINS: dict[Origin, str] = {
 # Changes to the stored volume record.
 
 
-def stored(volume: VolumeState, old: Facts, new: Facts) -> None:
+def stored(volume: VolumeState, old: VolumeRecord, new: VolumeRecord) -> None:
     """Emit events for the changes that a commit has just made durable."""
     if new.lineage and (old.lineage[:1] or (None,))[0] != new.generation:
         before = old.lineage[0] if old.lineage else None
         if before is None or before.id != new.generation.id:
             _set_changed(volume, before, new)
     if new.outdated and not old.outdated:
-        volume.tell("MARKED_OUTDATED", f"the copy on {volume.node} is outdated from now on")
+        volume.emit("MARKED_OUTDATED", f"the copy on {volume.node} is outdated from now on")
     if new.cache_lost and not old.cache_lost:
-        volume.tell(
+        volume.emit(
             "CACHE_LOST",
             f"{volume.node} lost power, or its boot cannot be told: what was not synced may be "
             "gone from its copy",
         )
 
 
-def _set_changed(volume: VolumeState, before: Generation | None, new: Facts) -> None:
-    names = {record.node_id: record.name for record in new.peers} | {new.node_id: volume.node}
+def _set_changed(volume: VolumeState, before: Generation | None, new: VolumeRecord) -> None:
+    names = {known.node_id: known.name for known in new.peers} | {new.node_id: volume.node}
 
     def named(members: set[int]) -> list[str]:
         return sorted(names.get(member, "a former copy") for member in members)
@@ -61,7 +61,7 @@ def _set_changed(volume: VolumeState, before: Generation | None, new: Facts) -> 
     if before is not None:
         text += "".join(f"; {name} joined" for name in joined)
         text += "".join(f"; {name} left" for name in left)
-    volume.tell(
+    volume.emit(
         "SET_CHANGED",
         f"{text} ({why})",
         generation=now.counter,
@@ -79,28 +79,31 @@ def _set_changed(volume: VolumeState, before: Generation | None, new: Facts) -> 
 
 def decided(peer: Peer, decision: Decision) -> None:
     """Report a handshake's decision. A repeated refusal or split-brain is only logged."""
-    volume, told = peer.volume, peer.told
+    volume, reported = peer.volume, peer.reported
     text = f"handshake with {peer.name}: {decision.rule}: {decision.sentence}"
     fields = {"peer": peer.name, "rule": decision.rule, "action": decision.action.value}
     fruitless = decision.action in (Action.REFUSE, Action.SPLIT_BRAIN)
-    repeated, told.refusal = told.refusal == decision.rule, decision.rule if fruitless else ""
+    repeated, reported.refusal = (
+        reported.refusal == decision.rule,
+        decision.rule if fruitless else "",
+    )
     if fruitless and repeated:
         volume.note("info", text)
     elif decision.action is Action.SPLIT_BRAIN:
-        told.split = True
-        volume.tell("SPLIT_BRAIN_FOUND", f"{text} Both are kept.", **fields)
+        reported.split = True
+        volume.emit("SPLIT_BRAIN_FOUND", f"{text} Both are kept.", **fields)
     elif decision.action is Action.REFUSE:
-        volume.tell("PEER_REFUSED", text, **fields)
+        volume.emit("PEER_REFUSED", text, **fields)
     else:
-        volume.tell("PEER_CONNECTED", text, **fields)
+        volume.emit("PEER_CONNECTED", text, **fields)
 
 
 def refused(peer: Peer) -> None:
     """Report that the peer refused the connection with GOODBYE, unless the reason is unchanged."""
-    if peer.told.refusal != peer.refusal:
-        peer.told.refusal = peer.refusal
+    if peer.reported.refusal != peer.refusal:
+        peer.reported.refusal = peer.refusal
         text = f"{peer.name} refuses the connection: {peer.refusal}"
-        peer.volume.tell("PEER_REFUSED", text, peer=peer.name, rule="goodbye")
+        peer.volume.emit("PEER_REFUSED", text, peer=peer.name, rule="goodbye")
 
 
 def connection_ended(
@@ -110,18 +113,18 @@ def connection_ended(
 
     `broken` means that the peer's data was corrupt or violated the protocol.
     """
-    volume, name, told = peer.volume, peer.name, peer.told
+    volume, name, reported = peer.volume, peer.name, peer.reported
     text = f"connection to {name} ended ({was.value}): {reason}"
     if broken:
-        volume.tell("PEER_BROKE_PROTOCOL", text, peer=name, phase=was.value, reason=reason)
-    elif was in (Phase.GREETING, Phase.REFUSED):
+        volume.emit("PEER_BROKE_PROTOCOL", text, peer=name, phase=was.value, reason=reason)
+    elif was in (Phase.HANDSHAKE, Phase.REFUSED):
         volume.note("info", text)
     else:
-        volume.tell("PEER_DISCONNECTED", text, peer=name, phase=was.value, reason=reason)
-    if told.copy_began_s is not None:
-        told.copy_began_s = None
+        volume.emit("PEER_DISCONNECTED", text, peer=name, phase=was.value, reason=reason)
+    if reported.resync_began_s is not None:
+        reported.resync_began_s = None
         left = volume.maps.remaining if was is Phase.TARGET else volume.maps.dirty[name]
-        volume.tell(
+        volume.emit(
             "RESYNC_INTERRUPTED",
             f"the copy between {volume.node} and {name} was interrupted with {left.set_bytes} "
             "bytes left; it goes on when they are connected again",
@@ -129,17 +132,17 @@ def connection_ended(
             done_bytes=progress.done_bytes,
             remaining_bytes=left.set_bytes,
         )
-    told.stalled = False
+    reported.stalled = False
 
 
 def in_sync(peer: Peer) -> None:
     """Report that the replicas are identical and that both nodes have stored this."""
-    volume, name, told = peer.volume, peer.name, peer.told
-    if told.copy_began_s is not None:
-        took_s = round(volume.now - told.copy_began_s, 1)
-        told.copy_began_s = None
+    volume, name, reported = peer.volume, peer.name, peer.reported
+    if reported.resync_began_s is not None:
+        took_s = round(volume.now - reported.resync_began_s, 1)
+        reported.resync_began_s = None
         done_bytes = peer.progress.done_bytes
-        volume.tell(
+        volume.emit(
             "RESYNC_FINISHED",
             f"the copy between {volume.node} and {name} is complete: {done_bytes} bytes in "
             f"{took_s:g} s",
@@ -147,56 +150,56 @@ def in_sync(peer: Peer) -> None:
             done_bytes=done_bytes,
             took_s=took_s,
         )
-    told.stalled = False
-    if told.split:
-        told.split = False
+    reported.stalled = False
+    if reported.split:
+        reported.split = False
         text = f"{volume.node} and {name} have one history again"
-        volume.tell("SPLIT_BRAIN_RESOLVED", text, peer=name)
-    volume.tell("PEER_IN_SYNC", f"{name} has every write", peer=name)
+        volume.emit("SPLIT_BRAIN_RESOLVED", text, peer=name)
+    volume.emit("PEER_IN_SYNC", f"{name} has every write", peer=name)
 
 
-def slowness_changed(peer: Peer, debt: Debt) -> None:
+def slowness_changed(peer: Peer, outstanding: Outstanding) -> None:
     """Report that the peer has become slow, or has recovered."""
     volume, name = peer.volume, peer.name
-    if not peer.live.said_slow:
-        volume.tell("PEER_PROMPT", f"{name} answers as it should again", peer=name)
+    if not peer.live.reported_slow:
+        volume.emit("PEER_PROMPT", f"{name} answers as it should again", peer=name)
         return
-    for_s, limit_s = round(debt.for_s, 1), debt.limit_s
-    text = f"{name} is slow: {debt.what} for {for_s:g} s; it is dropped after {limit_s:g} s"
-    volume.tell("PEER_SLOW", text, peer=name, what=debt.what, for_s=for_s, limit_s=limit_s)
+    for_s, limit_s = round(outstanding.for_s, 1), outstanding.limit_s
+    text = f"{name} is slow: {outstanding.what} for {for_s:g} s; it is dropped after {limit_s:g} s"
+    volume.emit("PEER_SLOW", text, peer=name, what=outstanding.what, for_s=for_s, limit_s=limit_s)
 
 
 # Resyncs.
 
 
-def copy_started(peer: Peer, total_bytes: int, *, source: bool) -> None:
+def resync_started(peer: Peer, total_bytes: int, *, source: bool) -> None:
     """Report the start of a resync or comparison that covers `total_bytes`."""
     volume, name = peer.volume, peer.name
-    peer.told.copy_began_s = volume.now
+    peer.reported.resync_began_s = volume.now
     decision = peer.decision
     here, there = (volume.node, name) if source else (name, volume.node)
     fields: dict[str, Any] = {"peer": name, "bytes": total_bytes, "source": here, "target": there}
     if decision is not None:
         fields["rule"] = decision.rule
     text = f"resync from {here} to {there}: {total_bytes} bytes to look at"
-    volume.tell("RESYNC_STARTED", text, **fields)
+    volume.emit("RESYNC_STARTED", text, **fields)
 
 
-def look_at_copy(peer: Peer, why: str) -> None:
+def check_resync_stall(peer: Peer, why: str) -> None:
     """Report when a resync stalls and when it moves again. Called on every tick.
 
     `why` is the reason for the stall, or empty. An operator's pause is not reported as a stall,
     because the command has its own event.
     """
-    told = peer.told
+    reported = peer.reported
     stalled = bool(why) and not why.startswith("paused")
-    if stalled == told.stalled:
+    if stalled == reported.stalled:
         return
-    told.stalled = stalled
+    reported.stalled = stalled
     volume, name = peer.volume, peer.name
     if stalled:
         text = f"the copy between {volume.node} and {name} is stalled: {why}"
-        volume.tell("RESYNC_STALLED", text, peer=name, why=why)
+        volume.emit("RESYNC_STALLED", text, peer=name, why=why)
     else:
         text = f"the copy between {volume.node} and {name} moves again"
-        volume.tell("RESYNC_MOVING", text, peer=name)
+        volume.emit("RESYNC_MOVING", text, peer=name)

@@ -5,7 +5,7 @@ production: a violation ends the worker before it does harm, and the next worker
 stored state. They have no side effects.
 
 The sync-first, peer-loss, join and promotion-set rules depend on a procedure's own state, so
-`Changes` asserts those. All rules are defined in `docs/internals/replication.md`.
+`Generations` asserts those. All rules are defined in `docs/internals/replication.md`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from __future__ import annotations
 from repl.core.handshake.hello import Hello
 from repl.core.model.lineage import within
 from repl.core.model.outbox import Outbox
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 
 
-def record_may_follow(stored: Facts, next_record: Facts) -> None:
+def record_may_follow(stored: VolumeRecord, next_record: VolumeRecord) -> None:
     """Assert that the next record keeps the stored generation's members and primary."""
     if not stored.lineage:
         return
@@ -27,16 +27,16 @@ def record_may_follow(stored: Facts, next_record: Facts) -> None:
             assert same, f"constant-set rule: generation {old.id:x} changed its set or primary"
 
 
-def map_covers(facts: Facts, peer: str, theirs: Hello) -> None:
+def map_covers(record: VolumeRecord, peer: str, theirs: Hello) -> None:
     """Assert that the peer's dirty bitmap covers all that it lacks (the bitmap-base rule)."""
-    shown, known = theirs.lineage[0].id, facts.peer(peer)
+    shown, known = theirs.lineage[0].id, record.peer(peer)
     covered = known.node_id == theirs.node_id and within(
-        facts.lineage, shown, known.base_from, known.base_to
+        record.lineage, shown, known.base_from, known.base_to
     )
-    assert covered or shown == facts.generation.id, f"bitmap-base rule: {peer} is too old"
+    assert covered or shown == record.generation.id, f"bitmap-base rule: {peer} is too old"
 
 
-def replies_may_leave(box: Outbox, stored: Facts) -> None:
+def replies_may_leave(box: Outbox, stored: VolumeRecord) -> None:
     """Assert that clients get replies only if the stored record shows a consistent primary."""
     if not box.replies:
         return

@@ -21,10 +21,10 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
-from repl.core.model.liveness import Liveness, Probation
+from repl.core.model.liveness import Liveness, RejoinBackoff
 from repl.core.model.outbox import Op, Outbox, SendJob
 from repl.core.model.progress import Progress
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import (
     MIRRORING,
     RECEIVING,
@@ -35,8 +35,8 @@ from repl.core.model.states import (
     Task,
     check_transition,
 )
-from repl.core.model.throttle import Pacing, Wish
-from repl.core.model.timeouts import SHORT_S, Timeouts
+from repl.core.model.throttle import Throttle, ThrottleSettings
+from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.write import Write
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
@@ -50,7 +50,7 @@ class Hooks(Protocol):
     They are synchronous, because the order within a turn matters. None runs for an ordinary write.
     """
 
-    def on_record_stored(self, old: Facts, new: Facts) -> None:
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """A commit has made a new volume record durable."""
 
     def on_control_frame(self, peer: Peer, frame: Frame) -> None:
@@ -81,7 +81,7 @@ class ResyncObserver(Protocol):
     @property
     def action(self) -> Action: ...
     @property
-    def target_is_incomplete(self) -> bool: ...
+    def target_is_inconsistent(self) -> bool: ...
     @property
     def reading(self) -> bool: ...
     @property
@@ -103,19 +103,19 @@ class VolumeState:
         self,
         name: str,
         node: str,
-        facts: Facts,
-        maps: Maps,
+        record: VolumeRecord,
+        maps: Bitmaps,
         *,
         random_id: Callable[[], int],
         now_s: float,
         wall_clock_s: int,
         timeouts: Timeouts,
-        wish: Wish,
+        throttle_settings: ThrottleSettings,
         defers_to_peer: bool,
     ) -> None:
         self.name = name
         self.node = node
-        self.size_bytes = facts.size_bytes
+        self.size_bytes = record.size_bytes
         self.random_id = random_id
         self.now = now_s
         self.wall_clock_s = self.opened_wall_s = wall_clock_s
@@ -123,12 +123,12 @@ class VolumeState:
         self.outbox = Outbox()
 
         #: The volume record in memory. `commits.stored` is the durable one.
-        self.facts = facts
+        self.record = record
         self.maps = maps
         self.intents = Intents(maps.intents)
-        self.commits = Commits(facts, maps, self._on_record_stored)
+        self.commits = Commits(record, maps, self._on_record_stored)
         self.syncs = Syncs()
-        self.pacing = Pacing(wish, now_s)
+        self.throttle = Throttle(throttle_settings, now_s)
         self._chunk_number = 0
 
         #: Why the local replica failed. Empty while it is healthy.
@@ -157,9 +157,9 @@ class VolumeState:
         #: The peer whose promotion this node agreed to, until its new generation arrives.
         self.agreed_to: Peer | None = None
         self._hands_over_for_comparison = False
-        was_primary = facts.is_primary and not (facts.fresh or facts.inconsistent)
+        was_primary = record.is_primary and not (record.fresh or record.inconsistent)
         #: This node was primary when it crashed or was stopped with clients, and waits to resume.
-        self.resume_pending = was_primary and facts.generation.primary == facts.node_id
+        self.resume_pending = was_primary and record.generation.primary == record.node_id
 
         #: Peers that a primary has not confirmed since a process pause. While there are any, it
         #: must not reply to clients or remove a member from the set. Maps the peer's name to the
@@ -174,7 +174,7 @@ class VolumeState:
         self.running_since_s = now_s
         #: The current generation at that time. Any later one was made since, and is not stale.
         self.generation_at_start = self.commits.generation_id
-        #: Whether this node has had contact with a peer (`Peer.met`) since that time.
+        #: Whether this node has had contact with a peer (`Peer.in_contact`) since that time.
         self.had_contact = False
 
         self.peers: dict[str, Peer] = {}
@@ -183,13 +183,13 @@ class VolumeState:
 
     # The volume record and the replica.
 
-    def _on_record_stored(self, old: Facts, new: Facts) -> None:
+    def _on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         self.hooks.on_record_stored(old, new)
 
     def update_peer(self, known: PeerRecord) -> None:
         """Replace one peer's record in memory. An equal record causes no superblock write."""
-        if known != self.facts.peer(known.name):
-            self.facts = self.facts.with_peer(known)
+        if known != self.record.peer(known.name):
+            self.record = self.record.with_peer(known)
 
     def set_base(self, peer: str, generation_id: int) -> None:
         """Set the base of the peer's dirty bitmap to a generation that the peer has stored.
@@ -197,7 +197,7 @@ class VolumeState:
         0 invalidates the base. By the bitmap-base rule, the bitmap is valid only for a peer whose
         generation lies between `base_from` and `base_to`.
         """
-        known = self.facts.peer(peer)
+        known = self.record.peer(peer)
         self.update_peer(replace(known, base_from=generation_id, base_to=generation_id))
 
     def offer(self, peer: str) -> None:
@@ -205,8 +205,8 @@ class VolumeState:
 
         The bitmap-base rule requires this once the peer may have received that generation.
         """
-        known = self.facts.peer(peer)
-        self.update_peer(replace(known, base_to=self.facts.generation.id))
+        known = self.record.peer(peer)
+        self.update_peer(replace(known, base_to=self.record.generation.id))
 
     def commit_intents(self, then: Callable[[], None]) -> None:
         """Commit the write intents now in `intents.coming`, and call `then` once durable."""
@@ -239,21 +239,21 @@ class VolumeState:
     @property
     def is_sole_survivor(self) -> bool:
         """Whether the lineage proves that only this node holds every acknowledged write."""
-        return sole_and_answered(self.facts.lineage, self.facts.node_id)
+        return sole_and_answered(self.record.lineage, self.record.node_id)
 
     @property
     def disk_state_text(self) -> str:
         """The disk state as the status output spells it."""
-        facts = self.facts
+        record = self.record
         if self.failed:
             return DiskState.FAILED.value
-        if facts.inconsistent or facts.fresh:
+        if record.inconsistent or record.fresh:
             return DiskState.INCONSISTENT.value
-        if facts.outdated:
+        if record.outdated:
             return DiskState.OUTDATED.value
-        settled = all(peer.settled for peer in self.members())
+        settled = all(peer.is_established for peer in self.members())
         if self.is_primary or settled or self.is_sole_survivor:
-            doubtful = facts.cache_lost and not facts.alone
+            doubtful = record.cache_lost and not record.alone
             state = DiskState.CONSISTENT if doubtful else DiskState.UP_TO_DATE
             return str(state.value)
         return DiskState.CONSISTENT.value
@@ -358,7 +358,7 @@ class VolumeState:
 
     def established_members(self) -> list[Peer]:
         """Return the members that are connected and in sync."""
-        return [peer for peer in self.members() if peer.settled]
+        return [peer for peer in self.members() if peer.is_established]
 
     def send_status(self) -> None:
         """Send this node's role, disk state and resync settings to all connected peers."""
@@ -386,13 +386,13 @@ class VolumeState:
     def note_contact(self) -> None:
         self.had_contact = True
 
-    def note_pause(self, away_s: float) -> None:
+    def note_pause(self, pause_s: float) -> None:
         """Treat a long process pause like a new start. Just discount the time of a short one."""
-        if away_s < SHORT_S:
-            self.running_since_s += away_s
+        if pause_s < SHORT_PAUSE_S:
+            self.running_since_s += pause_s
         else:
             self.running_since_s = self.now
-            self.generation_at_start = self.facts.generation.id if self.facts.lineage else 0
+            self.generation_at_start = self.record.generation.id if self.record.lineage else 0
             self.had_contact = False
 
     # Output.
@@ -405,13 +405,13 @@ class VolumeState:
         """Queue a log message."""
         self.outbox.notes.append(Note(level, text))
 
-    def tell(self, code: str, text: str, **fields: Any) -> None:
+    def emit(self, code: str, text: str, **fields: Any) -> None:
         """Emit an event (see `repl.events`) to subscribers and to the log."""
         self.outbox.notes.append(event(code, text, fields))
 
 
 @dataclass(slots=True)
-class Told:
+class Reported:
     """The events already emitted about one peer."""
 
     #: The last reported refusal, or the rule of a handshake that ended in refusal or split-brain.
@@ -419,7 +419,7 @@ class Told:
     split: bool = False
     stalled: bool = False
     #: Start time of the running resync, if RESYNC_STARTED was emitted for it.
-    copy_began_s: float | None = None
+    resync_began_s: float | None = None
 
 
 class Peer:
@@ -435,7 +435,7 @@ class Peer:
         self.phase = Phase.DOWN
         self._in_mirroring_phase = self._in_receiving_phase = False
         #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
-        self._judged: tuple[Facts | None, Facts | None, bool] = (None, None, False)
+        self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
         #: When the peer was last established or joining, or last showed a newer generation, on the
         #: volume's monotonic clock. `reconnect_grace_s` counts from here.
         self.down_since_s = volume.now
@@ -444,12 +444,12 @@ class Peer:
         #: Since when an acknowledgement has waited for this member while it is not established.
         self.needed_since_s: float | None = None
         #: The rejoin backoff: whether the peer's next join has to wait.
-        self.probation = Probation(volume.now)
+        self.rejoin_backoff = RejoinBackoff(volume.now)
         #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
         self.resync_sent_bytes = 0
         self.decision: Decision | None = None
         #: The events already emitted about this peer. A repetition only goes to the log.
-        self.told = Told()
+        self.reported = Reported()
         #: Connections that ended because the peer's bytes were damaged or broke the protocol.
         self.broken_connections = 0
         #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
@@ -457,8 +457,8 @@ class Peer:
         #: This node refused the peer's last hello, which showed a replica without history.
         self.shows_replacement = False
         #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
-        self.orphans: list[Write] = []
-        self._orphan_barriers: list[Barrier] = []
+        self.waiting_writes: list[Write] = []
+        self._waiting_barriers: list[Barrier] = []
         #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
         self.connection_number = 0
         self.reset_connection()
@@ -469,7 +469,7 @@ class Peer:
         self.my_hello: Hello | None = None
         self.their_hello: Hello | None = None
         #: This connection's handshake reached an agreement that both nodes recorded.
-        self.met = False
+        self.in_contact = False
         #: The resync from this node to the peer, if one is running.
         self.source: ResyncObserver | None = None
         self.progress = Progress(self.volume.now)
@@ -478,7 +478,7 @@ class Peer:
         self.durable_seq = 0
         self._sync_asked_seq = 0
         #: The value of `sent_seq` when the last checkpoint was due.
-        self._rested_seq = 0
+        self._checkpoint_seq = 0
         #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
         #: sent beyond the peer's durable watermark. `replicate` fills both.
         self.awaiting: deque[tuple[int, Write]] = deque()
@@ -488,7 +488,7 @@ class Peer:
         self.confirmed = False
         self.peer_status: dict[str, str] = {}
         #: The peer's resync settings: pause and rate limit.
-        self.their_wish = Wish()
+        self.their_throttle = ThrottleSettings()
         self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
 
     # Queries for the rest of the core.
@@ -506,7 +506,7 @@ class Peer:
     @property
     def node_id(self) -> int:
         """The peer's node id on record, or 0 before the first agreed handshake."""
-        return self.volume.facts.peer(self.name).node_id
+        return self.volume.record.peer(self.name).node_id
 
     @property
     def is_member(self) -> bool:
@@ -516,12 +516,14 @@ class Peer:
         peer-loss rule). They wait for a joining peer as soon as its generation is created (the join
         rule). Together these keep the all-members rule while the set changes.
         """
-        facts, stored = self.volume.facts, self.volume.commits.stored
-        if facts is not self._judged[0] or stored is not self._judged[1]:
+        record, stored = self.volume.record, self.volume.commits.stored
+        if record is not self._judged[0] or stored is not self._judged[1]:
             # Both records are immutable, so the result holds until one of them is replaced.
             me = self.node_id
-            member = any(each.lineage and me in each.generation.members for each in (facts, stored))
-            self._judged = facts, stored, member
+            member = any(
+                each.lineage and me in each.generation.members for each in (record, stored)
+            )
+            self._judged = record, stored, member
         return self._judged[2]
 
     @property
@@ -535,7 +537,7 @@ class Peer:
         return self._in_receiving_phase and not self.volume.is_primary
 
     @property
-    def settled(self) -> bool:
+    def is_established(self) -> bool:
         """Whether the peer is established, so that its durable watermark covers all our data."""
         return self.phase is Phase.ESTABLISHED
 
@@ -583,20 +585,21 @@ class Peer:
         dirty = self.volume.maps.dirty[self.name]
         for _seq, offset, length in self.recent:
             dirty.mark(offset, length)
-        self.orphans += [write for _seq, write in self.awaiting]
+        self.waiting_writes += [write for _seq, write in self.awaiting]
         for _seq, barrier in self._barriers:
             self._keep_waiting(barrier)
-        if self.orphans or self._orphan_barriers:
-            self.need()
+        if self.waiting_writes or self._waiting_barriers:
+            self.note_needed()
 
     def trust_newest_only(self) -> None:
         """Forget the older contact token. Both nodes must have stored the newest one.
 
-        From then on, a disk image taken during an earlier contact is detected. This must happen before
-        a resync clears its first bitmap bit, because a restored image would lack that block again.
+        From then on, a disk image taken during an earlier contact is detected. This must happen
+        before a resync clears its first bitmap bit, because a restored image would lack that block
+        again.
         """
         volume = self.volume
-        known = volume.facts.peer(self.name)
+        known = volume.record.peer(self.name)
         if len(known.tokens) > 1:
             volume.update_peer(replace(known, tokens=known.tokens[:1]))
             volume.commits.request()
@@ -629,16 +632,16 @@ class Peer:
         self.send(Type.PING)
         return self.live.pinged()
 
-    def rested(self) -> Callable[[], None]:
+    def begin_checkpoint(self) -> Callable[[], None]:
         """Mark a checkpoint, and return a callback that sends CLEAR_INTENTS to the peer.
 
         The callback covers the frames sent before the previous call of this method. It does nothing
         once this connection has ended.
         """
-        seq, self._rested_seq = self._rested_seq, self.sent_seq
-        return self.on_this_connection(lambda: self.clear_intents_there(seq))
+        seq, self._checkpoint_seq = self._checkpoint_seq, self.sent_seq
+        return self.on_this_connection(lambda: self.send_clear_intents(seq))
 
-    def clear_intents_there(self, seq: int) -> None:
+    def send_clear_intents(self, seq: int) -> None:
         """Let the peer clear its intents up to `seq`, which must be durable on both nodes."""
         self.send(Type.CLEAR_INTENTS, seq)
 
@@ -650,7 +653,7 @@ class Peer:
         """Queue this node's role, disk state and resync throttle, with `more` fields."""
         volume = self.volume
         body = {"role": volume.role_text, "disk_state": volume.disk_state_text}
-        self.send_control(Type.STATUS, body | throttle.wish_to_json(volume.pacing.own) | more)
+        self.send_control(Type.STATUS, body | throttle.settings_to_json(volume.throttle.own) | more)
 
     def send_numbered(
         self, kind: Type, offset: int, length: int, flags: int, source: object
@@ -662,12 +665,12 @@ class Peer:
         self.send(kind, seq, offset, length, flags, source)
         return seq
 
-    def require_durable(self, barrier: Barrier, *, settled: bool = True) -> None:
+    def require_durable(self, barrier: Barrier, *, established: bool = True) -> None:
         """Notify `barrier` once everything sent so far is durable on the peer.
 
-        Unless `settled` is false, the peer must also be established.
+        Unless `established` is false, the peer must also be established.
         """
-        if settled and not self.settled:
+        if established and not self.is_established:
             self._keep_waiting(barrier)
         else:
             self._barriers.append((self.sent_seq, barrier))
@@ -682,17 +685,17 @@ class Peer:
         peer has never seen.
         """
         while self._barriers and self._barriers[0][0] <= self.durable_seq:
-            if not self.confirmed and self._barriers[0][1].waiter is not Waiter.UPKEEP:
+            if not self.confirmed and self._barriers[0][1].waiter is not Waiter.CHECKPOINT:
                 break
             self._barriers.popleft()[1].peer_done(self.name)
 
     def _keep_waiting(self, barrier: Barrier) -> None:
         """Keep a barrier until the peer is established again, but abandon a checkpoint barrier."""
-        if barrier.waiter is Waiter.UPKEEP:
+        if barrier.waiter is Waiter.CHECKPOINT:
             self.volume.hooks.on_checkpoint_aborted()
         else:
-            self._orphan_barriers.append(barrier)
-            self.need()
+            self._waiting_barriers.append(barrier)
+            self.note_needed()
 
     def awaited_by(self, *waiters: Waiter) -> bool:
         """Return whether a client write, or a barrier of the given kinds, waits for this member.
@@ -701,7 +704,9 @@ class Peer:
         """
         if self.volume.replies_suppressed:
             return False
-        return bool(self.orphans) or any(each.waiter in waiters for each in self._orphan_barriers)
+        return bool(self.waiting_writes) or any(
+            each.waiter in waiters for each in self._waiting_barriers
+        )
 
     def ask_sync(self) -> None:
         """Ask the peer to make everything sent until now durable."""
@@ -725,25 +730,25 @@ class Peer:
 
     def release_barriers(self) -> None:
         """Release the waiting barriers: the peer is in sync again, or has left the set."""
-        barriers, self._orphan_barriers = self._orphan_barriers, []
+        barriers, self._waiting_barriers = self._waiting_barriers, []
         for barrier in barriers:
-            if self.is_member and self.settled:
+            if self.is_member and self.is_established:
                 self.require_durable(barrier)
             else:
                 barrier.peer_done(self.name)
 
     def forget_waiters(self) -> None:
         """Drop all writes and barriers that wait for this peer, without completing them."""
-        self.orphans.clear()
-        self._orphan_barriers.clear()
+        self.waiting_writes.clear()
+        self._waiting_barriers.clear()
         self.needed_since_s = None
         self.awaiting.clear()
         self._barriers.clear()
 
-    def need(self) -> None:
+    def note_needed(self) -> None:
         """Record that an acknowledgement waits for this member, which is not established.
 
-        This starts the peer-loss rule: see `Changes.look_for_losses`.
+        This starts the peer-loss rule: see `Generations.look_for_losses`.
         """
         if self.needed_since_s is None:
             self.needed_since_s = self.volume.now

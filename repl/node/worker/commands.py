@@ -24,14 +24,14 @@ TRANSIENT_STEP_S: Final = 0.1
 HANDSHAKE_MARGIN_S: Final = 1.5
 #: The cap on a promotion's wait for peers to connect. With a longer wait, the command could run
 #: after its caller has timed out.
-HEARING_S_MAX: Final = 20.0
+REVALIDATION_S_MAX: Final = 20.0
 TRANSIENT_CODES: Final = frozenset({"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "VOLUME_BUSY"})
 
 Answer = Callable[[Verdict], None]
 Args = Mapping[str, Any]
 
 
-async def promote(engine: Engine, args: Args) -> Verdict:
+async def promote(data_path: Engine, args: Args) -> Verdict:
     """Make this node primary. Arguments: `peer_dead`, `lose_data`, `accept_half_copied`."""
     request = PromoteRequest(
         peer_dead=args.get("peer_dead") or "",
@@ -41,119 +41,119 @@ async def promote(engine: Engine, args: Args) -> Verdict:
     )
     # A hung node still accepts TCP connections. Only the handshake's timeout shows that it does not
     # respond, so wait at least that long.
-    timeouts = engine.volume.timeouts
-    patience_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, HEARING_S_MAX))
-    patience_s += HANDSHAKE_MARGIN_S
-    before = engine.demotions_ordered, engine.volume.handshakes_decided
+    timeouts = data_path.volume.timeouts
+    timeout_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, REVALIDATION_S_MAX))
+    timeout_s += HANDSHAKE_MARGIN_S
+    before = data_path.demotions_requested, data_path.volume.handshakes_decided
 
-    def stands() -> bool:
+    def is_current() -> bool:
         # A new handshake disproves `peer_dead`, even if that connection is lost again.
         demotions, meetings = before
-        if engine.demotions_ordered != demotions or not wanted(args)():
+        if data_path.demotions_requested != demotions or not wanted(args)():
             return False
-        return not request.peer_dead or engine.volume.handshakes_decided == meetings
+        return not request.peer_dead or data_path.volume.handshakes_decided == meetings
 
-    if (request.peer_dead or request.lose_data) and not engine.volume.is_primary:
-        await _probe_peers(engine, stands)
-        if not stands():
-            raise _overtaken(engine)
-    if request.lose_data and not engine.volume.is_primary:
-        settled(f"Cannot promote {here(engine)}", engine.volume.judge_data_loss())
+    if (request.peer_dead or request.lose_data) and not data_path.volume.is_primary:
+        await _probe_peers(data_path, is_current)
+        if not is_current():
+            raise _overtaken(data_path)
+    if request.lose_data and not data_path.volume.is_primary:
+        require_granted(f"Cannot promote {here(data_path)}", data_path.volume.judge_data_loss())
 
-    def passes(code: str) -> bool:
-        return code in TRANSIENT_CODES or engine.volume.awaits_handshake(code)
+    def is_transient(code: str) -> bool:
+        return code in TRANSIENT_CODES or data_path.volume.awaits_handshake(code)
 
-    verdict = await insist(
-        lambda answer: engine.promote(request, answer), patience_s, stands, passes
+    verdict = await ask_with_retries(
+        lambda answer: data_path.promote(request, answer), timeout_s, is_current, is_transient
     )
-    return settled(f"Cannot promote {here(engine)}", verdict)
+    return require_granted(f"Cannot promote {here(data_path)}", verdict)
 
 
-async def _probe_peers(engine: Engine, stands: Callable[[], bool]) -> None:
+async def _probe_peers(data_path: Engine, is_current: Callable[[], bool]) -> None:
     """Ping each connected peer, and wait until it replies or its connection times out.
 
     A peer that lost power still counts as connected for up to `peer_timeout_s`.
     """
-    for name in engine.volume.peer_names:
-        is_over = engine.volume.probe_peer(name)
+    for name in data_path.volume.peer_names:
+        is_over = data_path.volume.probe_peer(name)
         if is_over is None:
             continue  # the promotion itself waits for a handshake
-        engine.run()
-        while not is_over() and stands():
+        data_path.run()
+        while not is_over() and is_current():
             await asyncio.sleep(TRANSIENT_STEP_S)
 
 
-def _overtaken(engine: Engine) -> Refused:
+def _overtaken(data_path: Engine) -> Refused:
     """Return the error for a promotion that became obsolete while the peer was being probed."""
     return Refused(
-        f"Cannot promote {here(engine)}.",
+        f"Cannot promote {here(data_path)}.",
         "the peer was being probed when it connected again, or when a demotion was requested",
-        f"replctl status {engine.volume.name}",
+        f"replctl status {data_path.volume.name}",
         code="PEER_IS_CONNECTED",
     )
 
 
-async def demote(engine: Engine, args: Args) -> Verdict:
+async def demote(data_path: Engine, args: Args) -> Verdict:
     """Make this node secondary. Refused while clients are connected, unless `drop_clients`."""
-    engine.demotions_ordered += 1
+    data_path.demotions_requested += 1
     drop_clients = bool(args.get("drop_clients"))
-    names = engine.client_names
-    if names and not drop_clients and engine.volume.is_primary:
+    names = data_path.client_names
+    if names and not drop_clients and data_path.volume.is_primary:
         raise Refused(
-            f"Cannot demote {here(engine)}: {_holders(len(names))} it.",
+            f"Cannot demote {here(data_path)}: {_holders(len(names))} it.",
             f"attached: {', '.join(names[:8])}",
-            f"detach them, or: replctl demote {engine.volume.name} --drop-clients",
+            f"detach them, or: replctl demote {data_path.volume.name} --drop-clients",
             code="DEMOTE_CLIENTS",
         )
     # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from
     # clients that have disconnected. They are never acknowledged, so they need no permit.
-    verdict = await ask(lambda answer: engine.demote(True, answer))
-    return settled(f"Cannot demote {here(engine)}", verdict)
+    verdict = await ask(lambda answer: data_path.demote(True, answer))
+    return require_granted(f"Cannot demote {here(data_path)}", verdict)
 
 
 def _holders(count: int) -> str:
     return "1 client holds" if count == 1 else f"{count} clients hold"
 
 
-async def go_on(engine: Engine, args: Args) -> Verdict:
+async def continue_degraded(data_path: Engine, args: Args) -> Verdict:
     """Permit a frozen primary to continue degraded, without its peer."""
-    volume, by = engine.volume, giver(args)
+    volume, by = data_path.volume, giver(args)
     verdict = await ask(
-        lambda answer: engine.ask(lambda n: volume.continue_degraded(n, by), answer)
+        lambda answer: data_path.ask(lambda n: volume.continue_degraded(n, by), answer)
     )
-    return settled(f"Cannot continue {here(engine)}", verdict)
+    return require_granted(f"Cannot continue {here(data_path)}", verdict)
 
 
-async def resolve(engine: Engine, args: Args) -> Verdict:
+async def resolve(data_path: Engine, args: Args) -> Verdict:
     """Resolve a split-brain in favour of the replica on the node `keep`."""
     keep = str(args.get("keep"))
-    verdict = await insist(
-        lambda answer: engine.ask(lambda number: engine.volume.resolve(number, keep), answer),
-        stands=wanted(args),
+    verdict = await ask_with_retries(
+        lambda answer: data_path.ask(lambda number: data_path.volume.resolve(number, keep), answer),
+        is_current=wanted(args),
     )
     cut_by = str(args.get("cut_by") or "")
     if verdict.code == "NOT_SPLIT" and cut_by:
         # The core does not know that an operator disconnected the peer. Add that to the reason.
-        verdict = engine.volume.explain_not_split(cut_by)
-    return settled(f"Cannot resolve the split-brain of {engine.volume.name}", verdict)
+        verdict = data_path.volume.explain_not_split(cut_by)
+    return require_granted(f"Cannot resolve the split-brain of {data_path.volume.name}", verdict)
 
 
-async def adopt(engine: Engine) -> Verdict:
+async def adopt(data_path: Engine) -> Verdict:
     """Declare the local replica to be the volume's data."""
-    return settled(f"Cannot adopt {here(engine)}", await ask(engine.adopt))
+    return require_granted(f"Cannot adopt {here(data_path)}", await ask(data_path.adopt))
 
 
-def check_discard(engine: Engine) -> None:
+def check_discard(data_path: Engine) -> None:
     """Raise Refused unless the core allows the local replica to be discarded."""
-    verdict = engine.volume.judge_discard()
+    verdict = data_path.volume.judge_discard()
     primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
-    settled(f"Cannot discard the copy of {here(engine)}{primary}", verdict)
+    require_granted(f"Cannot discard the copy of {here(data_path)}{primary}", verdict)
 
 
 ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
     "promote": promote,
     "demote": demote,
-    "continue": go_on,
+    "continue": continue_degraded,
     "splitbrain-resolve": resolve,
 }
 
@@ -172,9 +172,9 @@ def giver(args: Args) -> str:
     return str(args.get("by") or "")
 
 
-def here(engine: Engine) -> str:
+def here(data_path: Engine) -> str:
     """Return "VOLUME on NODE", for use in messages."""
-    return f"{engine.volume.name} on {engine.volume.node}"
+    return f"{data_path.volume.name} on {data_path.volume.node}"
 
 
 async def ask(question: Callable[[Answer], None]) -> Verdict:
@@ -189,31 +189,31 @@ async def ask(question: Callable[[Answer], None]) -> Verdict:
     return await answered
 
 
-async def insist(
+async def ask_with_retries(
     question: Callable[[Answer], None],
-    patience_s: float = 0.0,
-    stands: Callable[[], bool] = lambda: True,
-    passes: Callable[[str], bool] = TRANSIENT_CODES.__contains__,
+    timeout_s: float = 0.0,
+    is_current: Callable[[], bool] = lambda: True,
+    is_transient: Callable[[str], bool] = TRANSIENT_CODES.__contains__,
 ) -> Verdict:
     """Ask the core repeatedly while its refusal is transient, and return the last verdict.
 
-    Gives up after `patience_s` or `TRANSIENT_WAIT_S`, whichever is longer.
+    Gives up after `timeout_s` or `TRANSIENT_WAIT_S`, whichever is longer.
 
     stands: returns False once the command is obsolete, because it was undone or its caller left.
     passes: returns whether a refusal with the given code is transient.
     """
-    deadline_s = volume_now_s() + max(TRANSIENT_WAIT_S, patience_s)
+    deadline_s = volume_now_s() + max(TRANSIENT_WAIT_S, timeout_s)
     while True:
         verdict = await ask(question)
-        if verdict.ok or not passes(verdict.code):
+        if verdict.ok or not is_transient(verdict.code):
             return verdict
         await asyncio.sleep(TRANSIENT_STEP_S)
         # Check after the sleep, because a process pause of any length may have happened in it.
-        if volume_now_s() > deadline_s or not stands():
+        if volume_now_s() > deadline_s or not is_current():
             return verdict
 
 
-def settled(what: str, verdict: Verdict) -> Verdict:
+def require_granted(what: str, verdict: Verdict) -> Verdict:
     """Return the verdict if it is granted. Otherwise raise Refused, or NoSuchThing for a peer."""
     if not verdict.ok:
         family = NoSuchThing if verdict.code == "NO_SUCH_PEER" else Refused

@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.store import errors
 from repl.store.metadata.format import (
     DIRTY_ID,
@@ -43,9 +43,8 @@ from repl.store.metadata.format import (
     encode_superblock,
     superblock_offset,
 )
-from repl.store.metadata.page_scan import PageScan, scan_pages
 from repl.store.metadata.record_json import FormatError
-from repl.store.metadata.superblock_choice import Choice, choose_superblock
+from repl.store.metadata.recovery import Choice, PageScan, choose_superblock, scan_pages
 from repl.store.stamp import Stamp
 
 #: Adjacent pages are written together up to this many bytes.
@@ -127,23 +126,23 @@ class Metadata:
         self._usable = True
 
     @classmethod
-    def create(cls, file: MetadataFile, name: str, facts: Facts, stamp: Stamp) -> Metadata:
+    def create(cls, file: MetadataFile, name: str, record: VolumeRecord, stamp: Stamp) -> Metadata:
         """Write a volume's first record into an empty file, and make it durable.
 
         The whole file must read as zeroes. A crash during the call may leave a file that does not
         load, so the caller must give the file its final name only afterwards.
         """
-        slot_names = _with_slots(("",) * PEER_SLOTS, (peer.name for peer in facts.peers))
+        slot_names = _with_slots(("",) * PEER_SLOTS, (peer.name for peer in record.peers))
         epochs = (1,) * MAP_COUNT
-        layout = Layout.for_volume(facts.size_bytes)
-        body = Body(name, layout, stamp, epochs, slot_names, facts)
-        record = encode_superblock(Superblock(1, body))
-        file.pwrite(superblock_offset(0), record)
-        file.pwrite(superblock_offset(1), record)
-        file.pwrite(MARKER_OFFSET, encode_marker(Marker(facts.clean, 1)))
+        layout = Layout.for_volume(record.size_bytes)
+        body = Body(name, layout, stamp, epochs, slot_names, record)
+        encoded = encode_superblock(Superblock(1, body))
+        file.pwrite(superblock_offset(0), encoded)
+        file.pwrite(superblock_offset(1), encoded)
+        file.pwrite(MARKER_OFFSET, encode_marker(Marker(record.clean, 1)))
         file.sync()
         return cls(
-            file, _State(body, 1), newest_slot=0, other_torn=False, marker_closed=facts.clean
+            file, _State(body, 1), newest_slot=0, other_torn=False, marker_closed=record.clean
         )
 
     @classmethod
@@ -160,7 +159,7 @@ class Metadata:
         if body.volume != name:
             raise errors.other_volume(name, body.volume)
         peers = tuple(slot_name for slot_name in body.slot_names if slot_name)
-        maps = Maps.empty(body.facts.size_bytes, peers)
+        maps = Bitmaps.empty(body.facts.size_bytes, peers)
         state = _State(body, choice.superblock.serial)
         reports = list(choice.reports)
         for map_id in range(MAP_COUNT):
@@ -187,8 +186,8 @@ class Metadata:
         return self._state.body.stamp
 
     @property
-    def facts(self) -> Facts:
-        """The volume record (`Facts`) in the newest superblock, as of the last `prepare`."""
+    def record(self) -> VolumeRecord:
+        """The volume record in the newest superblock, as of the last `prepare`."""
         return self._state.body.facts
 
     @property
@@ -217,15 +216,15 @@ class Metadata:
         before the superblock. A peer without a slot is given one, which counts as emptying that
         bitmap.
 
-        A superblock record is written if the commit has a volume record (`facts`), empties a bitmap
+        A superblock record is written if the commit has a volume record, empties a bitmap
         or changes `samples`. If the record does not fit, raises ReplError and changes nothing.
         """
         state = self._state
         assert commit.number > state.number, (commit.number, state.number)
-        facts = commit.facts or state.body.facts
-        assert facts.node_id == state.body.facts.node_id
-        assert facts.size_bytes == state.body.facts.size_bytes
-        slot_names = _with_slots(state.body.slot_names, _peers_of(commit, facts))
+        volume_record = commit.record or state.body.facts
+        assert volume_record.node_id == state.body.facts.node_id
+        assert volume_record.size_bytes == state.body.facts.size_bytes
+        slot_names = _with_slots(state.body.slot_names, _peers_of(commit, volume_record))
         emptied = {_map_id(slot_names, *item) for item in commit.emptied}
         for slot, (before, after) in enumerate(zip(state.body.slot_names, slot_names, strict=True)):
             if before != after:
@@ -235,9 +234,9 @@ class Metadata:
         )
         samples = samples or state.body.samples
         body = replace(
-            state.body, facts=facts, slot_names=slot_names, epochs=epochs, samples=samples
+            state.body, facts=volume_record, slot_names=slot_names, epochs=epochs, samples=samples
         )
-        has_record = commit.facts is not None or bool(emptied) or samples != state.body.samples
+        has_record = commit.record is not None or bool(emptied) or samples != state.body.samples
         serial = state.serial + has_record
         record = _encode_record(Superblock(serial, body)) if has_record else b""
 
@@ -257,7 +256,7 @@ class Metadata:
             commit.number,
             serial,
             record,
-            clean=has_record and facts.clean,
+            clean=has_record and volume_record.clean,
             repairs=repairs,
             early=tuple(early),
             late=tuple(late),
@@ -344,8 +343,8 @@ class Metadata:
 class Loaded:
     """The result of loading a metadata file."""
 
-    facts: Facts
-    maps: Maps
+    record: VolumeRecord
+    maps: Bitmaps
     #: Messages that describe any damage found and how it was handled. Empty if there was none.
     reports: list[str]
     metadata: Metadata
@@ -372,17 +371,17 @@ def _encode_record(superblock: Superblock) -> bytes:
     try:
         return encode_superblock(superblock)
     except FormatError:
-        facts = superblock.body.facts
-        short = (*facts.lineage[:1], *(replace(entry, permit="") for entry in facts.lineage[1:]))
-    body = replace(superblock.body, facts=replace(facts, lineage=short))
+        record = superblock.body.facts
+        short = (*record.lineage[:1], *(replace(entry, permit="") for entry in record.lineage[1:]))
+    body = replace(superblock.body, facts=replace(record, lineage=short))
     try:
         return encode_superblock(replace(superblock, body=body))
     except FormatError as error:
-        raise errors.no_room(body.volume, len(facts.lineage), str(error)) from error
+        raise errors.no_space(body.volume, len(record.lineage), str(error)) from error
 
 
-def _peers_of(commit: Commit, facts: Facts) -> list[str]:
-    names = [record.name for record in facts.peers]
+def _peers_of(commit: Commit, record: VolumeRecord) -> list[str]:
+    names = [peer.name for peer in record.peers]
     names += [page.peer for page in commit.pages if page.map is MapName.DIRTY]
     names += [peer for map_name, peer in commit.emptied if map_name is MapName.DIRTY]
     return names
@@ -406,7 +405,7 @@ def _map_id(slot_names: tuple[str, ...], map_name: MapName, peer: str) -> int:
     return INTENTS_ID if map_name is MapName.INTENTS else REMAINING_ID
 
 
-def _bitmap(maps: Maps, slot_names: tuple[str, ...], map_id: int) -> BlockMap | None:
+def _bitmap(maps: Bitmaps, slot_names: tuple[str, ...], map_id: int) -> Bitmap | None:
     if map_id == INTENTS_ID:
         return maps.intents
     if map_id == REMAINING_ID:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.errors import NoSuchThing, Refused
 from repl.sanitize import escaped
 from repl.store import errors
@@ -34,7 +34,7 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
         "volume": name,
         "path": path,
         "serial": loaded.metadata.serial,
-        "facts": to_json(loaded.facts),
+        "facts": to_json(loaded.record),
         "stamp": to_json(loaded.metadata.stamp),
         "samples": to_json(loaded.metadata.samples),
         "epochs": list(loaded.metadata.epochs),
@@ -47,16 +47,16 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
 def dump_text(state_dir: str, name: str) -> str:
     """Return the metadata as text, newest generation first. Raises like `dump_json`."""
     found = dump_json(state_dir, name)
-    facts = found["facts"]
+    record = found["facts"]
     lines = [f"volume {name}", f"file {found['path']}, serial {found['serial']}", ""]
     lines.append("facts")
-    for key, value in facts.items():
+    for key, value in record.items():
         if key not in ("lineage", "peers"):
             lines.append(f"  {key:<18} {_shown(value)}")
-    lines += ["", f"lineage ({len(facts['lineage'])} generations, newest first)"]
-    lines += [_generation_line(entry) for entry in facts["lineage"]] or ["  none: fresh"]
+    lines += ["", f"lineage ({len(record['lineage'])} generations, newest first)"]
+    lines += [_generation_line(entry) for entry in record["lineage"]] or ["  none: fresh"]
     lines += ["", "peers"]
-    for peer in facts["peers"]:
+    for peer in record["peers"]:
         fields = ", ".join(f"{key} {_shown(value)}" for key, value in peer.items() if key != "name")
         lines.append(f"  {peer['name']}: {fields}")
     lines += ["", "backing"]
@@ -98,7 +98,7 @@ def _read(path: str, name: str) -> Loaded:
         file.close()
 
 
-def _map_json(bitmap: BlockMap) -> dict[str, Any]:
+def _map_json(bitmap: Bitmap) -> dict[str, Any]:
     runs: list[dict[str, int]] = []
     position = 0
     while len(runs) < RUNS_SHOWN and (run := bitmap.next_run(position)) is not None:

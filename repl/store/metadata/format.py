@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from crc32c import crc32c
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
-from repl.core.model.record import Facts, block_shift_for, extent_shift_for
+from repl.core.model.record import VolumeRecord, block_shift_for, extent_shift_for
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
@@ -164,7 +164,8 @@ class Body:
     epochs: tuple[int, ...]
     #: By peer slot: the peer's name, empty for a slot that was never used.
     slot_names: tuple[str, ...]
-    facts: Facts
+    #: The volume record. The field's name is part of the on-disk format.
+    facts: VolumeRecord
     samples: Samples = NO_SAMPLES
 
 

@@ -14,7 +14,7 @@ import typing
 from typing import Any, TypeVar
 
 from repl.core.model.lineage import Generation
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 
 #: Numbers are ids, sizes, times and counters: never negative, never wider than 63 bits.
 INTEGER_MAX = (1 << 63) - 1
@@ -78,8 +78,8 @@ def _decode_record(kind: Any, value: Any, where: str) -> Any:
     fields = {name: _decode(hints[name], value[name], f"{where}.{name}") for name in hints}
     if kind is Generation:
         _check_generation(fields, where)
-    if kind is Facts:
-        _check_facts(fields, where)
+    if kind is VolumeRecord:
+        _check_record(fields, where)
     return kind(**fields)
 
 
@@ -97,7 +97,7 @@ def _check_generation(fields: dict[str, Any], where: str) -> None:
         raise FormatError(f"{where}.members is not an ascending, non-empty list of node ids")
 
 
-def _check_facts(fields: dict[str, Any], where: str) -> None:
+def _check_record(fields: dict[str, Any], where: str) -> None:
     if fields["node_id"] == 0 or fields["size_bytes"] == 0:
         raise FormatError(f"{where} has a node id or a size of 0")
     names = [peer.name for peer in fields["peers"]]

@@ -10,9 +10,9 @@ import pytest
 
 from repl.core.cluster.divergence import (
     CLIENT_NAME_MAX,
-    CLIENTS_TOLD,
+    CLIENTS_SENT,
     GENERATIONS_SHOWN,
-    TELL_INTERVAL_S,
+    REPORT_INTERVAL_S,
 )
 from repl.core.model.lineage import Origin
 from repl.core.wire import PeerError, Type
@@ -46,10 +46,10 @@ COMMON = ("fork", "sides", "differing_bytes_at_most", "differing_known_from_maps
 def test_both_nodes_show_the_same() -> None:
     pair = split_pair()
     # The primary alone marked the generation that both hold as answered.
-    fork = pair.alpha.volume.facts.lineage[1]
-    facts = pair.alpha.begin_turn().facts
-    marked = (facts.lineage[0], replace(fork, answered=True), *facts.lineage[2:])
-    pair.alpha.volume.state.facts = replace(pair.alpha.volume.facts, lineage=marked)
+    fork = pair.alpha.volume.record.lineage[1]
+    record = pair.alpha.begin_turn().record
+    marked = (record.lineage[0], replace(fork, answered=True), *record.lineage[2:])
+    pair.alpha.volume.state.record = replace(pair.alpha.volume.record, lineage=marked)
     connected(pair)
     alpha, beta = shown(pair.alpha), shown(pair.beta)
     assert alpha["fork"]["answered"]
@@ -94,7 +94,7 @@ def test_what_is_written_meanwhile_is_shown_on_the_other_node_too() -> None:
     pair.alpha.write(100 * BLOCK, data(1))
     pair.alpha.volume.set_clients(["10.0.0.9:1234"])
     pair.run()
-    pair.advance(2 * TELL_INTERVAL_S)
+    pair.advance(2 * REPORT_INTERVAL_S)
     found = side(shown(pair.beta), "alpha")
     assert found["changed_bytes_at_most"] == before + BLOCK
     assert (found["clients"], found["client_names"]) == (1, ["10.0.0.9:1234"])
@@ -105,7 +105,7 @@ def test_nothing_is_told_again_that_was_told_already() -> None:
     pair = connected(split_pair())
     for node in pair.nodes:
         node.sent.clear()
-    pair.advance(10 * TELL_INTERVAL_S)
+    pair.advance(10 * REPORT_INTERVAL_S)
     told = {header.type for node in pair.nodes for header in node.sent}
     assert told <= {Type.PING, Type.PONG}
 
@@ -153,16 +153,16 @@ def test_a_long_history_is_shown_from_both_its_ends() -> None:
     assert len(counters) == GENERATIONS_SHOWN
     assert found["generations_left_out"] == 6
     assert counters[-1] == shown(pair.alpha)["fork"]["counter"] + 1
-    assert counters[0] == pair.beta.volume.facts.generation.counter
+    assert counters[0] == pair.beta.volume.record.generation.counter
 
 
 def test_many_clients_with_long_names_are_cut_short_on_the_wire() -> None:
     pair = split_pair()
-    pair.beta.volume.set_clients(["x" * 500] * (CLIENTS_TOLD + 9))
+    pair.beta.volume.set_clients(["x" * 500] * (CLIENTS_SENT + 9))
     connected(pair)
     found = side(shown(pair.alpha), "beta")
-    assert found["clients"] == CLIENTS_TOLD + 9
-    assert found["client_names"] == ["x" * CLIENT_NAME_MAX] * CLIENTS_TOLD
+    assert found["clients"] == CLIENTS_SENT + 9
+    assert found["client_names"] == ["x" * CLIENT_NAME_MAX] * CLIENTS_SENT
     assert not pair.alpha.broken
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from repl.core.cluster import full_resync
-from repl.core.cluster.full_resync import Ordered
+from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict
@@ -24,7 +24,7 @@ from tests.core.pair_of_cores import (
 )
 
 
-def judged(node: Node) -> Ordered | Verdict:
+def judged(node: Node) -> FullResyncMethod | Verdict:
     return node.volume.judge_full_resync(node.peer_name)
 
 
@@ -37,7 +37,7 @@ def refused(node: Node) -> str:
 
 def order(node: Node) -> int:
     """Give the order; the node stands back first, and nothing moves yet."""
-    assert judged(node) is Ordered.GIVE_UP_CLAIM
+    assert judged(node) is FullResyncMethod.INVALIDATE
     return node.ask(lambda n: node.volume.start_full_resync(n, node.peer_name, "uid 0"))
 
 
@@ -54,7 +54,7 @@ def carried_out(node: Node) -> None:
 
 def gave_up(node: Node) -> bool:
     """Whether it is stored that nothing of this copy is trusted."""
-    return node.metadata.facts.inconsistent and node.metadata.facts.everything_suspect
+    return node.metadata.record.inconsistent and node.metadata.record.everything_suspect
 
 
 def written_pair() -> Pair:
@@ -88,7 +88,7 @@ def test_only_what_differs_is_brought(primary: bool) -> None:
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
     assert resync_bytes(pair.alpha) - before == BLOCK
-    assert not pair.beta.metadata.facts.inconsistent
+    assert not pair.beta.metadata.record.inconsistent
     assert pair.beta.event("FULL_COMPARISON_ORDERED").fields == {"peer": "alpha", "by": "uid 0"}
 
 
@@ -154,7 +154,7 @@ def test_a_copy_keeps_its_claim_until_the_primary_has_synced_and_stored_that_it_
     pair.alpha.hold_commits = False
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
     lost(pair, pair.alpha)
     assert pair.alpha.disk[:BLOCK] == data(60) and pair.equal()
 
@@ -173,8 +173,8 @@ def test_a_primary_that_loses_power_before_it_has_everything_gets_it_from_the_co
     lost(pair, pair.alpha)
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
     assert pair.equal() and pair.alpha.disk[:BLOCK] == data(60)
-    facts = pair.beta.metadata.facts
-    assert not (facts.outdated or facts.released), "what was stored to stand back is taken back"
+    record = pair.beta.metadata.record
+    assert not (record.outdated or record.released), "what was stored to stand back is taken back"
 
 
 def test_a_secondary_that_is_the_source_syncs_before_the_claim_is_given_up() -> None:
@@ -206,7 +206,7 @@ def test_a_crash_of_the_target_while_it_stands_back_loses_the_order_only() -> No
     pair = written_pair()
     order(pair.beta)
     pair.run()
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
     pair.restart(pair.beta)
     reconnect(pair)
     assert not gave_up(pair.beta)
@@ -219,8 +219,8 @@ def test_an_order_without_an_answer_is_refused_in_time() -> None:
     number = order(pair.beta)
     pair.run()
     # A peer that shows that it lives, and does not answer.
-    pair.beta.peer_state.live.excuse(full_resync.PATIENCE_S)
-    pair.now_s += full_resync.PATIENCE_S
+    pair.beta.peer_state.live.excuse(full_resync.TIMEOUT_S)
+    pair.now_s += full_resync.TIMEOUT_S
     pair.beta.begin_turn()
     pair.run()
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
@@ -248,7 +248,7 @@ def test_an_order_is_refused_while_the_other_node_is_being_stopped() -> None:
     stopped = alpha.leave()
     beta.hold_syncs = True
     pair.run()
-    assert alpha.metadata.facts.released and beta.metadata.facts.holds_release
+    assert alpha.metadata.record.released and beta.metadata.record.holds_release
     assert stopped not in alpha.answers
     number = order(beta)
     pair.run()
@@ -256,7 +256,7 @@ def test_an_order_is_refused_while_the_other_node_is_being_stopped() -> None:
     beta.hold_syncs = False
     pair.run()
     assert stopped in alpha.answers
-    assert beta.metadata.facts.holds_release and not alpha.metadata.facts.holds_release
+    assert beta.metadata.record.holds_release and not alpha.metadata.record.holds_release
 
 
 def test_nobody_is_promoted_while_a_copy_stands_back_for_it() -> None:
@@ -293,7 +293,7 @@ def test_a_copy_that_claims_nothing_need_not_stand_back() -> None:
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.beta.peer_state.phase is Phase.TARGET and pair.beta.metadata.facts.inconsistent
+    assert pair.beta.peer_state.phase is Phase.TARGET and pair.beta.metadata.record.inconsistent
     number = order(pair.beta)
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
@@ -323,7 +323,7 @@ def test_a_primary_of_an_older_version_does_what_is_needed() -> None:
     pair.alpha.incoming.clear()
     pair.alpha.feed_body(Type.LEAVE, {"outdated": True})
     pair.run()
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
 
 
 # Refusals.
@@ -389,7 +389,7 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
     contact."""
     pair = written_pair()
     node = pair.beta if restored == "beta" else pair.alpha
-    saved = node.metadata.facts, dict(node.metadata.pages), bytes(node.disk)
+    saved = node.metadata.record, dict(node.metadata.pages), bytes(node.disk)
     for _ in range(2):
         pair.cut()
         pair.connect()
@@ -397,7 +397,7 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
     pair.alpha.write(0, data(50))
     pair.run()
     pair.cut()
-    node.metadata.facts, node.metadata.pages = saved[0], saved[1]
+    node.metadata.record, node.metadata.pages = saved[0], saved[1]
     node.disk[:] = saved[2]
     pair.restart(node, power_loss=in_use)
     pair.run()
@@ -409,7 +409,7 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     pair = restored_pair()
     assert pair.beta.peer_state.phase is Phase.REFUSED
-    assert judged(pair.beta) is Ordered.BECOME_NEW
+    assert judged(pair.beta) is FullResyncMethod.RESET
     decision = pair.beta.peer_state.decision
     assert decision is not None
     assert "on beta: replctl resync r0 --full --from alpha" in decision.next_step
@@ -427,7 +427,7 @@ def test_the_newer_of_two_strangers_is_never_the_target() -> None:
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.REFUSED
     assert refused(pair.alpha) == "RESYNC_NEWER"
-    assert judged(pair.beta) is Ordered.BECOME_NEW
+    assert judged(pair.beta) is FullResyncMethod.RESET
 
 
 def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
@@ -442,7 +442,7 @@ def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     assert verdict.next_step == "replctl demote r0, then: replctl resync r0 --full --from beta"
     pair.alpha.demote()
     pair.run()
-    assert judged(pair.alpha) is Ordered.BECOME_NEW
+    assert judged(pair.alpha) is FullResyncMethod.RESET
 
 
 def test_a_refusal_that_no_comparison_mends_keeps_its_own_words() -> None:

@@ -1,4 +1,4 @@
-"""Making a generation: sync, then commit, then announce; at most one at a time (G3 to G6)."""
+"""Making a generation: sync, then commit, then announce; at most one at a time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.liveness import JOIN_WAIT_S_MAX
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.wire import Type
 from tests.core.asking import nobody_speaks, promote
@@ -31,7 +31,7 @@ def said(node: Node, kind: Type) -> int:
 
 
 def members(node: Node) -> tuple[int, ...]:
-    return node.metadata.facts.generation.members
+    return node.metadata.record.generation.members
 
 
 def alone_after_loss(pair: Pair) -> str:
@@ -47,10 +47,10 @@ def alone_after_loss(pair: Pair) -> str:
 
 def test_two_new_copies_get_one_first_generation() -> None:
     pair = established_pair(primary=False)
-    assert pair.alpha.metadata.facts.lineage == pair.beta.metadata.facts.lineage
-    assert pair.alpha.metadata.facts.volume_id == pair.beta.metadata.facts.volume_id
+    assert pair.alpha.metadata.record.lineage == pair.beta.metadata.record.lineage
+    assert pair.alpha.metadata.record.volume_id == pair.beta.metadata.record.volume_id
     assert members(pair.alpha) == (ALPHA_ID, BETA_ID)
-    assert pair.alpha.metadata.facts.generation.primary == 0
+    assert pair.alpha.metadata.record.generation.primary == 0
 
 
 def test_an_interrupted_first_contact_goes_on_at_the_next_one() -> None:
@@ -67,11 +67,11 @@ def test_an_interrupted_first_contact_goes_on_at_the_next_one() -> None:
     pair.restart(pair.beta)
     pair.beta.hold_commits = False
     pair.run()
-    assert pair.beta.volume.facts.fresh
+    assert pair.beta.volume.record.fresh
     pair.connect()
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
-    assert pair.alpha.metadata.facts.lineage == pair.beta.metadata.facts.lineage
+    assert pair.alpha.metadata.record.lineage == pair.beta.metadata.record.lineage
 
 
 def test_adoption_makes_a_generation_of_this_node_alone() -> None:
@@ -80,7 +80,7 @@ def test_adoption_makes_a_generation_of_this_node_alone() -> None:
     pair.run()
     assert pair.alpha.answers[number].ok
     assert members(pair.alpha) == (ALPHA_ID,)
-    assert pair.alpha.metadata.facts.generation.origin is Origin.ADOPTED
+    assert pair.alpha.metadata.record.generation.origin is Origin.ADOPTED
     assert "synced" in pair.alpha.event_kinds("synced"), "its data is durable first"
 
 
@@ -91,7 +91,7 @@ def test_a_volume_that_holds_data_is_not_adopted_again() -> None:
     assert pair.alpha.answers[number].code == "ADOPT_NOT_NEEDED"
 
 
-# G3.
+# The sync-first rule.
 
 
 def test_a_lone_generation_is_synced_then_stored_then_answered_under() -> None:
@@ -130,13 +130,13 @@ def test_a_generation_is_given_to_nobody_before_it_is_stored() -> None:
     pair.alpha.promote()
     pair.alpha.hold_commits = True
     pair.run()
-    assert pair.alpha.volume.facts.generation.primary == ALPHA_ID
+    assert pair.alpha.volume.record.generation.primary == ALPHA_ID
     assert said(pair.alpha, Type.GENERATION) == before
     assert not pair.alpha.volume.is_primary
     pair.alpha.hold_commits = False
     pair.run()
     assert said(pair.alpha, Type.GENERATION) == before + 1
-    assert pair.beta.metadata.facts.generation == pair.alpha.metadata.facts.generation
+    assert pair.beta.metadata.record.generation == pair.alpha.metadata.record.generation
 
 
 def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
@@ -157,7 +157,7 @@ def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
-# G4.
+# The peer-loss rule.
 
 
 def test_losing_a_peer_waits_for_the_grace() -> None:
@@ -165,9 +165,9 @@ def test_losing_a_peer_waits_for_the_grace() -> None:
     pair.cut()
     op = pair.alpha.write(0, data(1))
     pair.advance(0.5)
-    assert not pair.alpha.volume.facts.alone
+    assert not pair.alpha.volume.record.alone
     pair.advance(1.0)
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
     assert op in pair.alpha.replies
 
 
@@ -177,7 +177,7 @@ def test_a_flush_alone_makes_a_loss_begin_and_is_answered_behind_it() -> None:
     op = pair.alpha.flush()
     pair.advance(2.0)
     assert op in pair.alpha.replies
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
 
 
 def test_a_peer_that_comes_back_during_the_loss_is_left_out_and_joins_again() -> None:
@@ -193,7 +193,7 @@ def test_a_peer_that_comes_back_during_the_loss_is_left_out_and_joins_again() ->
     assert op in pair.alpha.replies
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert members(pair.alpha) == members(pair.beta) == (ALPHA_ID, BETA_ID)
-    assert [g.members for g in pair.alpha.metadata.facts.lineage[:2]] == [
+    assert [g.members for g in pair.alpha.metadata.record.lineage[:2]] == [
         (ALPHA_ID, BETA_ID),
         (ALPHA_ID,),
     ]
@@ -206,7 +206,7 @@ def test_a_peer_that_agreed_to_a_promotion_and_comes_back_as_a_new_copy_is_no_me
     number = pair.alpha.promote()
     pair.run()
     pair.cut()
-    pair.beta.metadata = Metadata(Facts(33, SIZE, peers=(PeerRecord("alpha"),)))
+    pair.beta.metadata = Metadata(VolumeRecord(33, SIZE, peers=(PeerRecord("alpha"),)))
     pair.beta.disk[:] = bytes(SIZE)
     pair.restart(pair.beta)
     pair.connect()
@@ -227,7 +227,7 @@ def test_a_silent_peer_is_dropped_and_its_writes_are_answered() -> None:
     op = pair.alpha.write(0, data(1))
     pair.advance(10.0)
     assert op in pair.alpha.replies
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
 
 
 def test_the_lone_generations_dirty_map_is_stored_with_it() -> None:
@@ -248,14 +248,14 @@ def test_nothing_is_lost_if_the_node_dies_at_any_step_of_a_loss() -> None:
         answered = op in pair.alpha.replies
         pair.restart(pair.alpha, power_loss=True)
         pair.run()
-        assert not answered or pair.alpha.volume.facts.alone, steps
+        assert not answered or pair.alpha.volume.record.alone, steps
         pair.connect()
         pair.run()
         assert pair.equal(), steps
         assert not pair.alpha.broken + pair.beta.broken
 
 
-# G5.
+# The join rule.
 
 
 def rejoining() -> Node:
@@ -304,7 +304,7 @@ def test_reads_do_not_wait_for_the_confirmation() -> None:
     node = rejoining()
     read = node.read()
     node.pair.run()
-    assert not node.other.peer_state.settled
+    assert not node.other.peer_state.is_established
     assert read in node.reads
 
 
@@ -327,17 +327,17 @@ def test_a_peer_that_never_confirms_does_not_freeze_the_primary_for_ever() -> No
 
 def test_the_map_is_emptied_only_on_the_confirmation() -> None:
     pair = behind_pair()
-    record = pair.alpha.volume.facts.peer("beta")
+    record = pair.alpha.volume.record.peer("beta")
     pair.connect()
     node = pair.alpha
     pair.run()
-    after = node.metadata.facts.peer("beta")
-    assert after.base_from == after.base_to == node.metadata.facts.generation.id
+    after = node.metadata.record.peer("beta")
+    assert after.base_from == after.base_to == node.metadata.record.generation.id
     assert record.base_from != after.base_from
     waiting = rejoining()
-    held = waiting.metadata.facts.peer("beta")
-    assert held.base_from != waiting.metadata.facts.generation.id
-    assert held.base_to == waiting.metadata.facts.generation.id
+    held = waiting.metadata.record.peer("beta")
+    assert held.base_from != waiting.metadata.record.generation.id
+    assert held.base_to == waiting.metadata.record.generation.id
 
 
 def test_interrupted_announcement_costs_no_full_copy() -> None:
@@ -367,7 +367,7 @@ def test_half_copy_becomes_member() -> None:
     assert members(node) == (ALPHA_ID,)
 
 
-# G6.
+# The promotion-set rule.
 
 
 def test_a_promotions_set_holds_the_established_members_only() -> None:
@@ -406,7 +406,7 @@ def test_a_generation_of_a_node_that_is_not_primary_keeps_its_parents_primary() 
     pair.connect()
     pair.run()
     assert members(node) == (ALPHA_ID, BETA_ID)
-    generation = node.metadata.facts.generation
+    generation = node.metadata.record.generation
     assert (generation.origin, generation.primary) == (Origin.JOINED, ALPHA_ID)
 
 
@@ -417,10 +417,10 @@ def test_counters_grow_by_one_and_the_lineages_agree() -> None:
         pair.connect()
         pair.advance(JOIN_WAIT_S_MAX)
         assert pair.equal(), round_
-    lineage = pair.alpha.metadata.facts.lineage
+    lineage = pair.alpha.metadata.record.lineage
     assert [entry.counter for entry in lineage] == list(range(len(lineage), 0, -1))
     assert [entry.id for entry in lineage] == [
-        entry.id for entry in pair.beta.metadata.facts.lineage
+        entry.id for entry in pair.beta.metadata.record.lineage
     ]
 
 
@@ -457,7 +457,7 @@ def test_a_hello_fits_a_frame_however_often_a_lone_node_was_promoted(promotions:
 
 
 def test_a_peer_dropped_right_after_joining_waits_before_it_joins_again() -> None:
-    """G5: twice as long each time, so that a flapping peer does not cost a generation a second."""
+    """Twice as long each time, so that a flapping peer does not cost a generation a second."""
     pair = behind_pair()
     pair.connect()
     pair.run()
@@ -484,4 +484,4 @@ def test_adopting_a_copy_that_is_being_filled_is_refused() -> None:
     node.pair.run()
     assert not node.answers[number].ok
     assert node.answers[number].code == "ADOPT_NOT_NEEDED"
-    assert node.volume.facts.fresh
+    assert node.volume.record.fresh

@@ -27,11 +27,11 @@ def test_a_stop_amid_a_promotion_gives_no_right_that_lasts() -> None:
     pair = promoting_pair()
     pair.beta.leave()
     pair.run()
-    assert not pair.alpha.metadata.facts.holds_release
+    assert not pair.alpha.metadata.record.holds_release
     pair.alpha.hold_commits = pair.alpha.hold_syncs = False
     pair.run()
-    assert pair.alpha.volume.is_primary and pair.alpha.metadata.facts.alone
-    assert not pair.alpha.metadata.facts.holds_release
+    assert pair.alpha.volume.is_primary and pair.alpha.metadata.record.alone
+    assert not pair.alpha.metadata.record.holds_release
     assert not sent(pair.alpha, Type.LEAVE_STORED)
 
 
@@ -46,8 +46,8 @@ def test_a_copy_is_given_up_amid_a_promotion_only_when_the_primary_goes_on_witho
     pair.run()
     write = alpha.write(0, data(7))
     pair.run()
-    assert number not in beta.answers and not beta.metadata.facts.inconsistent
+    assert number not in beta.answers and not beta.metadata.record.inconsistent
     pair.connect()
     pair.run()
-    assert beta.answers[number].ok and beta.metadata.facts.inconsistent
-    assert alpha.metadata.facts.alone and write in alpha.replies
+    assert beta.answers[number].ok and beta.metadata.record.inconsistent
+    assert alpha.metadata.record.alone and write in alpha.replies

@@ -9,7 +9,7 @@ from typing import Any
 
 from repl.core.cluster.promotion import PromoteRequest, judge
 from repl.core.model.lineage import LINEAGE_KEPT
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.replication.checkpoint import CHECKPOINT_INTERVAL_S
 from tests.core.asking import left, promote
@@ -68,7 +68,7 @@ def test_the_time_of_loss_is_that_of_the_last_contact_not_of_a_later_attempt() -
     pair.alpha.hold_incoming = pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.beta.peer_state.phase is Phase.GREETING
+    assert pair.beta.peer_state.phase is Phase.HANDSHAKE
     assert lost(pair.beta) == (at_s, None), "a connection without a word is no contact"
     pair.cut()
     pair.run()
@@ -137,7 +137,7 @@ def test_an_image_of_a_copy_is_not_taken_for_the_one_that_was_made_anew_after_it
     """Its node was taken back to before the two first met, copied, and then to that image."""
     pair = established_pair()
     image = deepcopy(pair.beta.metadata), bytes(pair.beta.disk)
-    pair.beta.metadata = Metadata(Facts(BETA_ID, SIZE, peers=(PeerRecord("alpha"),)))
+    pair.beta.metadata = Metadata(VolumeRecord(BETA_ID, SIZE, peers=(PeerRecord("alpha"),)))
     pair.restart(pair.beta)
     pair.connect()
     pair.run()
@@ -187,14 +187,14 @@ def test_a_peer_that_came_back_is_shown_with_the_time_it_was_away() -> None:
     for node in pair.nodes:
         assert shown(node)["last_away"] == {"from_s": from_s, "to_s": to_s}
         assert lost(node) == (None, None)
-        assert node.metadata.facts.peer(node.peer_name).contact_lost_s == 0
+        assert node.metadata.record.peer(node.peer_name).contact_lost_s == 0
 
 
 def test_a_refused_connection_is_no_contact() -> None:
     node = at("refused")
     node.pair.cut()
     node.pair.run()
-    assert node.metadata.facts.peer(node.peer_name).contact_lost_s == 0
+    assert node.metadata.record.peer(node.peer_name).contact_lost_s == 0
 
 
 def test_a_peer_that_was_not_configured_for_a_while_is_compared_as_a_whole() -> None:
@@ -237,8 +237,8 @@ def test_a_volume_whose_peer_was_taken_out_asks_for_a_word_about_that_very_node(
 
 
 def name_gamma_in_betas_place(alpha: Node) -> None:
-    facts = alpha.metadata.facts
-    alpha.metadata.facts = replace(facts, peers=(*facts.peers, PeerRecord("gamma")))
+    record = alpha.metadata.record
+    alpha.metadata.record = replace(record, peers=(*record.peers, PeerRecord("gamma")))
     alpha.peer_name = "gamma"
 
 
@@ -265,7 +265,10 @@ def test_a_node_in_a_members_place_is_no_evidence_about_that_member() -> None:
     pair.cut()
     name_gamma_in_betas_place(alpha)
     pair.beta = gamma = Node(
-        pair, "gamma", "alpha", Facts(33, SIZE, known_zeroes=True, peers=(PeerRecord("alpha"),))
+        pair,
+        "gamma",
+        "alpha",
+        VolumeRecord(33, SIZE, known_zeroes=True, peers=(PeerRecord("alpha"),)),
     )
     pair.nodes = (alpha, gamma)
     alpha.boot(alpha.boot_id, peers=("gamma",))
@@ -283,7 +286,7 @@ def test_a_node_in_a_members_place_is_no_evidence_about_that_member() -> None:
 
     assert promote(alpha, VOUCH_BETA) == ""
     pair.run()
-    assert alpha.peer_state.settled and gamma.peer_state.settled
+    assert alpha.peer_state.is_established and gamma.peer_state.is_established
     assert pair.equal()
 
 
@@ -292,7 +295,10 @@ def replaced_by_gamma(pair: Pair) -> Node:
     pair.cut()
     name_gamma_in_betas_place(pair.alpha)
     pair.beta = gamma = Node(
-        pair, "gamma", "alpha", Facts(33, SIZE, known_zeroes=True, peers=(PeerRecord("alpha"),))
+        pair,
+        "gamma",
+        "alpha",
+        VolumeRecord(33, SIZE, known_zeroes=True, peers=(PeerRecord("alpha"),)),
     )
     pair.nodes = (pair.alpha, gamma)
     pair.alpha.boot(pair.alpha.boot_id, peers=("gamma",))
@@ -306,7 +312,7 @@ def test_a_member_that_was_left_behind_without_an_answer_is_not_forgotten_with_i
     pair.cut()
     flush = pair.alpha.flush()
     pair.advance(5.0)
-    assert flush in pair.alpha.replies and pair.alpha.metadata.facts.alone
+    assert flush in pair.alpha.replies and pair.alpha.metadata.record.alone
     left(pair, pair.alpha)
     replaced_by_gamma(pair)
     pair.connect()
@@ -327,7 +333,7 @@ def test_a_primary_that_was_stopped_in_order_is_replaced_without_a_word_about_it
     assert promote(pair.alpha) == "", "beta gave its right to alpha, and gamma knows nothing of it"
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.alpha.peer_state.settled and gamma.peer_state.settled
+    assert pair.alpha.peer_state.is_established and gamma.peer_state.is_established
 
 
 def test_a_release_to_a_removed_peer_is_not_forgotten_on_meeting_another_node() -> None:
@@ -344,7 +350,7 @@ def test_a_release_to_a_removed_peer_is_not_forgotten_on_meeting_another_node() 
     pair.cut()
     pair.connect()
     pair.run()
-    assert not pair.alpha.metadata.facts.released, "an operator has answered for beta"
+    assert not pair.alpha.metadata.record.released, "an operator has answered for beta"
 
 
 def test_a_handshake_of_a_new_copy_may_break_off() -> None:
@@ -352,10 +358,10 @@ def test_a_handshake_of_a_new_copy_may_break_off() -> None:
     pair.beta.adopt()
     pair.run()
     pair.alpha.hold_commits = True
-    pair.alpha.begin_turn().state.facts = replace(pair.alpha.volume.facts)
+    pair.alpha.begin_turn().state.record = replace(pair.alpha.volume.record)
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING and pair.alpha.peer_state.shows_data
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE and pair.alpha.peer_state.shows_data
     pair.cut()
     assert not pair.alpha.peer_state.connected
 
@@ -376,10 +382,10 @@ def test_a_peer_that_is_lost_at_each_join_leaves_no_endless_history() -> None:
         _until_it_joins(pair)
         node.other.hold_commits = True
         pair.run()
-    assert len(node.volume.facts.lineage) <= LINEAGE_KEPT + 3
+    assert len(node.volume.record.lineage) <= LINEAGE_KEPT + 3
     node.other.hold_commits = False
     pair.run()
-    assert node.peer_state.settled and pair.equal()
+    assert node.peer_state.is_established and pair.equal()
 
 
 def _until_it_joins(pair: Pair) -> None:

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from repl.core.cluster.permits import SHOWN_MAX, AskOperator, Manual, Question
+from repl.core.cluster.permits import SHOWN_MAX, AskOperator, Manual, PermitRequest
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
@@ -19,7 +19,7 @@ def asking_pair() -> Pair:
     """In sync, alpha primary; a primary that loses its peer has to ask."""
     pair = established_pair()
     for node in pair.nodes:
-        node.volume.parts.alone.provider = AskOperator()
+        node.volume.parts.permits.provider = AskOperator()
     return pair
 
 
@@ -29,7 +29,7 @@ def frozen_pair() -> tuple[Pair, str]:
     pair.cut()
     op = pair.alpha.write(0, data(1))
     pair.advance(5.0)
-    assert pair.alpha.volume.parts.alone.question is not None
+    assert pair.alpha.volume.parts.permits.question is not None
     return pair, op
 
 
@@ -43,15 +43,15 @@ def go_on(node: Node, by: str = "uid 0") -> int:
 
 
 def test_the_default_gives_leave_at_once_and_in_words() -> None:
-    assert Manual().ask(Question("beta", 1, 1)) == "manual: beta did not answer"
+    assert Manual().ask(PermitRequest("beta", 1, 1)) == "manual: beta did not answer"
 
 
 def test_an_operators_word_counts_for_one_question_only() -> None:
-    provider, question = AskOperator(), Question("beta", 7, 3)
+    provider, question = AskOperator(), PermitRequest("beta", 7, 3)
     assert provider.ask(question) == ""
     provider.give(question, "uid 0")
     assert provider.ask(question).startswith("an operator (uid 0) continued without beta")
-    assert provider.ask(Question("beta", 8, 4)) == ""
+    assert provider.ask(PermitRequest("beta", 8, 4)) == ""
     provider.withdraw()
     assert provider.ask(question) == ""
 
@@ -66,7 +66,7 @@ def test_nothing_is_acknowledged_until_an_operator_continues() -> None:
     pair.advance(60.0)
     assert not {op, later, flush} & set(pair.alpha.replies)
     assert read not in pair.alpha.reads, "the peer may have been promoted meanwhile"
-    assert pair.alpha.volume.facts.generation.origin is not Origin.ALONE
+    assert pair.alpha.volume.record.generation.origin is not Origin.ALONE
     number = go_on(pair.alpha)
     assert pair.alpha.answers[number].ok
     assert pair.alpha.answers[number].reason == "it goes on without beta"
@@ -88,7 +88,7 @@ def test_the_permit_is_answered_after_it_is_stored_and_before_that_nothing_is() 
 def test_the_permit_is_stored_with_its_generation_and_shown() -> None:
     pair, _ = frozen_pair()
     go_on(pair.alpha, "uid 12")
-    generation = pair.alpha.metadata.facts.generation
+    generation = pair.alpha.metadata.record.generation
     assert generation.origin is Origin.ALONE
     assert generation.permit == (
         "an operator (uid 12) continued without beta, which did not answer"
@@ -127,7 +127,7 @@ def test_a_peer_that_comes_back_ends_the_freeze_without_a_permit() -> None:
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert op in pair.alpha.replies
-    assert pair.alpha.volume.parts.alone.question is None
+    assert pair.alpha.volume.parts.permits.question is None
     assert "beta is back" in pair.alpha.event("THAWED").text
     assert pair.equal()
 
@@ -149,14 +149,14 @@ def test_a_permit_for_one_absence_does_not_count_for_the_next() -> None:
     op = pair.alpha.write(0, data(9))
     pair.advance(10.0)
     assert op not in pair.alpha.replies
-    assert pair.alpha.volume.parts.alone.question is not None
+    assert pair.alpha.volume.parts.permits.question is not None
 
 
 def test_an_idle_primary_that_loses_its_peer_is_not_frozen() -> None:
     pair = asking_pair()
     pair.cut()
     pair.advance(30.0)
-    assert pair.alpha.volume.parts.alone.question is None
+    assert pair.alpha.volume.parts.permits.question is None
     read = pair.alpha.read()
     pair.run()
     assert read in pair.alpha.reads
@@ -195,8 +195,8 @@ def test_a_frozen_primary_can_be_demoted_and_acknowledges_nothing_by_that() -> N
     assert pair.alpha.answers[number].ok
     assert not pair.alpha.volume.is_primary
     assert op not in pair.alpha.replies
-    assert pair.alpha.volume.parts.alone.question is None
-    assert not pair.alpha.metadata.facts.generation.answered
+    assert pair.alpha.volume.parts.permits.question is None
+    assert not pair.alpha.metadata.record.generation.answered
 
 
 def test_a_frozen_primary_can_be_stopped() -> None:
@@ -212,7 +212,7 @@ def test_a_failed_disk_ends_the_freeze() -> None:
     waiting = pair.alpha.ask(lambda n: pair.alpha.volume.continue_degraded(n, "uid 0"))
     pair.alpha.begin_turn().disk_failed("test")
     pair.run()
-    assert pair.alpha.volume.parts.alone.question is None
+    assert pair.alpha.volume.parts.permits.question is None
     assert waiting in pair.alpha.answers
 
 

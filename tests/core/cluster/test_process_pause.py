@@ -7,20 +7,20 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.states import Phase
-from repl.core.model.timeouts import AWAY_S, Timeouts
+from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.wire import PeerError, Type
 from tests.core.asking import VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import behind_pair
 from tests.core.pair_of_cores import Pair, data, established_pair
 
-LONG_S = 10.0
+LONG_PAUSE_S = 10.0
 #: How often the engine looks at the clock.
 TICK_S = 0.2
 
 
 def after_absence(pair: Pair) -> None:
     """Let time pass in which neither node runs: for alpha it is its own absence."""
-    pair.now_s += LONG_S
+    pair.now_s += LONG_PAUSE_S
     pair.alpha.begin_turn()
 
 
@@ -106,12 +106,12 @@ def test_handshake_of_before_the_absence_proves_nothing() -> None:
     while Type.DECISION not in [header.type for header in pair.beta.sent[told:]]:
         pair.alpha.step()
         pair.beta.step()
-    assert pair.alpha.incoming and pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.alpha.incoming and pair.alpha.peer_state.phase is Phase.HANDSHAKE
     pair.beta.hold_incoming = True
     after_absence(pair)
     read = pair.alpha.read()
     pair.run()
-    assert pair.alpha.peer_state.phase is not Phase.GREETING
+    assert pair.alpha.peer_state.phase is not Phase.HANDSHAKE
     assert not pair.alpha.reads
     pair.beta.hold_incoming = False
     pair.run()
@@ -127,10 +127,10 @@ def test_a_pong_amid_a_handshake_does_not_say_that_the_peer_still_follows() -> N
     after_absence(pair)
     # alpha's disk is slow: it cannot end the handshake, and stands still once more.
     pair.alpha.hold_commits = True
-    pair.alpha.begin_turn().state.facts = replace(pair.alpha.volume.facts)
+    pair.alpha.begin_turn().state.record = replace(pair.alpha.volume.record)
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE
     after_absence(pair)
     read = pair.alpha.read()
     pair.run()
@@ -175,7 +175,7 @@ def test_a_machine_that_stands_still_again_and_again_does_not_wait_for_ever() ->
     for _ in range(3):
         assert not pair.alpha.replies
         pair.advance(2.0, TICK_S)
-        pair.now_s += AWAY_S + 0.1
+        pair.now_s += PAUSE_S + 0.1
         pair.alpha.begin_turn()
     pair.advance(2.0, TICK_S)
     assert pair.alpha.replies == [write]
@@ -186,7 +186,7 @@ def test_an_old_connection_that_nobody_answers_on_does_not_stand_for_the_peer() 
     pair = established_pair()
     alpha, beta = pair.alpha, pair.beta
     pair.nodes = (beta,)
-    pair.advance(LONG_S)
+    pair.advance(LONG_PAUSE_S)
     assert promote(beta, VOUCH_ALPHA) == ""
     beta.write(0, data(2))
     pair.run()
@@ -199,7 +199,7 @@ def test_an_old_connection_that_nobody_answers_on_does_not_stand_for_the_peer() 
     pair.advance(1.0)
     assert not alpha.reads, "beta has newer data"
     contact_until_rest(pair)
-    assert alpha.peer_state.settled and not alpha.volume.is_primary
+    assert alpha.peer_state.is_established and not alpha.volume.is_primary
     assert alpha.forgotten == [read] and not alpha.reads
 
 
@@ -214,7 +214,7 @@ def test_a_slow_member_has_all_of_its_time_after_an_absence() -> None:
     assert pair.alpha.connected and not pair.alpha.replies
     pair.beta.hold_incoming = False
     pair.run()
-    assert pair.alpha.replies == [write] and pair.alpha.peer_state.settled
+    assert pair.alpha.replies == [write] and pair.alpha.peer_state.is_established
 
 
 def test_a_member_whose_hello_says_that_it_was_promoted_is_not_given_up() -> None:
@@ -238,7 +238,7 @@ def test_a_member_whose_hello_says_that_it_was_promoted_is_not_given_up() -> Non
     pair.advance(3.0)
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
-    assert pair.alpha.peer_state.settled and not pair.alpha.volume.is_primary
+    assert pair.alpha.peer_state.is_established and not pair.alpha.volume.is_primary
     assert write not in pair.alpha.replies and pair.equal()
 
 
@@ -258,9 +258,9 @@ def test_lone_primary_that_has_answered_nobody_can_still_give_way() -> None:
     pair.run()
     assert pair.beta.replies == [theirs]
     # alpha went on alone, too, but nobody has got an answer under that generation.
-    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
+    pair.alpha.volume.parts.generations.lose([pair.alpha.peer_state], "a test")
     pair.run()
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
     after_absence(pair)
     read = pair.alpha.read()
     pair.run()
@@ -278,9 +278,9 @@ def alone_with_an_answer_on_its_way(pair: Pair, held: str) -> str:
     """alpha, alone, is about to mark that it has answered when it ceases to run; beta takes over,
     which is right, for nobody has got an answer; return alpha's write."""
     pair.cut()
-    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
+    pair.alpha.volume.parts.generations.lose([pair.alpha.peer_state], "a test")
     pair.run()
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
     setattr(pair.alpha, f"hold_{held}", True)
     write = pair.alpha.write(0, data(1))
     pair.run()
@@ -298,7 +298,7 @@ def test_an_answer_on_its_way_does_not_keep_a_lone_primary_from_giving_way(held:
     after_absence(pair)
     setattr(pair.alpha, f"hold_{held}", False)
     pair.run()
-    assert not pair.alpha.replies and not pair.alpha.metadata.facts.generation.answered
+    assert not pair.alpha.replies and not pair.alpha.metadata.record.generation.answered
     for _ in range(3):
         pair.connect()
         pair.run()
@@ -339,7 +339,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
     """The other one has decided to, and may answer its clients until it has done so."""
     pair = established_pair()
     pair.cut()
-    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
+    pair.alpha.volume.parts.generations.lose([pair.alpha.peer_state], "a test")
     pair.run()
     assert promote(pair.beta, VOUCH_ALPHA) == ""
     after_absence(pair)
@@ -352,7 +352,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.IDLE and pair.beta.volume.is_primary
     assert write not in pair.alpha.replies
-    pair.now_s += LONG_S
+    pair.now_s += LONG_PAUSE_S
     pair.alpha.begin_turn()
     pair.alpha.feed(Type.PONG)
     pair.run()
@@ -369,7 +369,7 @@ def test_a_primary_that_waits_for_the_other_to_give_way_answers_nobody_yet() -> 
 def test_a_mark_that_was_taken_back_is_made_again_before_the_answer() -> None:
     pair = established_pair()
     pair.cut()
-    pair.alpha.volume.parts.changes.lose([pair.alpha.peer_state], "a test")
+    pair.alpha.volume.parts.generations.lose([pair.alpha.peer_state], "a test")
     pair.run()
     pair.alpha.hold_commits = True
     write = pair.alpha.write(0, data(1))
@@ -379,7 +379,7 @@ def test_a_mark_that_was_taken_back_is_made_again_before_the_answer() -> None:
     pair.run()
     assert not pair.alpha.replies
     pair.advance(pair.alpha.volume.timeouts.meeting_s + 1.0)
-    assert pair.alpha.replies == [write] and pair.alpha.metadata.facts.generation.answered
+    assert pair.alpha.replies == [write] and pair.alpha.metadata.record.generation.answered
 
 
 def test_answers_that_a_hung_disk_kept_back_are_decided_anew() -> None:
@@ -475,4 +475,4 @@ def test_ordinary_pause_is_no_absence() -> None:
     read = pair.alpha.read()
     pair.run()
     assert pair.alpha.reads == [read]
-    assert TICK_S < AWAY_S / 2
+    assert TICK_S < PAUSE_S / 2

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from repl.core.cluster.promotion import PromoteRequest, judge
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, left, nobody_speaks, promote
 from tests.core.every_phase import at, behind_pair, established_pair_cut, split_pair
@@ -28,8 +28,8 @@ from tests.core.pair_of_cores import (
 def test_a_connected_peer_that_agrees_is_evidence() -> None:
     pair = established_pair(primary=False)
     assert promote(pair.alpha) == ""
-    assert "agreed" in pair.alpha.metadata.facts.generation.permit
-    assert pair.alpha.metadata.facts.is_primary
+    assert "agreed" in pair.alpha.metadata.record.generation.permit
+    assert pair.alpha.metadata.record.is_primary
 
 
 def test_the_resync_target_of_this_node_may_agree_too() -> None:
@@ -46,7 +46,7 @@ def test_the_resync_target_of_this_node_may_agree_too() -> None:
     assert promote(node) == ""
     node.hold_copies = False
     pair.run()
-    assert node.peer_state.settled
+    assert node.peer_state.is_established
     assert pair.equal()
 
 
@@ -62,14 +62,14 @@ def test_a_copy_is_not_promoted_beside_one_of_another_volume_until_that_is_left_
 def test_the_only_whole_copy_is_promoted_while_a_new_disk_is_filled_from_it() -> None:
     pair = established_pair(primary=False)
     pair.cut()
-    pair.beta.metadata = Metadata(Facts(33, SIZE, peers=(PeerRecord("alpha"),)))
+    pair.beta.metadata = Metadata(VolumeRecord(33, SIZE, peers=(PeerRecord("alpha"),)))
     pair.beta.boot("boot-2", defers=True)
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.SOURCE
     assert promote(pair.alpha) == ""
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
     answered_by_its_end(pair)
 
 
@@ -83,7 +83,7 @@ def test_the_only_whole_copy_is_promoted_while_an_incomplete_member_is_mended_fr
     pair.run()
     assert pair.alpha.peer_state.phase is Phase.SOURCE and pair.alpha.peer_state.is_member
     assert promote(pair.alpha) == ""
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
     answered_by_its_end(pair)
 
 
@@ -97,7 +97,7 @@ def answered_by_its_end(pair: Pair) -> None:
     pair.alpha.hold_syncs = False
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.alpha.peer_state.settled and pair.beta.peer_state.settled
+    assert pair.alpha.peer_state.is_established and pair.beta.peer_state.is_established
     assert pair.equal()
 
 
@@ -130,15 +130,15 @@ def test_a_release_by_the_last_primary_is_evidence() -> None:
 def test_an_operators_vouching_is_evidence_and_is_recorded() -> None:
     pair = established_pair_cut()
     assert promote(pair.beta, VOUCH_ALPHA) == ""
-    assert "vouched" in pair.beta.metadata.facts.generation.permit
+    assert "vouched" in pair.beta.metadata.record.generation.permit
 
 
 def test_accepted_loss_of_data_needs_no_evidence_and_voids_the_bases() -> None:
     pair = established_pair_cut()
     assert promote(pair.beta, LOSE_DATA) == ""
-    facts = pair.beta.metadata.facts
-    assert facts.generation.members == (BETA_ID,)
-    assert (facts.peer("alpha").base_from, facts.peer("alpha").base_to) == (0, 0)
+    record = pair.beta.metadata.record
+    assert record.generation.members == (BETA_ID,)
+    assert (record.peer("alpha").base_from, record.peer("alpha").base_to) == (0, 0)
 
 
 # Refusals.
@@ -219,7 +219,7 @@ def test_a_refusal_has_its_code_its_reason_and_a_next_step(
     code: str, build: Callable[[], Node], request_: PromoteRequest
 ) -> None:
     node = build()
-    stored = node.metadata.facts.lineage
+    stored = node.metadata.record.lineage
     number = node.promote(request_)
     if code == "PROMOTE_PEER_REFUSED":
         node.pair.run()
@@ -227,13 +227,13 @@ def test_a_refusal_has_its_code_its_reason_and_a_next_step(
     assert (verdict.ok, verdict.code) == (False, code)
     assert verdict.reason and verdict.next_step
     assert not node.volume.is_primary
-    assert node.metadata.facts.lineage == stored, "a refused promotion leaves nothing behind"
+    assert node.metadata.record.lineage == stored, "a refused promotion leaves nothing behind"
 
 
 def test_a_half_copied_copy_is_promoted_only_if_even_that_is_accepted() -> None:
     node = half_copied()
     assert promote(node, PromoteRequest(lose_data=True, accept_half_copied=True)) == ""
-    assert not node.metadata.facts.inconsistent
+    assert not node.metadata.record.inconsistent
     assert not node.metadata.maps().remaining.count
 
 
@@ -242,7 +242,7 @@ def test_a_stale_copy_is_promoted_if_its_loss_is_accepted() -> None:
     assert promote(node, LOSE_DATA) == ""
     node = cache_lost()
     assert promote(node, LOSE_DATA) == ""
-    assert not node.metadata.facts.cache_lost
+    assert not node.metadata.record.cache_lost
 
 
 def test_lone_power_cut() -> None:
@@ -252,7 +252,7 @@ def test_lone_power_cut() -> None:
     pair.run()
     pair.restart(pair.alpha, power_loss=True)
     pair.run()
-    assert pair.alpha.volume.facts.cache_lost
+    assert pair.alpha.volume.record.cache_lost
     nobody_speaks(pair)
     assert promote(pair.alpha) == ""
 
@@ -262,15 +262,15 @@ def test_mark_lost_by_clean_stop() -> None:
     left(node.pair, node)
     node.pair.restart(node)
     node.pair.run()
-    assert node.metadata.facts.cache_lost
+    assert node.metadata.record.cache_lost
     assert judge(node.volume.state, VOUCH_ALPHA).verdict.code == "PROMOTE_CACHE_LOST"
 
 
 def test_a_promoted_node_is_promoted_already() -> None:
     pair = established_pair()
-    counter = pair.alpha.metadata.facts.generation.counter
+    counter = pair.alpha.metadata.record.generation.counter
     assert promote(pair.alpha) == ""
-    assert pair.alpha.metadata.facts.generation.counter == counter
+    assert pair.alpha.metadata.record.generation.counter == counter
 
 
 def test_a_release_is_warned_of_until_its_holder_has_given_it_up() -> None:
@@ -285,12 +285,12 @@ def test_a_release_is_warned_of_until_its_holder_has_given_it_up() -> None:
     pair.cut()
     pair.beta.hold_incoming = False
     pair.run()
-    assert pair.beta.metadata.facts.holds_release
+    assert pair.beta.metadata.record.holds_release
     assert promote(pair.alpha) == "PROMOTE_RELEASED"
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        assert not node.metadata.facts.holds_release and not node.metadata.facts.released
+        assert not node.metadata.record.holds_release and not node.metadata.record.released
 
 
 def released_and_superseded() -> Pair:
@@ -331,7 +331,7 @@ def test_a_release_is_void_once_its_giver_shows_that_it_went_on(restarted: bool)
     pair.connect()
     pair.run()
     pair.advance(10.0)
-    assert not pair.beta.metadata.facts.holds_release
+    assert not pair.beta.metadata.record.holds_release
     assert promote(pair.beta) == "PROMOTE_NO_EVIDENCE"
 
 
@@ -361,7 +361,7 @@ def test_a_release_is_void_once_its_giver_shows_a_history_that_was_cut() -> None
     pair.run()
     pair.connect()
     pair.run()
-    assert not pair.beta.metadata.facts.holds_release
+    assert not pair.beta.metadata.record.holds_release
     assert promote(pair.beta) != ""
 
 

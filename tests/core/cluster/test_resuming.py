@@ -17,7 +17,7 @@ def test_a_primary_killed_and_restarted_resumes_with_its_peers_agreement() -> No
     op = pair.alpha.write(0, data(1))
     pair.run()
     assert op in pair.alpha.replies
-    counter = pair.alpha.metadata.facts.generation.counter
+    counter = pair.alpha.metadata.record.generation.counter
     pair.restart(pair.alpha)
     pair.run()
     assert not pair.alpha.volume.is_primary
@@ -25,7 +25,7 @@ def test_a_primary_killed_and_restarted_resumes_with_its_peers_agreement() -> No
     pair.connect()
     pair.run()
     assert pair.alpha.volume.is_primary
-    assert pair.alpha.metadata.facts.generation.counter == counter
+    assert pair.alpha.metadata.record.generation.counter == counter
     op = pair.alpha.write(0, data(2))
     pair.run()
     assert op in pair.alpha.replies
@@ -68,7 +68,7 @@ def test_a_lone_survivor_waits_for_no_peer_that_hangs() -> None:
     pair.connect()
     pair.alpha.hold_incoming = True
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE
     assert not pair.alpha.volume.is_primary
     pair.advance(pair.alpha.volume.timeouts.meeting_s)
     assert pair.alpha.volume.is_primary
@@ -88,7 +88,7 @@ def test_resume_undoes_vouching() -> None:
     pair.run()
     assert pair.alpha.disk[0] == 5
     assert not pair.alpha.volume.is_primary
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
 
 
 def test_primary_as_ancestor() -> None:
@@ -141,8 +141,8 @@ def forked_pair() -> Pair:
     pair.restart(pair.alpha)
     pair.run()
     assert promote(pair.alpha, PromoteRequest(peer_dead="beta")) == ""
-    assert not pair.alpha.metadata.facts.generation.answered
-    assert pair.beta.metadata.facts.generation.answered
+    assert not pair.alpha.metadata.record.generation.answered
+    assert pair.beta.metadata.record.generation.answered
     return pair
 
 
@@ -202,7 +202,7 @@ def test_a_failed_primary_hands_its_peer_the_evidence_to_be_promoted() -> None:
     pair.run()
     pair.alpha.begin_turn().disk_failed("test")
     pair.run()
-    assert pair.alpha.metadata.facts.inconsistent
+    assert pair.alpha.metadata.record.inconsistent
     assert not pair.alpha.volume.serving
     assert promote(pair.beta) == ""
     assert pair.beta.disk[0] == 1
@@ -215,5 +215,5 @@ def test_a_failed_secondary_leaves_the_set() -> None:
     op = pair.alpha.write(0, data(1))
     pair.advance(3.0)
     assert op in pair.alpha.replies
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
-    assert pair.beta.metadata.facts.everything_suspect
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
+    assert pair.beta.metadata.record.everything_suspect

@@ -70,7 +70,7 @@ def test_a_node_that_was_primary_stores_that_it_is_not_before_it_agrees() -> Non
     pair.beta.hold_incoming = False
     pair.alpha.begin_turn().state.cancel_resume()
     pair.run()
-    assert pair.alpha.metadata.facts.is_primary, "stored, not in force"
+    assert pair.alpha.metadata.record.is_primary, "stored, not in force"
     pair.beta.promote()
     pair.alpha.hold_commits = True
     pair.run()
@@ -78,14 +78,14 @@ def test_a_node_that_was_primary_stores_that_it_is_not_before_it_agrees() -> Non
     pair.alpha.hold_commits = False
     pair.run()
     assert pair.beta.volume.is_primary
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
 
 
 def test_an_agreement_is_not_sent_on_a_later_connection() -> None:
     pair = established_pair(primary=False)
     pair.alpha.promote()
     pair.alpha.step()
-    pair.beta.volume.state.facts = replace(pair.beta.volume.facts)
+    pair.beta.volume.state.record = replace(pair.beta.volume.record)
     pair.beta.hold_commits = True
     pair.run()
     pair.cut()
@@ -114,11 +114,11 @@ def test_a_demotion_drains_flushes_and_stores_before_it_answers() -> None:
     pair.run()
     assert op in pair.alpha.replies
     assert number not in pair.alpha.answers
-    assert pair.alpha.metadata.facts.is_primary
+    assert pair.alpha.metadata.record.is_primary
     pair.beta.hold_syncs = False
     pair.run()
     assert pair.alpha.answers[number].ok
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
     assert pair.beta.durable[0] == pair.alpha.durable[0] == 1
 
 
@@ -136,12 +136,12 @@ def test_fork_on_quick_switch() -> None:
     pair.alpha.hold_commits = True
     number = pair.beta.demote()
     pair.run()
-    assert pair.alpha.metadata.facts.generation != pair.beta.metadata.facts.generation
+    assert pair.alpha.metadata.record.generation != pair.beta.metadata.record.generation
     assert number not in pair.beta.answers
     pair.alpha.hold_commits = False
     pair.run()
     assert pair.beta.answers[number].ok
-    assert pair.alpha.metadata.facts.generation == pair.beta.metadata.facts.generation
+    assert pair.alpha.metadata.record.generation == pair.beta.metadata.record.generation
 
 
 def test_a_graceful_switch_and_back_keeps_every_write() -> None:
@@ -176,7 +176,7 @@ def test_a_demotion_without_the_peer_goes_on_alone_first() -> None:
     number = pair.alpha.demote()
     pair.advance(3.0)
     assert pair.alpha.answers[number].ok
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
 
 
 def test_a_demotion_waits_for_no_handshake() -> None:
@@ -187,7 +187,7 @@ def test_a_demotion_waits_for_no_handshake() -> None:
     pair.beta.hold_incoming = True
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE
     number = pair.alpha.demote()
     pair.advance(Timeouts().reconnect_grace_s)
     assert pair.alpha.answers[number].ok
@@ -203,7 +203,7 @@ def test_the_demotion_of_a_secondary_ends_a_pending_resume() -> None:
     pair.run()
     assert pair.alpha.answers[number].ok
     assert not pair.alpha.volume.resume_pending
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
 
 
 def test_a_step_down_in_the_middle_of_a_demotion_leaves_no_freeze_behind() -> None:
@@ -269,10 +269,10 @@ def test_a_primary_that_leaves_gives_the_volume_to_its_peer() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
     left(pair, pair.alpha)
-    assert pair.alpha.metadata.facts.released
-    assert pair.alpha.metadata.facts.clean
-    assert not pair.alpha.metadata.facts.is_primary
-    assert pair.beta.metadata.facts.holds_release
+    assert pair.alpha.metadata.record.released
+    assert pair.alpha.metadata.record.clean
+    assert not pair.alpha.metadata.record.is_primary
+    assert pair.beta.metadata.record.holds_release
     assert pair.beta.durable[0] == 1
 
 
@@ -284,16 +284,16 @@ def test_a_release_is_void_at_the_next_contact() -> None:
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        assert not node.metadata.facts.released
-        assert not node.metadata.facts.holds_release
+        assert not node.metadata.record.released
+        assert not node.metadata.record.holds_release
         assert node.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_secondary_that_leaves_is_outdated_and_the_primary_goes_on_at_once() -> None:
     pair = established_pair()
     left(pair, pair.beta)
-    assert pair.beta.metadata.facts.outdated
-    assert pair.alpha.metadata.facts.alone
+    assert pair.beta.metadata.record.outdated
+    assert pair.alpha.metadata.record.alone
     op = pair.alpha.write(0, data(1))
     pair.run()
     assert op in pair.alpha.replies
@@ -310,9 +310,9 @@ def test_a_secondary_that_left_before_it_knew_the_primary_can_be_vouched_for() -
     pair.beta.hold_incoming = True
     pair.beta.leave()
     pair.run()
-    assert not pair.beta.metadata.facts.outdated
-    assert pair.alpha.metadata.facts.alone
-    assert not pair.alpha.metadata.facts.generation.answered
+    assert not pair.beta.metadata.record.outdated
+    assert pair.alpha.metadata.record.alone
+    assert not pair.alpha.metadata.record.generation.answered
     pair.restart(pair.alpha)
     pair.beta.hold_incoming = False
     pair.restart(pair.beta)
@@ -331,8 +331,8 @@ def test_a_leaving_peer_of_an_older_version_is_taken_for_outdated(
     pair = established_pair()
     pair.alpha.feed_body(Type.LEAVE, body)
     pair.run()
-    assert pair.alpha.metadata.facts.alone
-    assert pair.alpha.metadata.facts.generation.answered == answered
+    assert pair.alpha.metadata.record.alone
+    assert pair.alpha.metadata.record.generation.answered == answered
 
 
 def test_outdated_for_ever() -> None:
@@ -343,13 +343,13 @@ def test_outdated_for_ever() -> None:
     pair.run()
     pair.restart(pair.alpha)
     pair.restart(pair.beta)
-    assert pair.beta.metadata.facts.outdated
+    assert pair.beta.metadata.record.outdated
     pair.alpha.hold_incoming = False
     pair.run()
     pair.connect()
     pair.run()
     assert number
-    assert not pair.beta.metadata.facts.outdated
+    assert not pair.beta.metadata.record.outdated
     assert pair.beta.volume.disk_state_text == "up-to-date"
 
 
@@ -383,7 +383,7 @@ def test_leaving_a_failed_volume_is_answered_at_once() -> None:
 def test_a_primary_alone_leaves_without_anybody() -> None:
     pair = behind_pair()
     left(pair, pair.alpha)
-    assert not pair.alpha.metadata.facts.released
+    assert not pair.alpha.metadata.record.released
     pair.restart(pair.alpha)
     nobody_speaks(pair)
     assert promote(pair.alpha) == ""
@@ -404,7 +404,7 @@ def test_a_demotion_that_a_forced_step_down_ended_does_nothing_more(held: str, a
     pair.run()
     assert 0 not in pair.alpha.answers and number in pair.alpha.answers
     assert pair.alpha.notes.count("alpha is secondary of r0") == 1
-    assert not pair.alpha.volume.facts.released
+    assert not pair.alpha.volume.record.released
 
 
 def test_a_copy_that_fails_while_it_is_being_promoted_never_becomes_primary() -> None:
@@ -419,7 +419,7 @@ def test_a_copy_that_fails_while_it_is_being_promoted_never_becomes_primary() ->
     pair.beta.hold_commits = False
     pair.run()
     assert not pair.beta.answers[number].ok
-    assert not pair.beta.volume.is_primary and not pair.beta.metadata.facts.is_primary
+    assert not pair.beta.volume.is_primary and not pair.beta.metadata.record.is_primary
 
 
 def test_a_sync_that_fails_while_the_volume_closes_still_lets_it_close() -> None:
@@ -433,4 +433,4 @@ def test_a_sync_that_fails_while_the_volume_closes_still_lets_it_close() -> None
     pair.alpha.begin_turn().disk_failed("the disk said no")
     pair.run()
     assert closed == [True]
-    assert pair.alpha.metadata.facts.inconsistent and not pair.alpha.metadata.facts.clean
+    assert pair.alpha.metadata.record.inconsistent and not pair.alpha.metadata.record.clean

@@ -130,7 +130,7 @@ def test_the_other_side_is_told_only_when_the_choice_is_stored() -> None:
     pair.run()
     assert number not in pair.alpha.answers
     assert not any(h.type is Type.DISCARD for h in pair.alpha.sent)
-    assert pair.beta.volume.facts.outdated and not pair.beta.volume.facts.inconsistent
+    assert pair.beta.volume.record.outdated and not pair.beta.volume.record.inconsistent
     pair.alpha.hold_commits = False
     pair.run()
     assert_kept(pair, "alpha")
@@ -150,20 +150,20 @@ def test_no_answer_is_given_before_the_record_is_stored() -> None:
 
 def test_the_discarded_generation_is_listed_on_the_kept_side() -> None:
     pair = split()
-    given_up = pair.beta.volume.facts.generation.id
+    given_up = pair.beta.volume.record.generation.id
     resolve(pair.beta, "alpha")
     pair.run()
-    assert pair.alpha.metadata.facts.discarded == (given_up,)
-    assert pair.beta.metadata.facts.discarded == ()
+    assert pair.alpha.metadata.record.discarded == (given_up,)
+    assert pair.beta.metadata.record.discarded == ()
 
 
 def test_the_list_of_discarded_generations_has_an_end() -> None:
     pair = split()
     volume = pair.alpha.begin_turn()
-    volume.state.facts = replace(volume.facts, discarded=tuple(range(1, DISCARDED_KEPT + 1)))
+    volume.state.record = replace(volume.record, discarded=tuple(range(1, DISCARDED_KEPT + 1)))
     resolve(pair.alpha, "alpha")
     pair.run()
-    listed = pair.alpha.metadata.facts.discarded
+    listed = pair.alpha.metadata.record.discarded
     assert len(listed) == DISCARDED_KEPT and DISCARDED_KEPT not in listed
     assert_kept(pair, "alpha")
 
@@ -189,7 +189,7 @@ def test_an_interruption_anywhere_ends_with_the_ordered_side_kept(
         if dies in (node.name, "both"):
             pair.restart(node)
     pair.run()
-    stored = named(pair, keep).metadata.facts.discarded
+    stored = named(pair, keep).metadata.record.discarded
     contact_until_rest(pair)
     if all(node.peer_state.phase is Phase.SPLIT_BRAIN for node in pair.nodes):
         # The choice had not been stored: both copies are kept still, and it is ordered again.
@@ -211,7 +211,7 @@ def test_a_peer_is_told_again_however_often_it_is_interrupted(breaks: int) -> No
         pair.cut()
         pair.restart(pair.nodes[turn % 2])
         pair.run()
-        assert pair.alpha.volume.facts.discarded
+        assert pair.alpha.volume.record.discarded
         forget_events(pair)
         pair.connect()
     assert_kept(pair, "alpha")
@@ -242,7 +242,7 @@ def test_a_resync_interrupted_after_the_record_goes_on() -> None:
     pair.restart(pair.beta)
     pair.alpha.hold_copies = False
     pair.run()
-    assert pair.beta.volume.facts.inconsistent
+    assert pair.beta.volume.record.inconsistent
     assert_kept(pair, "alpha")
 
 

@@ -79,7 +79,7 @@ def test_an_order_for_the_other_side_loses_against_a_stored_choice() -> None:
     pair.alpha.step()
     pair.alpha.hold_incoming = True
     pair.run()
-    assert pair.alpha.peer_state.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE
     assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
     # alpha is about to tell beta again; now an operator on beta wants beta to be kept.
     number = resolve(pair.beta, "beta")
@@ -96,7 +96,7 @@ def test_an_agreement_that_was_never_taken_up_binds_nobody() -> None:
     until(pair, "RESOLVE_ANSWER")
     pair.cut()
     pair.run()
-    assert pair.beta.volume.facts.outdated and not pair.alpha.volume.facts.discarded
+    assert pair.beta.volume.record.outdated and not pair.alpha.volume.record.discarded
     pair.connect()
     pair.run()
     number = resolve(pair.beta, "beta")
@@ -120,8 +120,8 @@ def test_a_primary_is_not_given_up(ordered_on: str) -> None:
     assert "on beta: replctl demote r0 --drop-clients" in verdict.next_step
     for node in pair.nodes:
         assert node.volume.is_primary
-        facts = node.volume.facts
-        assert not (facts.outdated or facts.discarded or facts.inconsistent)
+        record = node.volume.record
+        assert not (record.outdated or record.discarded or record.inconsistent)
     demoted(pair.beta)
     resolve(named(pair, ordered_on), "alpha")
     pair.run()
@@ -175,17 +175,17 @@ def test_writes_made_after_the_choice_by_name_are_not_given_up_for_it() -> None:
 def test_a_copy_that_remembers_no_agreement_obeys_nobody() -> None:
     """beta's disks were put back to before it agreed; it may have served since."""
     pair = split()
-    before = pair.beta.metadata.facts
+    before = pair.beta.metadata.record
     resolve(pair.alpha, "alpha")
     until(pair, "DISCARD")
     pair.cut()
-    pair.beta.metadata.facts = before
+    pair.beta.metadata.record = before
     pair.restart(pair.beta)
     pair.run()
     pair.connect()
     pair.run()
     assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
-    assert not pair.beta.volume.facts.inconsistent
+    assert not pair.beta.volume.record.inconsistent
     assert "does not remember" in pair.alpha.volume.status()["why"]
     number = resolve(pair.alpha, "alpha")
     pair.run()
@@ -205,7 +205,7 @@ def test_a_volume_that_is_not_split_refuses_with_the_way_on(stage: str, keep: st
     verdict = node.answers[number]
     assert verdict.code in ("NOT_SPLIT", "VOLUME_BUSY"), verdict
     assert verdict.reason and verdict.next_step
-    assert (verdict.code == "VOLUME_BUSY") == (node.peer_state.phase is Phase.GREETING)
+    assert (verdict.code == "VOLUME_BUSY") == (node.peer_state.phase is Phase.HANDSHAKE)
     shown = node.volume.split_brain_status()
     assert not shown["split_brain"] and shown["why"] == verdict.reason
 
@@ -291,12 +291,12 @@ def test_a_choice_about_another_generation_begins_the_handshake_anew() -> None:
     node = at("split-brain")
     node.feed_body(Type.RESOLVE_ASK, {"number": 1, "keep_me": True, "generation": 5})
     assert node.peer_state.phase is Phase.DOWN
-    assert not node.volume.facts.outdated
+    assert not node.volume.record.outdated
 
 
 def test_a_copy_is_not_given_up_because_a_peer_says_so() -> None:
     node = at("split-brain")
-    mine = node.volume.facts
+    mine = node.volume.record
     node.feed(Type.DISCARD, mine.generation.id)
     node.pair.run()
-    assert node.volume.facts.lineage == mine.lineage and not node.volume.facts.inconsistent
+    assert node.volume.record.lineage == mine.lineage and not node.volume.record.inconsistent

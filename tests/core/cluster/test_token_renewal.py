@@ -7,7 +7,7 @@ from tests.core.pair_of_cores import data, established_pair
 
 
 def stored_tokens(pair):
-    return [node.metadata.facts.peer(node.peer_name).tokens for node in pair.nodes]
+    return [node.metadata.record.peer(node.peer_name).tokens for node in pair.nodes]
 
 
 def test_token_changes_once_an_interval_under_writes_and_never_when_idle():
@@ -41,13 +41,13 @@ def test_both_crash_at_a_step_of_the_renewal_and_meet_again(node, held):
     pair.run()
     setattr(getattr(pair, node), held, True)
     pair.advance(0.5)
-    assert pair.alpha.volume.facts.peer("beta").tokens[1:], "a renewal is in progress"
+    assert pair.alpha.volume.record.peer("beta").tokens[1:], "a renewal is in progress"
     for each in pair.nodes:
         pair.restart(each)
     setattr(getattr(pair, node), held, False)
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.settled and pair.beta.peer_state.settled
+    assert pair.alpha.peer_state.is_established and pair.beta.peer_state.is_established
 
 
 @pytest.mark.interpreted
@@ -60,4 +60,4 @@ def test_peer_that_ignores_renewals_is_still_recognised(monkeypatch):
     pair.cut()
     pair.connect()
     pair.run()
-    assert pair.alpha.peer_state.settled
+    assert pair.alpha.peer_state.is_established

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.lacking_copies import cache_lost, half_copied, outdated
 from tests.core.pair_of_cores import SIZE, Metadata, Node, Pair, established_pair
@@ -72,13 +72,13 @@ def test_a_new_copy_of_the_peer_makes_no_whole_one_of_an_outdated_copy() -> None
     pair.connect()
     pair.run()
     pair.advance(30.0)
-    assert not beta.peer_state.settled
+    assert not beta.peer_state.is_established
     assert promote(beta) == "PROMOTE_OUTDATED"
     assert next_step(beta).endswith("replctl promote r0 --lose-data r0")
     assert promote(beta, LOSE_DATA) == ""
     pair.connect()
     pair.run()
-    assert beta.peer_state.settled and pair.equal()
+    assert beta.peer_state.is_established and pair.equal()
 
 
 def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
@@ -91,17 +91,17 @@ def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
     pair.connect()
     pair.run()
     pair.advance(30.0)
-    assert not alpha.peer_state.settled and not alpha.volume.is_primary
+    assert not alpha.peer_state.is_established and not alpha.volume.is_primary
     assert promote(alpha) == "PROMOTE_CACHE_LOST"
     assert next_step(alpha).endswith("replctl promote r0 --lose-data r0")
     assert promote(alpha, LOSE_DATA) == ""
     pair.connect()
     pair.run()
-    assert alpha.peer_state.settled and pair.equal()
+    assert alpha.peer_state.is_established and pair.equal()
 
 
 def with_a_new_disk(pair: Pair, node: Node, node_id: int, *, defers=False) -> None:
-    node.metadata = Metadata(Facts(node_id, SIZE, peers=(PeerRecord(node.peer_name),)))
+    node.metadata = Metadata(VolumeRecord(node_id, SIZE, peers=(PeerRecord(node.peer_name),)))
     node.boot("boot-2", defers=defers)
 
 
@@ -139,7 +139,7 @@ def test_a_half_copied_copy_beside_a_new_one_is_taken_as_it_is() -> None:
     assert promote(beta, HALF_COPIED) == ""
     pair.connect()
     pair.run()
-    assert beta.peer_state.settled and pair.equal()
+    assert beta.peer_state.is_established and pair.equal()
 
 
 def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None:
@@ -159,4 +159,4 @@ def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None
     with_a_new_disk(pair, pair.alpha, 33, defers=True)
     pair.connect()
     pair.run()
-    assert pair.beta.peer_state.settled and pair.equal()
+    assert pair.beta.peer_state.is_established and pair.equal()

@@ -355,7 +355,7 @@ def test_a_fresh_copy_needs_no_common_contact() -> None:
     assert decide(low, high).action is Action.FULL_SOURCE
 
 
-# The table of design §5, row by row.
+# The decision table, row by row.
 
 
 def test_two_new_zero_copies_are_in_sync_without_a_copy() -> None:

@@ -1,4 +1,4 @@
-"""A copy that is behind: brought by the map where that reaches back so far, else compared (G7)."""
+"""A copy that is behind: brought by the map where that reaches back so far, else compared."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ def test_a_settle_ends_the_doubt_that_a_crash_left() -> None:
     pair.run()
     pair.restart(pair.beta)
     pair.run()
-    assert pair.beta.metadata.facts.crashed
+    assert pair.beta.metadata.record.crashed
     pair.connect()
     pair.run()
-    assert not pair.beta.metadata.facts.crashed
+    assert not pair.beta.metadata.record.crashed

@@ -65,4 +65,4 @@ def test_a_disk_that_fails_while_its_primary_meets_a_forced_copy_is_marked_as_fa
     pair.alpha.begin_turn().disk_failed("test")
     pair.alpha.hold_commits = False
     pair.run()
-    assert pair.alpha.metadata.facts.everything_suspect
+    assert pair.alpha.metadata.record.everything_suspect

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 
 #: Small pages, so that a few blocks make several of them.
 PAGE_BYTES = 2
@@ -20,7 +20,7 @@ OFFSETS = st.integers(0, MAX_BYTES)
 LENGTHS = st.one_of(st.integers(0, 40), st.integers(0, MAX_BYTES))
 
 
-def blocks_of(bitmap: BlockMap) -> set[int]:
+def blocks_of(bitmap: Bitmap) -> set[int]:
     return {block for first, last in bitmap.runs() for block in range(first, last)}
 
 
@@ -30,7 +30,7 @@ class BlockMapMachine(RuleBasedStateMachine):
     @initialize(size_bytes=st.integers(1, MAX_BYTES), shift=st.integers(0, 4))
     def make(self, size_bytes: int, shift: int) -> None:
         self.size_bytes, self.shift = size_bytes, shift
-        self.map = BlockMap(size_bytes, shift, PAGE_BYTES)
+        self.map = Bitmap(size_bytes, shift, PAGE_BYTES)
         self.model: set[int] = set()
         self.changed: set[int] = set()
 
@@ -87,7 +87,7 @@ class BlockMapMachine(RuleBasedStateMachine):
 
     @rule(shift=st.integers(0, 4), ranges=st.lists(st.tuples(OFFSETS, LENGTHS), max_size=3))
     def merge(self, shift: int, ranges: list[tuple[int, int]]) -> None:
-        other = BlockMap(self.size_bytes, shift, 3)
+        other = Bitmap(self.size_bytes, shift, 3)
         for offset, length in ranges:
             other.mark(*self.inside(offset, length))
         grown = set(self.model)
@@ -168,10 +168,10 @@ TestBlockMapAgainstASet = BlockMapMachine.TestCase
 def test_pages_carried_over_one_by_one_make_the_same_map(
     ranges: list[tuple[int, int]], shift: int
 ) -> None:
-    source = BlockMap(MAX_BYTES, shift, PAGE_BYTES)
+    source = Bitmap(MAX_BYTES, shift, PAGE_BYTES)
     for offset, length in ranges:
         source.mark(offset, min(length, MAX_BYTES - offset))
-    target = BlockMap(MAX_BYTES, shift, PAGE_BYTES)
+    target = Bitmap(MAX_BYTES, shift, PAGE_BYTES)
     for page_no in range(source.page_count):
         target.load_page(page_no, source.page(page_no))
     assert blocks_of(target) == blocks_of(source)
@@ -179,21 +179,21 @@ def test_pages_carried_over_one_by_one_make_the_same_map(
 
 
 def test_bits_beyond_the_volumes_end_are_ignored() -> None:
-    bitmap = BlockMap(10, 0, 4)
+    bitmap = Bitmap(10, 0, 4)
     bitmap.load_page(0, b"\xff" * 4)
     assert blocks_of(bitmap) == set(range(10))
     assert bitmap.count == 10
 
 
 def test_a_huge_clean_map_has_no_pages() -> None:
-    bitmap = BlockMap(1 << 60, 32, 4032)
+    bitmap = Bitmap(1 << 60, 32, 4032)
     assert bitmap.set_pages() == []
     bitmap.mark((1 << 60) - 1, 1)
     assert bitmap.set_pages() == [bitmap.page_count - 1]
 
 
 def test_a_cut_short_last_block_counts_for_what_it_has() -> None:
-    bitmap = BlockMap(4096 + 512, 12, 4032)
+    bitmap = Bitmap(4096 + 512, 12, 4032)
     bitmap.mark_all()
     assert bitmap.set_bytes == 4096 + 512
     bitmap.clear(0, 4096)
@@ -204,11 +204,11 @@ def test_a_cut_short_last_block_counts_for_what_it_has() -> None:
 
 def test_marking_beyond_the_end_is_our_bug() -> None:
     with pytest.raises(AssertionError):
-        BlockMap(4096, 12, 4032).mark(4096, 1)
+        Bitmap(4096, 12, 4032).mark(4096, 1)
 
 
 def test_extents_of_a_range_look_at_no_page_behind_it() -> None:
-    bitmap = BlockMap(MAX_BYTES, 0, PAGE_BYTES)
+    bitmap = Bitmap(MAX_BYTES, 0, PAGE_BYTES)
     bitmap.mark_all()
     del bitmap._in_page[2]
     assert list(bitmap.extents(3, 2 * PAGE_BITS - 3)) == [(2 * PAGE_BITS - 3, True)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, BlockMap
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.intents import AHEAD_EXTENTS, Intents
 
 EXTENT = 1 << 20
@@ -14,7 +14,7 @@ SIZE = EXTENTS * EXTENT - 4096
 
 
 def blank() -> Intents:
-    return Intents(BlockMap(SIZE, 20, INTENT_PAGE_BYTES))
+    return Intents(Bitmap(SIZE, 20, INTENT_PAGE_BYTES))
 
 
 def with_hot(*extents: int) -> Intents:
@@ -96,7 +96,7 @@ def test_an_extent_whose_commit_is_under_way_is_not_cleared() -> None:
 
 
 def test_what_a_crash_left_is_suspect_and_no_number_clears_it() -> None:
-    bitmap = BlockMap(SIZE, 20, INTENT_PAGE_BYTES)
+    bitmap = Bitmap(SIZE, 20, INTENT_PAGE_BYTES)
     bitmap.mark_blocks(2, 4)
     intents = Intents(bitmap)
     assert intents.suspect == {2, 3}
@@ -126,7 +126,7 @@ def test_suspects_are_marked_as_whole_extents_of_blocks() -> None:
     intents = with_hot(0, EXTENTS - 1)
     intents.connection_ended()
     intents.touch(EXTENT, 1, 3)
-    blocks = BlockMap(SIZE, 12, DIRTY_PAGE_BYTES)
+    blocks = Bitmap(SIZE, 12, DIRTY_PAGE_BYTES)
     intents.mark_suspects_in(blocks)
     assert blocks.set_bytes == 2 * EXTENT - 4096, "the last extent is cut short"
     assert not blocks.any_in(EXTENT, EXTENT)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from repl.core.model.liveness import PROMPT_S, SYNC_PATIENCE, Liveness
+from repl.core.model.liveness import PROMPT_S, SYNC_TIMEOUT_FACTOR, Liveness
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
@@ -26,7 +26,7 @@ def test_syncs_and_generations_get_more_time_than_an_ordinary_answer() -> None:
     live.unsynced_since_s = live.unconfirmed_since_s = 100.0
     live.received_s = 110.0
     debt_s, used_up = live.used_up(110.0, TIMEOUTS)
-    assert (debt_s, used_up) == (10.0, 10.0 / (SYNC_PATIENCE * 5.0))
+    assert (debt_s, used_up) == (10.0, 10.0 / (SYNC_TIMEOUT_FACTOR * 5.0))
 
 
 def test_time_in_which_this_node_was_away_is_not_the_peers() -> None:
@@ -81,23 +81,23 @@ def changed(live: Liveness, now_s: float) -> bool:
 
 def test_a_slow_peer_is_prompt_only_after_a_while() -> None:
     live = Liveness(0.0)
-    assert changed(live, 4.0) and live.said_slow
+    assert changed(live, 4.0) and live.reported_slow
     live.received_s = 4.1
     assert not changed(live, 4.2), "one answer is not yet promptness"
     live.received_s = 4.0 + PROMPT_S
-    assert changed(live, 4.0 + PROMPT_S) and not live.said_slow
+    assert changed(live, 4.0 + PROMPT_S) and not live.reported_slow
 
 
 def test_a_round_trip_is_from_ping_to_pong_and_none_over_an_absence() -> None:
     live = Liveness(0.0)
-    live.pong_came(1.0)
+    live.on_pong(1.0)
     assert live.round_trip_s is None, "nothing was asked"
     live.ping_sent(1.0)
     live.ping_sent(2.0)
-    live.pong_came(2.5)
+    live.on_pong(2.5)
     assert live.round_trip_s == 1.5, "of the oldest ping without an answer"
     live.excuse(3600.0)
-    live.pong_came(3700.0)
+    live.on_pong(3700.0)
     assert live.round_trip_s == 1.5
 
 
@@ -106,7 +106,7 @@ def test_syncs_that_each_end_in_time_never_drop_a_busy_peer() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
     pair.run()
-    for round_no in range(4 * SYNC_PATIENCE):
+    for round_no in range(4 * SYNC_TIMEOUT_FACTOR):
         pair.beta.hold_syncs = True
         pair.alpha.write(0, data(round_no % 250 + 1))
         pair.alpha.flush()

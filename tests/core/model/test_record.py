@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.lineage import Generation, Lineage, Origin
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 
 ME, PEER = 11, 22
 
@@ -34,27 +34,27 @@ def history(primary: int, answered: bool, members: tuple[int, ...] = (ME, PEER))
 def test_a_lost_cache_takes_only_what_others_may_hold_of_the_current_generation(
     lineage: Lineage, lacking: int
 ) -> None:
-    facts = Facts(ME, 1 << 20, lineage=lineage)
-    assert facts.lacking == 0
-    assert replace(facts, cache_lost=True).lacking == lacking
+    record = VolumeRecord(ME, 1 << 20, lineage=lineage)
+    assert record.lacking == 0
+    assert replace(record, cache_lost=True).lacking == lacking
 
 
 def test_a_failed_copy_may_lack_something_of_every_generation() -> None:
-    facts = Facts(ME, 1 << 20, lineage=history(ME, True, (ME,)), inconsistent=True)
-    assert facts.lacking == 0
-    assert replace(facts, everything_suspect=True).lacking == 2
+    record = VolumeRecord(ME, 1 << 20, lineage=history(ME, True, (ME,)), inconsistent=True)
+    assert record.lacking == 0
+    assert replace(record, everything_suspect=True).lacking == 2
 
 
 @pytest.mark.parametrize("size_bytes", [1 << 20, 1 << 40, (1 << 40) + 4096, 1 << 50])
 def test_no_map_outgrows_32_mebibytes_however_large_the_volume_is(size_bytes: int) -> None:
-    maps = Maps.empty(size_bytes, ("beta",))
+    maps = Bitmaps.empty(size_bytes, ("beta",))
     for bitmap in (maps.dirty["beta"], maps.remaining, maps.intents):
         assert bitmap.bits <= (32 << 20) * 8
 
 
 def test_dirty_map_of_15_tebibytes_with_a_mark_in_every_page_takes_under_32_mebibytes() -> None:
     size_bytes = 15 << 40
-    dirty = Maps.empty(size_bytes, ("beta",)).dirty["beta"]
+    dirty = Bitmaps.empty(size_bytes, ("beta",)).dirty["beta"]
     tracemalloc.start()
     try:
         for offset in range(0, size_bytes, dirty.page_bytes * 8 << dirty.block_shift):

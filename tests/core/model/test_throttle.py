@@ -10,10 +10,10 @@ from repl.core.model.states import Phase
 from repl.core.model.throttle import (
     BURST_S,
     RATE_BYTES_PER_S_MAX,
-    Pacing,
-    Wish,
-    wish_from,
-    wish_to_json,
+    Throttle,
+    ThrottleSettings,
+    settings_from,
+    settings_to_json,
 )
 from repl.core.wire import Fields, PeerError, Type
 from tests.core.every_phase import at, behind_pair
@@ -28,12 +28,12 @@ CHUNK = 256 << 10
     chunk=st.integers(1, CHUNK),
 )
 def test_no_sequence_of_reads_exceeds_the_limit(rate: int, steps: list[float], chunk: int) -> None:
-    held = Pacing(Wish(rate_bytes_per_s=rate), 0.0)
+    held = Throttle(ThrottleSettings(rate_bytes_per_s=rate), 0.0)
     now_s, spent = 0.0, 0
     for step_s in steps:
         now_s += step_s
         reads = 0
-        while held.may_read(Wish(), now_s) and reads < 50:
+        while held.may_read(ThrottleSettings(), now_s) and reads < 50:
             held.spent(chunk)
             spent += chunk
             reads += 1
@@ -42,52 +42,55 @@ def test_no_sequence_of_reads_exceeds_the_limit(rate: int, steps: list[float], c
 
 
 def test_a_limited_copy_gets_its_rate() -> None:
-    held, read = Pacing(Wish(rate_bytes_per_s=1_000_000), 0.0), 0
+    held, read = Throttle(ThrottleSettings(rate_bytes_per_s=1_000_000), 0.0), 0
     for tick in range(1, 301):
-        while held.may_read(Wish(), tick / 5):
+        while held.may_read(ThrottleSettings(), tick / 5):
             held.spent(CHUNK)
             read += CHUNK
     assert abs(read - 60_000_000) < 2 * CHUNK
 
 
 def test_the_stricter_of_both_limits_counts() -> None:
-    held = Pacing(Wish(rate_bytes_per_s=500), 0.0)
-    assert held.limit(Wish()) == 500
-    assert held.limit(Wish(rate_bytes_per_s=400)) == 400
-    assert held.limit(Wish(rate_bytes_per_s=600)) == 500
-    assert Pacing(Wish(), 0.0).limit(Wish(rate_bytes_per_s=7)) == 7
-    assert Pacing(Wish(), 0.0).limit(Wish()) == 0
+    held = Throttle(ThrottleSettings(rate_bytes_per_s=500), 0.0)
+    assert held.limit(ThrottleSettings()) == 500
+    assert held.limit(ThrottleSettings(rate_bytes_per_s=400)) == 400
+    assert held.limit(ThrottleSettings(rate_bytes_per_s=600)) == 500
+    assert Throttle(ThrottleSettings(), 0.0).limit(ThrottleSettings(rate_bytes_per_s=7)) == 7
+    assert Throttle(ThrottleSettings(), 0.0).limit(ThrottleSettings()) == 0
 
 
 def test_what_an_unlimited_copy_used_is_no_debt_of_a_later_limit() -> None:
-    held = Pacing(Wish(), 0.0)
+    held = Throttle(ThrottleSettings(), 0.0)
     for _ in range(1000):
-        assert held.may_read(Wish(), 1.0)
+        assert held.may_read(ThrottleSettings(), 1.0)
         held.spent(CHUNK)
-    held.own = Wish(rate_bytes_per_s=CHUNK)
-    assert held.may_read(Wish(), 3.0)
+    held.own = ThrottleSettings(rate_bytes_per_s=CHUNK)
+    assert held.may_read(ThrottleSettings(), 3.0)
 
 
 def test_a_hole_costs_nothing_of_the_limit() -> None:
-    held = Pacing(Wish(rate_bytes_per_s=1000), 0.0)
-    assert held.may_read(Wish(), 1.0)
+    held = Throttle(ThrottleSettings(rate_bytes_per_s=1000), 0.0)
+    assert held.may_read(ThrottleSettings(), 1.0)
     held.spent(CHUNK)
     held.spent(-CHUNK)
-    assert held.may_read(Wish(), 1.0)
+    assert held.may_read(ThrottleSettings(), 1.0)
 
 
 @given(
     st.builds(
-        Wish, st.booleans(), st.integers(0, RATE_BYTES_PER_S_MAX), st.just("uid 0"),
+        ThrottleSettings, st.booleans(), st.integers(0, RATE_BYTES_PER_S_MAX), st.just("uid 0"),
         st.integers(0, 1 << 40),
     )
 )  # fmt: skip
-def test_a_wish_reaches_the_peer_as_it_is(wish: Wish) -> None:
-    assert wish_from(Fields("STATUS", wish_to_json(wish))) == wish
+def test_a_wish_reaches_the_peer_as_it_is(throttle_settings: ThrottleSettings) -> None:
+    assert settings_from(Fields("STATUS", settings_to_json(throttle_settings))) == throttle_settings
 
 
 def test_a_peer_of_an_older_version_wishes_nothing() -> None:
-    assert wish_from(Fields("STATUS", {"role": "primary", "disk_state": "up-to-date"})) == Wish()
+    assert (
+        settings_from(Fields("STATUS", {"role": "primary", "disk_state": "up-to-date"}))
+        == ThrottleSettings()
+    )
 
 
 @pytest.mark.parametrize(
@@ -102,14 +105,14 @@ def test_a_peer_of_an_older_version_wishes_nothing() -> None:
 )
 def test_a_wish_of_no_meaning_is_the_peers_error(odd: dict[str, object]) -> None:
     with pytest.raises(PeerError):
-        wish_from(Fields("STATUS", odd))
+        settings_from(Fields("STATUS", odd))
 
 
 # In a pair.
 
 
-def order(node: Node, wish: Wish) -> str:
-    number = node.ask(lambda n: node.volume.set_throttle(n, wish))
+def order(node: Node, throttle_settings: ThrottleSettings) -> str:
+    number = node.ask(lambda n: node.volume.set_throttle(n, throttle_settings))
     node.pair.run()
     assert node.answers[number].ok
     return node.answers[number].reason
@@ -128,7 +131,7 @@ def copying_pair() -> Pair:
 def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -> None:
     pair = copying_pair()
     node = pair.alpha if side == "alpha" else pair.beta
-    order(node, Wish(True, by="uid 7", since_s=1234))
+    order(node, ThrottleSettings(True, by="uid 7", since_s=1234))
     for _ in range(2):
         pair.connect()
         pair.advance(3.0)
@@ -143,7 +146,7 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
         pair.cut()
     pair.connect()
     pair.run()
-    order(node, Wish())
+    order(node, ThrottleSettings())
     pair.advance(2.0)
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
@@ -155,14 +158,14 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
 
 def test_writes_flow_on_while_a_copy_is_paused() -> None:
     pair = copying_pair()
-    order(pair.alpha, Wish(True))
+    order(pair.alpha, ThrottleSettings(True))
     pair.connect()
     pair.run()
     op = pair.alpha.write(0, data(99))
     pair.run()
     assert op in pair.alpha.replies
     assert pair.beta.disk[0] == 99, "it was mirrored"
-    order(pair.alpha, Wish())
+    order(pair.alpha, ThrottleSettings())
     pair.advance(2.0)
     assert pair.equal() and pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
@@ -170,8 +173,8 @@ def test_writes_flow_on_while_a_copy_is_paused() -> None:
 def test_a_settle_is_never_held_back() -> None:
     node = at("settle-target")
     pair = node.pair
-    order(pair.alpha, Wish(True, 1))
-    order(pair.beta, Wish(True, 1))
+    order(pair.alpha, ThrottleSettings(True, 1))
+    order(pair.beta, ThrottleSettings(True, 1))
     pair.alpha.hold_copies = False
     pair.advance(1.0)
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
@@ -180,7 +183,7 @@ def test_a_settle_is_never_held_back() -> None:
 
 def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
     pair = copying_pair()
-    order(pair.beta, Wish(rate_bytes_per_s=64 << 10))
+    order(pair.beta, ThrottleSettings(rate_bytes_per_s=64 << 10))
     pair.connect()
     pair.advance(5.0)
     assert pair.alpha.peer_state.phase is Phase.SOURCE
@@ -189,17 +192,17 @@ def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
     [peer] = pair.alpha.volume.status()["peers"]
     assert peer["resync"]["rate_limit_bytes_per_s"] == 64 << 10
     assert peer["resync"]["stalled"] == ""
-    reason = order(pair.alpha, Wish(rate_bytes_per_s=1 << 30))
+    reason = order(pair.alpha, ThrottleSettings(rate_bytes_per_s=1 << 30))
     assert f"beta limits them to {64 << 10} bytes/s" in reason
-    order(pair.beta, Wish())
+    order(pair.beta, ThrottleSettings())
     pair.advance(3.0)
     assert pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_order_that_changes_nothing_says_so() -> None:
     pair = established_pair()
-    assert "nothing changes" in order(pair.alpha, Wish())
-    assert "no limit" not in order(pair.alpha, Wish(rate_bytes_per_s=5))
-    assert "no limit" in order(pair.alpha, Wish())
-    order(pair.beta, Wish(True))
-    assert order(pair.alpha, Wish()).endswith("beta still pauses them")
+    assert "nothing changes" in order(pair.alpha, ThrottleSettings())
+    assert "no limit" not in order(pair.alpha, ThrottleSettings(rate_bytes_per_s=5))
+    assert "no limit" in order(pair.alpha, ThrottleSettings())
+    order(pair.beta, ThrottleSettings(True))
+    assert order(pair.alpha, ThrottleSettings()).endswith("beta still pauses them")

@@ -60,7 +60,7 @@ def test_what_is_being_cleared_takes_room_from_writes_that_come_meanwhile() -> N
     pair = established_pair()
     node = small(pair, limit=3)
     node.hold_commits = True
-    node.begin_turn().parts.checkpoints.make_room()
+    node.begin_turn().parts.checkpoints.free_slots()
     pair.run()
     intents = node.volume.state.intents
     assert (len(intents.hot), intents.clearing) == (1, 2)

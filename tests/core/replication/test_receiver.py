@@ -144,7 +144,7 @@ def test_what_a_copy_brings_becomes_durable_unasked_in_smaller_parts(
     monkeypatch: pytest.MonkeyPatch, stage: str, durable: int
 ) -> None:
     """Else its disk has little to do for long, and then all at once."""
-    monkeypatch.setattr(durability, "COPY_SYNC_BYTES", BLOCK)
+    monkeypatch.setattr(durability, "RESYNC_SYNC_BYTES", BLOCK)
     node = at(stage)
     node.feed(Type.WRITE, 1, 0, BLOCK, generation_of(node.other), 0, data(1))
     run_alone(node)
@@ -273,7 +273,7 @@ def test_an_announced_generation_must_follow_the_current_one() -> None:
         "made_at_s": 0,
         "permit": "",
     }
-    body = {"volume_id": node.volume.facts.volume_id, "lineage": [entry]}
+    body = {"volume_id": node.volume.record.volume_id, "lineage": [entry]}
     with pytest.raises(PeerError, match="does not follow"):
         node.feed_body(Type.GENERATION, body)
 
@@ -281,10 +281,10 @@ def test_an_announced_generation_must_follow_the_current_one() -> None:
 def test_an_announcement_that_changes_a_known_generation_is_the_peers_error() -> None:
     """The assertion that no generation changes its set is about this node's own doing."""
     node = secondary()
-    entries = [generation_to_json(entry) for entry in node.volume.facts.lineage]
+    entries = [generation_to_json(entry) for entry in node.volume.record.lineage]
     newest = entries[0] | {"counter": entries[0]["counter"] + 1, "id": 99}
     changed = entries[0] | {"primary": 22}
-    body = {"volume_id": node.volume.facts.volume_id, "lineage": [newest, changed, *entries[1:]]}
+    body = {"volume_id": node.volume.record.volume_id, "lineage": [newest, changed, *entries[1:]]}
     with pytest.raises(PeerError, match="changes the set"):
         node.feed_body(Type.GENERATION, body)
 
@@ -294,20 +294,20 @@ def test_an_announcement_that_changes_a_known_generation_is_the_peers_error() ->
 
 def test_a_target_is_durably_inconsistent_before_it_says_that_it_is_ready() -> None:
     node = at("target-starting")
-    assert node.volume.facts.inconsistent
-    assert not node.metadata.facts.inconsistent, "the commit is held"
+    assert node.volume.record.inconsistent
+    assert not node.metadata.record.inconsistent, "the commit is held"
     assert Type.READY not in said(node)
     node.hold_commits = False
     node.step()
-    assert node.metadata.facts.inconsistent
-    assert node.metadata.facts.source_generation == generation_of(node.other)
+    assert node.metadata.record.inconsistent
+    assert node.metadata.record.source_generation == generation_of(node.other)
     assert node.metadata.maps().remaining.count
 
 
 def test_a_settles_target_is_never_inconsistent() -> None:
     node = at("settle-target")
-    assert not node.volume.facts.inconsistent
-    assert not node.metadata.facts.inconsistent
+    assert not node.volume.record.inconsistent
+    assert not node.metadata.record.inconsistent
     assert node.volume.state.disk_state_text == "consistent"
 
 
@@ -331,13 +331,13 @@ def test_an_interrupted_target_stays_inconsistent_and_keeps_its_remaining_map() 
     pair, before = node.pair, node.volume.maps.remaining.count
     pair.restart(node)
     pair.run()
-    assert node.volume.facts.inconsistent
+    assert node.volume.record.inconsistent
     assert node.volume.maps.remaining.count >= before > 0
     pair.alpha.hold_copies = False
     pair.connect()
     pair.run()
     assert node.peer_state.phase is Phase.ESTABLISHED
-    assert not node.metadata.facts.inconsistent
+    assert not node.metadata.record.inconsistent
     assert pair.equal()
 
 
@@ -353,14 +353,14 @@ def test_what_an_interrupted_copy_has_brought_durably_is_not_looked_at_again(cra
     pair.connect()
     pair.run()
     for _ in ("compared", "copied"):
-        brought = [job for job in alpha.copy_jobs if job[1] == 0]
+        on_resynced = [job for job in alpha.copy_jobs if job[1] == 0]
         alpha.copy_jobs = [job for job in alpha.copy_jobs if job[1]]
-        alpha.finish_copies(brought)
+        alpha.finish_copies(on_resynced)
         pair.run()
     beta.begin_turn()
     beta.session.receiver.sync()
     pair.run()
-    assert beta.metadata.facts.inconsistent
+    assert beta.metadata.record.inconsistent
     assert beta.metadata.maps().intents.count == beta.volume.maps.intents.count == 0
     if crash:
         pair.restart(beta, power_loss=True)
@@ -383,7 +383,7 @@ def test_a_generation_is_confirmed_only_after_it_is_stored() -> None:
     node.hold_commits = False
     node.pair.run()
     assert Type.GENERATION_STORED in said(node)
-    assert node.metadata.facts.generation.id == generation_of(node.other)
+    assert node.metadata.record.generation.id == generation_of(node.other)
 
 
 def test_a_generation_behind_a_frame_that_waits_does_not_make_a_failed_copy_whole() -> None:
@@ -410,8 +410,8 @@ def test_a_generation_behind_a_frame_that_waits_does_not_make_a_failed_copy_whol
     pair.beta.begin_turn().disk_failed("sync: the disk said no")
     pair.beta.hold_commits = False
     pair.run()
-    facts = pair.beta.metadata.facts
-    assert facts.inconsistent and facts.everything_suspect
+    record = pair.beta.metadata.record
+    assert record.inconsistent and record.everything_suspect
     assert Type.GENERATION_STORED not in said(pair.beta)
 
 

@@ -73,7 +73,7 @@ def test_only_what_is_copied_where_nobody_may_serve_has_its_own_measure_ahead(
     monkeypatch: pytest.MonkeyPatch, stage: str, kind: Type, marked: int, waits: bool
 ) -> None:
     """Clients' writes are not in order: with that measure they would fill the room."""
-    monkeypatch.setattr(receiver, "AHEAD_OF_A_COPY_EXTENTS", 1)
+    monkeypatch.setattr(receiver, "RESYNC_AHEAD_EXTENTS", 1)
     node = at(stage)
     node.hold_commits = waits
     generation = generation_of(node.other)
@@ -89,8 +89,8 @@ def test_extents_stay_hot_beside_a_copy_until_much_of_it_is_durable(
     monkeypatch: pytest.MonkeyPatch, rest_bytes: int, marked: int
 ) -> None:
     """Else each of its syncs makes the next writes of all clients wait for a commit."""
-    monkeypatch.setattr(receiver, "REST_BYTES", rest_bytes)
-    monkeypatch.setattr(receiver, "AHEAD_OF_A_COPY_EXTENTS", 0)
+    monkeypatch.setattr(receiver, "CLEAR_INTENTS_BYTES", rest_bytes)
+    monkeypatch.setattr(receiver, "RESYNC_AHEAD_EXTENTS", 0)
     node = at("target")
     generation = generation_of(node.other)
     node.feed(Type.RESYNC_WRITE, 1, 0, BLOCK, generation, 0, data(1))

@@ -82,20 +82,20 @@ def test_no_reply_before_every_member_has_applied_the_write() -> None:
 
 def test_no_reply_before_the_answered_mark_is_stored() -> None:
     pair = established_pair()
-    assert not pair.alpha.volume.facts.generation.answered
+    assert not pair.alpha.volume.record.generation.answered
     op = pair.alpha.write(0, data(1))
-    while not pair.alpha.volume.facts.generation.answered:
+    while not pair.alpha.volume.record.generation.answered:
         pair.alpha.hold_commits = False
         pair.alpha.step()
         pair.alpha.hold_commits = True
         pair.beta.step()
     pair.run()
     assert not pair.alpha.replies, "the mark is in memory only"
-    assert not pair.alpha.metadata.facts.generation.answered
+    assert not pair.alpha.metadata.record.generation.answered
     pair.alpha.hold_commits = False
     pair.run()
     assert pair.alpha.replies == [op]
-    assert pair.alpha.metadata.facts.generation.answered
+    assert pair.alpha.metadata.record.generation.answered
 
 
 def test_a_read_waits_for_nothing() -> None:
@@ -263,7 +263,7 @@ def test_a_flush_during_a_settle_is_answered_only_after_its_durable_end() -> Non
     assert op in primary.replies
 
 
-# A lost member (G2, G3).
+# A lost member (the all-members and sync-first rules).
 
 
 def test_writes_to_a_lost_member_are_answered_only_after_the_generation_without_it_is_stored() -> (
@@ -277,18 +277,18 @@ def test_writes_to_a_lost_member_are_answered_only_after_the_generation_without_
     assert not pair.alpha.replies
     pair.advance(2.0)
     assert pair.alpha.replies == [op]
-    assert pair.alpha.metadata.facts.alone
+    assert pair.alpha.metadata.record.alone
 
 
 def test_a_write_launched_while_the_lone_generation_is_being_stored_waits_for_it() -> None:
-    """Its answer would be one under a generation whose set holds a node that lacks it (G2, G3)."""
+    """Its answer would be one under a generation whose set holds a node that lacks it."""
     pair = established_pair()
     warm(pair)
     pair.cut()
     pair.alpha.write(0, data(1))
     pair.alpha.hold_commits = True
     pair.advance(2.0)
-    assert pair.alpha.volume.facts.alone and not pair.alpha.metadata.facts.alone
+    assert pair.alpha.volume.record.alone and not pair.alpha.metadata.record.alone
     late = pair.alpha.write(BLOCK, data(2))
     pair.run()
     assert not pair.alpha.replies
@@ -304,7 +304,7 @@ def test_a_flush_while_the_lone_generation_is_being_stored_waits_for_it() -> Non
     pair.alpha.write(0, data(1))
     pair.alpha.hold_commits = True
     pair.advance(2.0)
-    assert pair.alpha.volume.facts.alone and not pair.alpha.metadata.facts.alone
+    assert pair.alpha.volume.record.alone and not pair.alpha.metadata.record.alone
     late = pair.alpha.flush()
     pair.run()
     assert late not in pair.alpha.replies
@@ -316,24 +316,24 @@ def test_a_flush_while_the_lone_generation_is_being_stored_waits_for_it() -> Non
 def test_a_flap_within_the_grace_costs_no_generation() -> None:
     pair = established_pair()
     warm(pair)
-    counter = pair.alpha.volume.facts.generation.counter
+    counter = pair.alpha.volume.record.generation.counter
     pair.cut()
     op = pair.alpha.write(0, data(1))
     pair.advance(0.5)
     pair.connect()
     pair.run()
     assert pair.alpha.replies == [op]
-    assert pair.alpha.volume.facts.generation.counter == counter
+    assert pair.alpha.volume.record.generation.counter == counter
     assert pair.equal()
 
 
 def test_an_idle_cut_costs_nothing_until_an_answer_is_needed() -> None:
     pair = established_pair()
     warm(pair)
-    counter = pair.alpha.volume.facts.generation.counter
+    counter = pair.alpha.volume.record.generation.counter
     pair.cut()
     pair.advance(60.0, step_s=5.0)
-    assert pair.alpha.volume.facts.generation.counter == counter
+    assert pair.alpha.volume.record.generation.counter == counter
 
 
 def test_a_write_without_its_peer_is_dirty_for_it() -> None:

@@ -42,7 +42,7 @@ def test_a_finished_copy_leaves_two_equal_members_and_an_empty_map() -> None:
     node = resyncing()
     finish(node)
     assert dirty(node) == 0
-    assert node.volume.facts.generation.members == (11, 22)
+    assert node.volume.record.generation.members == (11, 22)
 
 
 def test_only_what_changed_is_looked_at() -> None:
@@ -117,7 +117,7 @@ def test_writing_clients_leave_a_copy_its_part_of_the_window(
     pair.run()
     left_bytes = SIZE
     while alpha.copy_jobs:
-        part_bytes = min(window_bytes // source.BESIDE_WINDOW_PART, left_bytes)
+        part_bytes = min(window_bytes // source.BUSY_WINDOW_PART, left_bytes)
         assert sum(job[2] for job in alpha.copy_jobs) >= part_bytes
         job, *alpha.copy_jobs = alpha.copy_jobs
         alpha.finish_copies([job])
@@ -145,9 +145,9 @@ def test_a_copy_takes_all_of_its_window_only_while_nobody_writes(writes: bool) -
     alpha.finish_copies(first)
     pair.run()
     asked = [job[2] for job in alpha.copy_jobs]
-    part = source.BESIDE_WINDOW_PART if writes else 1
+    part = source.BUSY_WINDOW_PART if writes else 1
     assert sum(asked) == WINDOW_BYTES // part
-    assert max(asked) == CHUNK_BYTES // (source.BESIDE_CHUNK_PART if writes else 1)
+    assert max(asked) == CHUNK_BYTES // (source.BUSY_CHUNK_PART if writes else 1)
 
 
 # Writes and chunks.
@@ -226,7 +226,7 @@ def zeroed_alone() -> Pair:
     pair.cut()
     pair.alpha.write(0, EXTENT, kind=WriteKind.TRIM)
     pair.advance(2.0)
-    assert pair.alpha.volume.facts.alone
+    assert pair.alpha.volume.record.alone
     pair.alpha.hold_copies = True
     return pair
 
@@ -401,12 +401,12 @@ def test_a_settle_ends_with_the_marks_cleared_on_both_sides() -> None:
     pair.run()
     pair.restart(pair.beta, power_loss=True)
     pair.run()
-    assert pair.beta.volume.facts.cache_lost
+    assert pair.beta.volume.record.cache_lost
     pair.connect()
     pair.run()
     assert pair.equal()
     for node in pair.nodes:
-        assert not node.metadata.facts.cache_lost
+        assert not node.metadata.record.cache_lost
         assert not node.volume.state.intents.suspect
 
 
@@ -430,6 +430,6 @@ def test_join_without_sync() -> None:
     node = resyncing()
     node.hold_copies = False
     node.pair.run()
-    assert node.volume.facts.generation.members == (11, 22)
+    assert node.volume.record.generation.members == (11, 22)
     node.pair.restart(node.other, power_loss=True)
     assert node.other.disk[0] == 1

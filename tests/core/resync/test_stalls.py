@@ -8,12 +8,12 @@ from repl.core.stalls import why_stalled
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Node
 
-LONG_S = STALLED_AFTER_S + 2
+LONG_PAUSE_S = STALLED_AFTER_S + 2
 
 
 def stalled(node: Node) -> str:
     """Let time pass in which nothing of the copy moves, while the connection lives."""
-    node.pair.advance(LONG_S)
+    node.pair.advance(LONG_PAUSE_S)
     assert node.peer_state.phase in (Phase.SOURCE, Phase.TARGET), node.drops
     return why_stalled(node.peer_state)
 
@@ -49,7 +49,7 @@ def test_a_source_that_waits_for_the_local_sync_at_the_end_says_so() -> None:
 
 def test_a_peer_that_waits_before_it_joins_again_is_named() -> None:
     node = at("source")
-    node.peer_state.probation._wait_s = 1e6
+    node.peer_state.rejoin_backoff._wait_s = 1e6
     node.hold_copies = False
     assert stalled(node).startswith("beta was lost right after it joined, and waits before it")
 
@@ -57,7 +57,7 @@ def test_a_peer_that_waits_before_it_joins_again_is_named() -> None:
 def test_a_stall_and_its_end_are_told_once_each() -> None:
     node = at("source")
     stalled(node)
-    node.pair.advance(LONG_S)
+    node.pair.advance(LONG_PAUSE_S)
     assert node.codes.count("RESYNC_STALLED") == 1
     assert node.event("RESYNC_STALLED").fields["why"].startswith("waiting for this node's disk")
     node.hold_copies = False

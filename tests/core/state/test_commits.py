@@ -7,15 +7,15 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.outbox import Commit, MapName
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.state.durability import BACKGROUND_SYNC_BYTES, Commits, Syncs
 
 SIZE = 64 << 20
-FACTS = Facts(11, SIZE, peers=(PeerRecord("beta"),))
+FACTS = VolumeRecord(11, SIZE, peers=(PeerRecord("beta"),))
 
 
-def commits() -> tuple[Commits, Maps]:
-    maps = Maps.empty(SIZE, ("beta",))
+def commits() -> tuple[Commits, Bitmaps]:
+    maps = Bitmaps.empty(SIZE, ("beta",))
     return Commits(FACTS, maps), maps
 
 
@@ -76,7 +76,7 @@ def test_stored_facts_are_those_of_the_last_durable_commit() -> None:
     newer = replace(FACTS, outdated=True)
     group.request()
     commit = taken(group.take(newer))
-    assert commit.facts is newer
+    assert commit.record is newer
     assert group.stored is FACTS
     group.done(commit.number)
     assert group.stored is newer
@@ -87,7 +87,7 @@ def test_facts_that_are_stored_already_are_not_written_again() -> None:
     maps.intents.mark(0, 1)
     group.request()
     commit = taken(group.take(FACTS))
-    assert commit.facts is None
+    assert commit.record is None
     assert page_names(commit) == {(MapName.INTENTS, "")}
 
 
@@ -150,7 +150,7 @@ def test_an_emptied_map_is_one_mark_and_no_page() -> None:
     commit = taken(group.take(FACTS))
     assert commit.emptied == [(MapName.DIRTY, "beta")]
     assert not commit.pages
-    assert commit.facts is FACTS, "the new epoch is in the superblock"
+    assert commit.record is FACTS, "the new epoch is in the superblock"
 
 
 def test_a_bit_set_after_its_map_was_emptied_is_in_the_same_commit() -> None:
@@ -202,17 +202,17 @@ def test_bytes_count_as_unsynced_from_the_beginning_of_a_sync() -> None:
     syncs = Syncs()
     syncs.unsynced.add(0, BACKGROUND_SYNC_BYTES)
     syncs.request(lambda: None)
-    assert syncs.unsynced.is_much
+    assert syncs.unsynced.is_sync_due
     syncs.take()
-    assert not syncs.unsynced.is_much
+    assert not syncs.unsynced.is_sync_due
 
 
 def test_syncs_for_nobody_do_not_pile_up_behind_a_long_one() -> None:
     syncs = Syncs()
-    syncs.request_for_nobody()
+    syncs.request_background()
     first = syncs.take()
     for _turn in range(3):
-        syncs.request_for_nobody()
+        syncs.request_background()
     syncs.done(first)
     syncs.done(syncs.take())
     assert not syncs.take()

@@ -50,9 +50,9 @@ def test_a_promotion_is_told_with_its_evidence_and_who_gave_it() -> None:
     told = pair.beta.event("PROMOTED").fields
     assert told["evidence"] == "an operator vouched that alpha is stopped (uid 0)"
     assert (told["peer_dead"], told["by"]) == ("alpha", "uid 0")
-    assert told["contact_lost_s"] == pair.beta.volume.facts.peer("alpha").contact_lost_s > 0
+    assert told["contact_lost_s"] == pair.beta.volume.record.peer("alpha").contact_lost_s > 0
     assert changes(pair.beta)[-1] | {"generation_id": ""} == {
-        "generation": pair.beta.volume.facts.generation.counter,
+        "generation": pair.beta.volume.record.generation.counter,
         "generation_id": "",
         "members": ["beta"],
         "joined": [],
@@ -125,12 +125,12 @@ def test_a_split_brain_is_told_once_and_its_end_too() -> None:
         pair.cut()
     for each in pair.nodes:
         assert each.codes.count("SPLIT_BRAIN_FOUND") == 1
-        assert each.peer_state.told.split
+        assert each.peer_state.reported.split
 
 
 def test_copies_with_one_history_after_a_split_are_told() -> None:
     pair = behind_pair()
-    pair.alpha.peer_state.told.split = True
+    pair.alpha.peer_state.reported.split = True
     pair.connect()
     pair.run()
     assert pair.alpha.codes.count("SPLIT_BRAIN_RESOLVED") == 1

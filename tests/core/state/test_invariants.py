@@ -1,4 +1,4 @@
-"""Each law of design §5 and §6 stops the product where the code that keeps it is broken."""
+"""Each replication rule stops the product where the code that keeps it is broken."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from repl.core.model.lineage import Origin
-from repl.core.model.record import Facts
+from repl.core.model.record import VolumeRecord
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BETA_ID, Pair, data, established_pair
 
@@ -41,9 +41,9 @@ def write_alone(pair: Pair) -> None:
 def test_a_generation_never_changes_its_set() -> None:
     pair = established_pair()
     volume = pair.alpha.volume
-    newest, *older = volume.facts.lineage
-    volume.state.facts = replace(
-        volume.facts, lineage=(replace(newest, members=(ALPHA_ID,)), *older)
+    newest, *older = volume.record.lineage
+    volume.state.record = replace(
+        volume.record, lineage=(replace(newest, members=(ALPHA_ID,)), *older)
     )
     volume.state.commits.request()
     with pytest.raises(AssertionError, match="constant-set rule"):
@@ -90,7 +90,7 @@ def test_nothing_is_answered_before_the_loss_of_a_member_is_stored(
 
 
 def test_no_generation_is_announced_to_a_peer_that_is_being_settled() -> None:
-    changes = at("settle-target").other.volume.parts.changes
+    changes = at("settle-target").other.volume.parts.generations
     with pytest.raises(AssertionError, match="promotion-set rule"):
         changes._promote_stored([], lambda: None)
 
@@ -98,8 +98,8 @@ def test_no_generation_is_announced_to_a_peer_that_is_being_settled() -> None:
 def test_only_a_join_adds_a_member() -> None:
     pair = established_pair()
     write_alone(pair)
-    changes = pair.alpha.volume.parts.changes
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    changes = pair.alpha.volume.parts.generations
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
     with pytest.raises(AssertionError, match="join rule"):
         changes._extend((ALPHA_ID, BETA_ID), ALPHA_ID, Origin.PROMOTED, "", False)
 
@@ -120,7 +120,7 @@ def test_no_answer_leaves_before_what_it_rests_on_is_stored(wrong: dict[str, boo
     pair = established_pair()
     write(pair)
     commits = pair.alpha.volume.state.commits
-    stored: Facts = replace(commits.stored, **wrong)  # type: ignore[arg-type]
+    stored: VolumeRecord = replace(commits.stored, **wrong)  # type: ignore[arg-type]
     commits.stored = stored
     with pytest.raises(AssertionError, match="ordering law"):
         write(pair, 2)

@@ -48,7 +48,7 @@ class EngineWithAnswers:
     def __init__(self, *verdicts: Verdict, clients: tuple[str, ...] = ()) -> None:
         self.volume = CoreWithAnswers(list(verdicts))
         self.client_names = list(clients)
-        self.demotions_ordered = 0
+        self.demotions_requested = 0
 
     def _next(self) -> Verdict:
         verdicts = self.volume.verdicts

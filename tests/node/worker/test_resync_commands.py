@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from repl.core.cluster.full_resync import PATIENCE_S
+from repl.core.cluster.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import Refused
@@ -52,13 +52,13 @@ def test_a_copy_is_discarded_when_its_primary_has_synced_what_it_acknowledged() 
 
     def meanwhile() -> None:
         pair.run()
-        assert not pair.beta.metadata.facts.inconsistent
+        assert not pair.beta.metadata.record.inconsistent
         pair.connect()
         pair.run()
 
     assert left_to_peer(pair.beta, meanwhile)
     assert pair.alpha.durable[:BLOCK] == data(1)
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
 
 
 def test_a_copy_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> None:
@@ -67,14 +67,14 @@ def test_a_copy_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> Non
 
     def meanwhile() -> None:
         pair.run()
-        pair.advance(PATIENCE_S + 1)
+        pair.advance(TIMEOUT_S + 1)
 
     with pytest.raises(Refused) as caught:
         left_to_peer(pair.beta, meanwhile)
     assert caught.value.code == "RESYNC_SOURCE" and "--for in-sync" in caught.value.next_step
-    assert not pair.beta.metadata.facts.inconsistent
+    assert not pair.beta.metadata.record.inconsistent
     # It has agreed to be left behind, and yet it is the one that has everything.
-    assert pair.beta.metadata.facts.outdated
+    assert pair.beta.metadata.record.outdated
     assert pair.beta.volume.judge_discard().code == "ADOPT_LAST_COPY"
 
 

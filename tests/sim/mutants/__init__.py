@@ -1,1 +1,1 @@
-"""Deliberate bugs that the simulator must find: the checkers have teeth (design §9)."""
+"""Deliberate bugs that the simulator must find: the checkers have teeth."""

@@ -9,7 +9,7 @@ import pytest
 
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord
 from repl.errors import Refused, ReplError
 from repl.store.metadata import format as fmt
 from repl.store.metadata.commit import Metadata
@@ -38,7 +38,7 @@ def carry(metadata: Metadata, commit: Commit) -> None:
 
 
 def new_volume() -> Volume:
-    return Volume(FACTS, Maps.empty(SIZE_BYTES, ("beta",)))
+    return Volume(FACTS, Bitmaps.empty(SIZE_BYTES, ("beta",)))
 
 
 def flip(disk: PowerLossDisk, offset: int) -> None:
@@ -58,7 +58,7 @@ def page_offset(map_id: int, page_no: int) -> int:
 def test_what_was_created_is_loaded() -> None:
     disk, _ = new_disk()
     loaded = Metadata.load(disk, NAME)
-    assert loaded.facts == FACTS
+    assert loaded.record == FACTS
     assert loaded.metadata.stamp == STAMP
     assert loaded.reports == []
     assert list(loaded.maps.dirty) == ["beta"]
@@ -146,7 +146,7 @@ def test_a_new_peer_gets_a_slot_with_its_first_page() -> None:
     loaded = Metadata.load(disk, NAME)
     assert loaded.maps.dirty["gamma"].count == 1
     assert loaded.maps.dirty["beta"].count == 0
-    assert loaded.facts == FACTS
+    assert loaded.record == FACTS
 
 
 def test_a_clean_close_leaves_two_equal_slots_and_reopens() -> None:
@@ -158,7 +158,7 @@ def test_a_clean_close_leaves_two_equal_slots_and_reopens() -> None:
     loaded = Metadata.load(disk, NAME)
     assert loaded.reports == []
     carry(loaded.metadata, Commit(1, replace(OPEN, boot_id="next")))
-    assert Metadata.load(disk, NAME).facts.boot_id == "next"
+    assert Metadata.load(disk, NAME).record.boot_id == "next"
 
 
 def test_commits_must_come_in_order() -> None:
@@ -199,7 +199,7 @@ def test_a_bad_newest_slot_after_a_crash_gives_the_older_state_and_a_report() ->
     carry(metadata, Commit(2, replace(OPEN, outdated=True)))
     flip(disk, slot_body(0))
     loaded = Metadata.load(disk, NAME)
-    assert loaded.facts == OPEN
+    assert loaded.record == OPEN
     assert ["slot 0" in report for report in loaded.reports] == [True]
 
 
@@ -229,7 +229,7 @@ def test_a_damaged_marker_is_reported_while_both_slots_are_whole() -> None:
     carry(metadata, Commit(1, OPEN))
     flip(disk, fmt.MARKER_OFFSET + 20)
     loaded = Metadata.load(disk, NAME)
-    assert loaded.facts == OPEN
+    assert loaded.record == OPEN
     assert "marker" in loaded.reports[0]
     carry(loaded.metadata, Commit(1, OPEN))
     assert Metadata.load(disk, NAME).reports == []
@@ -308,7 +308,7 @@ def test_a_torn_record_cannot_be_completed_by_a_later_torn_one() -> None:
     undone = disk.pread(offset, 4096)
     disk.pwrite(offset + 512, bytes(4096 - 512))
     loaded = Metadata.load(disk, NAME)
-    assert loaded.facts == OPEN
+    assert loaded.record == OPEN
     disk.start_recording()
     carry(loaded.metadata, Commit(1, replace(OPEN, cache_lost=True)))
     record_write = [entry.offset for entry in disk.log if isinstance(entry, Write)].index(offset, 1)
@@ -316,7 +316,7 @@ def test_a_torn_record_cannot_be_completed_by_a_later_torn_one() -> None:
     # Power fails in the second record: all but its first sector look like the undone one's.
     after = disk.cut_after(2, None)
     after.pwrite(offset + 512, undone[512:])
-    assert Metadata.load(after, NAME).facts == OPEN
+    assert Metadata.load(after, NAME).record == OPEN
 
 
 def test_a_page_in_another_pages_place_reads_as_all_ones() -> None:
@@ -336,7 +336,7 @@ def test_a_history_too_long_for_its_words_loses_the_words_and_keeps_the_history(
         replace(generation(number, number), permit="x" * 200) for number in range(250, 0, -1)
     )
     carry(metadata, Commit(1, replace(OPEN, lineage=lineage)))
-    loaded = Metadata.load(disk, NAME).facts.lineage
+    loaded = Metadata.load(disk, NAME).record.lineage
     assert [entry.id for entry in loaded] == [entry.id for entry in lineage]
     assert loaded[0] == lineage[0]
     assert loaded[1] == replace(lineage[1], permit="")
@@ -349,7 +349,7 @@ def test_a_history_too_long_altogether_is_refused_and_changes_nothing() -> None:
         metadata.prepare(Commit(1, replace(OPEN, lineage=lineage)))
     assert disk.log == []
     carry(metadata, Commit(1, OPEN))
-    assert Metadata.load(disk, NAME).facts == OPEN
+    assert Metadata.load(disk, NAME).record == OPEN
 
 
 def test_loading_writes_nothing() -> None:

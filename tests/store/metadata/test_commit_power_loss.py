@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from repl.core.model.outbox import Commit, MapName
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.errors import Refused
 from repl.store.metadata.commit import Metadata
 from repl.store.metadata.format import SECTOR_BYTES, Layout, superblock_offset
@@ -34,8 +34,8 @@ from tests.store.power_loss_disk import PowerLossDisk, Sync
 MIXTURES = 2
 
 
-def new_volume(facts: Facts) -> Volume:
-    return Volume(facts, Maps.empty(SIZE_BYTES, tuple(peer.name for peer in facts.peers)))
+def new_volume(record: VolumeRecord) -> Volume:
+    return Volume(record, Bitmaps.empty(SIZE_BYTES, tuple(peer.name for peer in record.peers)))
 
 
 def check_cut(
@@ -43,8 +43,8 @@ def check_cut(
     operations: int,
     commit: Commit,
     serials: tuple[int, int],
-    before: tuple[Facts, dict[Place, int]],
-    after: tuple[Facts, dict[Place, int]],
+    before: tuple[VolumeRecord, dict[Place, int]],
+    after: tuple[VolumeRecord, dict[Place, int]],
     choice: random.Random | None,
 ) -> PowerLossDisk:
     """Cut here and check what loads; return the disk after the cut."""
@@ -52,7 +52,7 @@ def check_cut(
     loaded = Metadata.load(survivor, NAME)
     assert loaded.metadata.serial in serials
     facts_new = serials[0] < loaded.metadata.serial
-    assert loaded.facts == (after if facts_new else before)[0]
+    assert loaded.record == (after if facts_new else before)[0]
     assert_covers(loaded, required(commit, before[1], after[1], facts_new=facts_new))
     if operations == len(disk.log):
         assert_exactly(loaded, *after)
@@ -64,11 +64,11 @@ def check_cut(
 def test_power_loss_at_every_step_keeps_the_old_or_the_new_state(seed: int) -> None:
     choice = random.Random(seed)
     disk, metadata = new_disk()
-    volume = new_volume(metadata.facts)
+    volume = new_volume(metadata.record)
     for _ in range(choice.randrange(1, 6)):
-        before = (volume.facts, snapshot(volume.maps))
+        before = (volume.record, snapshot(volume.maps))
         commit = random_step(volume, choice)
-        after = (volume.facts, snapshot(volume.maps))
+        after = (volume.record, snapshot(volume.maps))
         disk.start_recording()
         old_serial = metadata.serial
         metadata.carry_out(metadata.prepare(commit))
@@ -87,11 +87,11 @@ def test_commits_after_crash_upon_crash_are_exact_again(seed: int) -> None:
     """What a crash left behind (torn pages, epochs of aborted commits) never comes back later."""
     choice = random.Random(seed)
     disk, metadata = new_disk()
-    volume = new_volume(metadata.facts)
+    volume = new_volume(metadata.record)
     for _ in range(12):
-        before = (volume.facts, snapshot(volume.maps))
+        before = (volume.record, snapshot(volume.maps))
         commit = random_step(volume, choice)
-        after = (volume.facts, snapshot(volume.maps))
+        after = (volume.record, snapshot(volume.maps))
         disk.start_recording()
         old_serial = metadata.serial
         metadata.carry_out(metadata.prepare(commit))
@@ -101,7 +101,7 @@ def test_commits_after_crash_upon_crash_are_exact_again(seed: int) -> None:
             disk = check_cut(disk, operations, commit, serials, before, after, choice)
             loaded = Metadata.load(disk, NAME)
             metadata = loaded.metadata
-            volume = Volume(loaded.facts, loaded.maps)
+            volume = Volume(loaded.record, loaded.maps)
         else:
             assert_exactly(Metadata.load(disk, NAME), *after)
 
@@ -109,7 +109,7 @@ def test_commits_after_crash_upon_crash_are_exact_again(seed: int) -> None:
 def test_a_new_file_is_on_the_disk_when_it_is_made() -> None:
     disk = PowerLossDisk(bytes(Layout.for_volume(SIZE_BYTES).file_bytes))
     Metadata.create(disk, NAME, FACTS, STAMP)
-    assert Metadata.load(disk.cut_after(len(disk.log), None), NAME).facts == FACTS
+    assert Metadata.load(disk.cut_after(len(disk.log), None), NAME).record == FACTS
 
 
 def test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost() -> None:
@@ -118,7 +118,7 @@ def test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost() -> None:
     for number, clean in enumerate((False, True)):
         metadata.carry_out(metadata.prepare(Commit(number, replace(FACTS, clean=clean))))
     after = disk.cut_after(len(disk.log), None)
-    assert Metadata.load(after, NAME).facts == FACTS
+    assert Metadata.load(after, NAME).record == FACTS
     after.pwrite(superblock_offset(0), bytes(SECTOR_BYTES))
     with pytest.raises(Refused, match="cannot be trusted"):
         Metadata.load(after, NAME)
@@ -126,10 +126,10 @@ def test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost() -> None:
 
 def test_what_a_killed_process_wrote_is_on_the_disk_before_it_is_believed() -> None:
     disk, metadata = new_disk()
-    volume = new_volume(metadata.facts)
+    volume = new_volume(metadata.record)
     volume.mark((MapName.DIRTY, "beta"), 0, 1)
-    facts = replace(FACTS, clean=False, outdated=True)
-    metadata.carry_out(metadata.prepare(volume.commit(facts, [])))
+    record = replace(FACTS, clean=False, outdated=True)
+    metadata.carry_out(metadata.prepare(volume.commit(record, [])))
     for operations in range(len(disk.log) + 1):
         cached = PowerLossDisk(disk.durable)
         for operation in disk.log[:operations]:
@@ -139,7 +139,7 @@ def test_what_a_killed_process_wrote_is_on_the_disk_before_it_is_believed() -> N
                 cached.pwrite(operation.offset, operation.data)
         believed = Metadata.load(cached, NAME)
         left = Metadata.load(cached.cut_after(len(cached.log), None), NAME)
-        assert left.facts == believed.facts
+        assert left.record == believed.record
         assert snapshot(left.maps) == snapshot(believed.maps)
 
 
@@ -168,7 +168,7 @@ def test_after_a_failed_write_or_sync_nothing_is_written_again(fails_at: int) ->
     disk, _ = new_disk()
     failing = FailingDisk(disk, fails_at)
     metadata = Metadata.load(failing, NAME).metadata
-    volume = new_volume(metadata.facts)
+    volume = new_volume(metadata.record)
     choice = random.Random(4)
 
     def commit_often() -> None:

@@ -30,9 +30,9 @@ def store(tmp_path: Path) -> Iterator[Store]:
     bits = bytearray(4032)
     for byte in range(2 * RUNS_SHOWN):
         bits[byte] = 0b110
-    facts = replace(opened.facts, lineage=(GENERATION,), clean=False, boot_id="boot-1")
+    record = replace(opened.record, lineage=(GENERATION,), clean=False, boot_id="boot-1")
     page = MapPage(MapName.DIRTY, "beta", 0, bytes(bits))
-    opened.metadata.carry_out(opened.metadata.prepare(Commit(1, facts, [page])))
+    opened.metadata.carry_out(opened.metadata.prepare(Commit(1, record, [page])))
     yield opened
     opened.close()
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
 from repl.core.model.lineage import Generation, Origin
-from repl.core.model.record import Facts, PeerRecord
+from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.store.metadata import format as fmt
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import BackingKind, Stamp
@@ -41,7 +41,7 @@ PEERS = st.builds(
     base_to=NUMBERS,
 )
 FACTS = st.builds(
-    Facts,
+    VolumeRecord,
     node_id=IDS,
     size_bytes=st.integers(1, 1 << 50),
     lineage=st.lists(GENERATIONS, max_size=4).map(tuple),
@@ -53,24 +53,26 @@ FACTS = st.builds(
 STAMP = Stamp(BackingKind.BLOCK, 1 << 30, device=5, serial="wwid:é")
 
 
-def superblock_of(facts: Facts, serial: int = 3) -> fmt.Superblock:
-    layout = fmt.Layout.for_volume(facts.size_bytes)
-    body = fmt.Body("r0", layout, STAMP, (1,) * fmt.MAP_COUNT, ("beta", "gamma", "", ""), facts)
+def superblock_of(record: VolumeRecord, serial: int = 3) -> fmt.Superblock:
+    layout = fmt.Layout.for_volume(record.size_bytes)
+    body = fmt.Body("r0", layout, STAMP, (1,) * fmt.MAP_COUNT, ("beta", "gamma", "", ""), record)
     return fmt.Superblock(serial, body)
 
 
-@given(facts=FACTS, serial=st.integers(0, (1 << 64) - 1))
-def test_a_superblock_reads_back_as_itself(facts: Facts, serial: int) -> None:
-    superblock = superblock_of(facts, serial)
+@given(record=FACTS, serial=st.integers(0, (1 << 64) - 1))
+def test_a_superblock_reads_back_as_itself(record: VolumeRecord, serial: int) -> None:
+    superblock = superblock_of(record, serial)
     raw = fmt.encode_superblock(superblock)
     assert len(raw) % fmt.SECTOR_BYTES == 0
     assert fmt.decode_superblock(raw + bytes(fmt.SUPERBLOCK_SLOT_BYTES - len(raw))) == superblock
 
 
-@given(facts=FACTS, data=st.data())
+@given(record=FACTS, data=st.data())
 @settings(max_examples=40)
-def test_one_flipped_bit_is_noticed_wherever_it_is(facts: Facts, data: st.DataObject) -> None:
-    raw = bytearray(fmt.encode_superblock(superblock_of(facts)))
+def test_one_flipped_bit_is_noticed_wherever_it_is(
+    record: VolumeRecord, data: st.DataObject
+) -> None:
+    raw = bytearray(fmt.encode_superblock(superblock_of(record)))
     length = struct.unpack_from("<I", raw, 24)[0]
     position = data.draw(st.integers(0, fmt.SUPERBLOCK_HEADER_BYTES + length - 1))
     raw[position] ^= 1 << data.draw(st.integers(0, 7))
@@ -102,7 +104,7 @@ def replaced(document: Any, path: tuple[Any, ...], value: Any) -> Any:
     return document
 
 
-RICH = Facts(
+RICH = VolumeRecord(
     node_id=1,
     size_bytes=1 << 30,
     lineage=(Generation(2, 9, 1, (1, 2), True, Origin.JOINED, 5, "words"),),
@@ -166,7 +168,7 @@ def test_a_whole_record_of_another_version_is_told_by_its_number() -> None:
 def test_a_record_that_does_not_fit_is_refused() -> None:
     lineage = tuple(Generation(n, n, 1, (1,), False, Origin.ALONE, 0) for n in range(2000, 0, -1))
     with pytest.raises(FormatError, match="fit"):
-        fmt.encode_superblock(superblock_of(Facts(1, 1 << 30, lineage=lineage)))
+        fmt.encode_superblock(superblock_of(VolumeRecord(1, 1 << 30, lineage=lineage)))
 
 
 @pytest.mark.parametrize("map_id", [fmt.INTENTS_ID, fmt.REMAINING_ID, fmt.DIRTY_ID])

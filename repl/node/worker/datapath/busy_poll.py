@@ -39,7 +39,7 @@ REST_FACTOR: Final = 32
 REST_S_MAX: Final = 2.0
 
 
-class Spin:
+class BusyPoll:
     """The busy polling of one event loop.
 
     It does not spin while any of `threads` has a call pending. Such a thread needs the GIL when its

@@ -17,7 +17,7 @@ from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Request, StatusRequest
 from nbdserver.wire.replies import Extents
-from repl.core.model.timeouts import AWAY_S
+from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.node.block_status import BlockStatus, allocation_of
 from repl.node.clock import volume_now_s
@@ -215,7 +215,7 @@ class Reader:
         If the process was paused while a thread worked on the request, another node may be primary
         by now, and the result may be stale.
         """
-        if not self._volume.is_revalidating and volume_now_s() - self._volume.now <= AWAY_S:
+        if not self._volume.is_revalidating and volume_now_s() - self._volume.now <= PAUSE_S:
             return False
         self._run_again(lambda: self._volume.client_read(request))
         return True

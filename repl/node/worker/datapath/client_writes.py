@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.node.worker.datapath.iothreads import IoThreads
-from repl.store.backing import NO_ROOM, Backing
+from repl.store.backing import NO_SPACE, Backing
 
 #: A larger range is zeroed in a thread, in chunks of this size.
 ZERO_IN_TURN_BYTES = 8 << 20
@@ -75,7 +75,7 @@ class Writer:
         try:
             self._backing.pwrite(op.payload, start)  # type: ignore[attr-defined]
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             self._volume.no_space(_described(error, start, length))
             self._starved.append(job)
@@ -138,7 +138,7 @@ class Writer:
             try:
                 self._backing.pwritev(buffers, start)
             except OSError as error:
-                if error.errno not in NO_ROOM:
+                if error.errno not in NO_SPACE:
                     raise
                 # Retry one by one: writes to allocated blocks need no free space.
                 for job in run:
@@ -162,7 +162,7 @@ class Writer:
             else:
                 self._backing.zero(start, length)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             self._volume.no_space(_described(error, start, length))
             return False
@@ -192,7 +192,7 @@ class Writer:
                 self._volume.disk_done(op)
                 if not self._starved:
                     self._volume.space_back()
-            elif isinstance(error, OSError) and error.errno in NO_ROOM:
+            elif isinstance(error, OSError) and error.errno in NO_SPACE:
                 self._volume.no_space(_described(error, start, length))
                 self._starved.append(job)
             else:

@@ -16,7 +16,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
@@ -32,22 +32,22 @@ from nbdserver.protocol import (
     NBD_ENOTSUP,
 )
 from nbdserver.requests import Request
+from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.outbox import Commit, Outbox, WriteKind
-from repl.core.model.timeouts import AWAY_S
+from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
+from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.core.wire import Frame, PeerError
+from repl.core.wire import Frame, PeerError, Type
 from repl.events import Note
-from repl.link.connection import PeerConnection
+from repl.link.connection import Owner, PeerConnection, Piece
 from repl.node.clock import volume_now_s
-from repl.node.worker.datapath.busy_poll import Spin
+from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import Reader
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.peer_writes import Applier
-from repl.node.worker.datapath.resync_reads import Copier
-from repl.node.worker.datapath.sending import send_frames
+from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.open import Store
 
 TICK_S = 0.2
@@ -56,7 +56,7 @@ SLOW_TURN_S: Final = 0.1
 #: How long one turn may spend applying a peer's frames. The rest waits for the next turn.
 APPLY_SLICE_S = 0.05
 #: How often to retry after the disk has run out of space.
-ROOM_INTERVAL_S = 1.0
+SPACE_INTERVAL_S = 1.0
 #: How often the backing is checked for a truncation, and for a loop device or swap on it.
 WATCH_INTERVAL_S = 0.5
 
@@ -93,13 +93,13 @@ class Engine:
         #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
         self._zero_threads = IoThreads(loop, "zero", 4)
         threads = (self._commit_threads, self._disk_threads, self._zero_threads)
-        self.spin = Spin(loop, threads, enabled=spin)
+        self.spin = BusyPoll(loop, threads, enabled=spin)
         self._peers: dict[str, PeerConnection] = {}
         #: The connected NBD clients.
         self.clients: set[Connection] = set()
         #: The reconnect barrier: a new client waits until no request of a departed client can still
         #: take effect.
-        self._succession = Succession(loop, (limits or Limits()).leave_s, lambda _gone: None)
+        self._reconnect_barrier = Succession(loop, (limits or Limits()).leave_s, lambda _gone: None)
         self._stalled: list[tuple[Connection, Sequence[Request]]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0
@@ -114,16 +114,16 @@ class Engine:
         )
         #: The number of the sync that is waiting for earlier frames to be applied, or 0.
         self._sync_waiting = 0
-        self._copier = Copier(
+        self._resync_reader = ResyncReader(
             volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
         )
-        self._room_at_s = 0.0
+        self._space_check_at_s = 0.0
         self._watch_at_s = 0.0
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
         self._shown: tuple[object, ...] = ()
         #: Counts demote commands. A waiting promotion is abandoned when this changes.
-        self.demotions_ordered = 0
+        self.demotions_requested = 0
         self.turns = self.slow_turns = 0
         self.closed = False
 
@@ -131,7 +131,7 @@ class Engine:
 
     def start(self) -> None:
         """Carry out the core's first commit and start the periodic tick."""
-        if not self._store.facts.clean:
+        if not self._store.record.clean:
             self.forget_cached()  # the volume does no I/O until its first commit, which follows
         self.run()
         self._tick()
@@ -151,7 +151,7 @@ class Engine:
         for peer in self._peers.values():
             peer.tick(self.volume.now)
         self._reader.forget_holes()
-        self._look_for_room()
+        self._check_free_space()
         self._watch_backing()
         self.run()
 
@@ -167,10 +167,10 @@ class Engine:
             reason = str(error)
             self._run_again(lambda: self.volume.disk_failed(reason))
 
-    def _look_for_room(self) -> None:
-        if self.volume.now < self._room_at_s:
+    def _check_free_space(self) -> None:
+        if self.volume.now < self._space_check_at_s:
             return
-        self._room_at_s = self.volume.now + ROOM_INTERVAL_S
+        self._space_check_at_s = self.volume.now + SPACE_INTERVAL_S
         if self._writer.starved:
             self._writer.retry()
         if self._applier.starved:
@@ -202,7 +202,7 @@ class Engine:
             connection.abandon("this node is not primary any more")
             return
         self.clients.add(connection)
-        self._succession.begin(connection)
+        self._reconnect_barrier.begin(connection)
         self._on_change()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
@@ -244,7 +244,7 @@ class Engine:
             connection.send_replies()
             return
         self._reader.forget_holes()
-        self._copier.forget_holes()
+        self._resync_reader.forget_holes()
         kind, fua = WriteKind.TRIM if punch else WriteKind.ZERO, bool(flags & NBD_CMD_FLAG_FUA)
         self.volume.client_write(request, kind, request.offset, request.length, fua)
 
@@ -375,7 +375,7 @@ class Engine:
                     self._writer.let_go()
         finally:
             self._running = False
-        self._copier.turn_ended()
+        self._resync_reader.turn_ended()
         self.turns += 1
         if time.monotonic() - begun > SLOW_TURN_S:
             self.slow_turns += 1
@@ -387,15 +387,15 @@ class Engine:
             self._commit(box.commit)
         for name, jobs in box.send.items():
             if (peer := self._peers.get(name)) is not None:
-                send_frames(peer, jobs, self._copier)
+                send_frames(peer, jobs, self._resync_reader)
         if box.replies or box.reads:
-            self._answer_clients(box)  # first, so that disk I/O cannot delay or fail the replies
+            self._reply_to_clients(box)  # first, so that disk I/O cannot delay or fail the replies
         if box.disk:
             self._writer.write(box.disk)
         if box.apply:
             self._applier.apply(box.apply)
         if box.copies:
-            self._copier.read(box.copies)
+            self._resync_reader.read(box.copies)
             self.spin.stop()
         if box.sync:
             # The sync must cover every frame that the core has issued so far, so frames that are
@@ -425,7 +425,7 @@ class Engine:
             self.run()
 
     def _commit(self, commit: Commit) -> None:
-        closing = commit.facts is not None and commit.facts.clean
+        closing = commit.record is not None and commit.record.clean
         idle = closing and self.volume.is_drained and not (self._peers or self._applier.busy)
         self._commit_threads.run(
             self._store.commit,
@@ -465,8 +465,8 @@ class Engine:
             self.volume.sync_done(number)
         self.run()
 
-    def _answer_clients(self, box: Outbox) -> None:
-        if volume_now_s() - self.volume.now > AWAY_S:
+    def _reply_to_clients(self, box: Outbox) -> None:
+        if volume_now_s() - self.volume.now > PAUSE_S:
             # The turn has taken long enough to count as a process pause, and another node may be
             # primary by now. Let the core decide on these replies again.
             self._now()
@@ -515,3 +515,33 @@ class Engine:
 
 def _succeeded(_result: object, error: Exception | None) -> None:
     assert error is None, error
+
+
+_WRITE_FRAME: Final = Type.WRITE
+
+
+def send_frames(peer: PeerConnection, jobs: list[SendJob], resync_reader: ResyncReader) -> None:
+    """Send `jobs` in order. `resync_reader` supplies the payloads of resync writes.
+
+    Payloads are never copied: each is sent from the buffer into which it was received or read.
+    """
+    pieces: list[Piece] = []
+    owners: list[Owner] = []
+    for kind, seq, offset, length, generation, flags, source in jobs:
+        payload: Any = b""
+        if kind is _WRITE_FRAME:
+            assert isinstance(source, Request) and source.payload is not None
+            payload = source.payload
+            if length != source.length:
+                start = offset - source.offset
+                payload = payload[start : start + length]
+            if source.chunk is not None:
+                owners.append(source.chunk)
+        elif kind == Type.RESYNC_WRITE:
+            payload = resync_reader.take(source, owners)
+        elif source is not None:
+            payload = source
+        pieces.append(wire.encode_header(kind, payload, seq, offset, length, generation, flags))
+        if payload:
+            pieces.append(payload)
+    peer.send(pieces, owners)

@@ -15,11 +15,11 @@ from functools import cache
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
-from repl.store.backing import NO_ROOM, Backing, DataGone
+from repl.store.backing import NO_SPACE, Backing, DataGone
 
 _WRITES: Final = (Type.WRITE, Type.RESYNC_WRITE)
 
@@ -28,9 +28,9 @@ class Core(Protocol):
     """The part of `Volume` that `Applier` uses."""
 
     @property
-    def maps(self) -> Maps: ...
+    def maps(self) -> Bitmaps: ...
     @property
-    def facts(self) -> Facts: ...
+    def record(self) -> VolumeRecord: ...
     def note(self, level: str, text: str) -> None: ...
     def applied(self, peer: str, seq: int) -> None: ...
     def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None: ...
@@ -66,10 +66,10 @@ class Applier:
         self._before_sync = 0
         #: The (offset, length) of the frame that found no free space. `probe` retries it.
         self._wanted: tuple[int, int] | None = None
-        self._told_unreadable = False
+        self._logged_unreadable = False
         #: The blocks that a comparison could not read, or None if there were none. Writes to them
         #: are read back at the next sync.
-        self._unreadable: BlockMap | None = None
+        self._unreadable: Bitmap | None = None
 
     @property
     def busy(self) -> bool:
@@ -103,7 +103,7 @@ class Applier:
         """Drop the unapplied jobs of a peer whose connection has ended."""
         self._before_sync = sum(job[0] != peer for job in self._jobs[: self._before_sync])
         self._jobs = [job for job in self._jobs if job[0] != peer]
-        self._told_unreadable = False
+        self._logged_unreadable = False
 
     def probe(self) -> None:
         """Try to allocate the range that found no free space, and notify the core on success."""
@@ -111,7 +111,7 @@ class Applier:
         try:
             self._backing.reserve(*self._wanted)
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 return
             self._failed(f"write: {error}")
         self._wanted = None
@@ -134,7 +134,7 @@ class Applier:
         except OSError as error:
             self._jobs, self._before_sync = [], 0
             peer, kind, _seq, offset, length, *_ = jobs[index]
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 self._wanted = (offset, length)
                 self._volume.no_space(f"{error.strerror or error} ({length} bytes at {offset})")
             else:
@@ -183,7 +183,7 @@ class Applier:
         volume.applied(peer, seq)
         return index + 1
 
-    def _read_back(self, applied: list[ApplyJob], unreadable: BlockMap) -> None:
+    def _read_back(self, applied: list[ApplyJob], unreadable: Bitmap) -> None:
         """Make the next sync verify that the blocks repaired by these jobs are readable."""
         for _peer, kind, _seq, offset, length, _flags, _payload in applied:
             if kind != Type.DIGEST and unreadable.any_in(offset, length):
@@ -218,16 +218,16 @@ class Applier:
             self._backing.preadv([buffer], offset)
         except OSError as error:
             mendable = error.errno == errno.EIO and not isinstance(error, DataGone)
-            if not mendable or not self._volume.facts.inconsistent:
+            if not mendable or not self._volume.record.inconsistent:
                 raise
             if self._unreadable is None:
                 remaining = self._volume.maps.remaining
-                self._unreadable = BlockMap(
+                self._unreadable = Bitmap(
                     remaining.size_bytes, remaining.block_shift, remaining.page_bytes
                 )
             self._unreadable.mark(offset, len(buffer))
-            if not self._told_unreadable:
-                self._told_unreadable = True
+            if not self._logged_unreadable:
+                self._logged_unreadable = True
                 text = f"the local copy cannot be read at {offset}: {error}"
                 self._volume.note("warning", f"{text}; all such places are copied anew")
             return False

@@ -1,7 +1,7 @@
 """Reading resync chunks on the source: within the turn if cached, otherwise in a thread.
 
-A turn never waits for the disk. `Copier` owns a chunk's buffer from the read until the send. After
-the read, the core decides whether the chunk should still be sent.
+A turn never waits for the disk. `ResyncReader` owns a chunk's buffer from the read until the
+send. After the read, the core decides whether the chunk should still be sent.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from repl.core.model.outbox import CopyJob
-from repl.core.model.record import Maps
+from repl.core.model.record import Bitmaps
 from repl.link.connection import Owner
 from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.peer_writes import digests_of
@@ -40,14 +40,14 @@ class _Found:
 
 
 class Core(Protocol):
-    """The part of `Volume` that `Copier` uses."""
+    """The part of `Volume` that `ResyncReader` uses."""
 
     @property
-    def maps(self) -> Maps: ...
+    def maps(self) -> Bitmaps: ...
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None: ...
 
 
-class Copier:
+class ResyncReader:
     """An executor of `CopyJob`s, which reads chunks and reports them to the core."""
 
     def __init__(

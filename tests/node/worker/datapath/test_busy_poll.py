@@ -19,7 +19,7 @@ from repl.node.worker.datapath.busy_poll import (
     REST_S_MAX,
     STREAK_TURNS,
     WINDOW_S,
-    Spin,
+    BusyPoll,
 )
 from repl.node.worker.datapath.iothreads import IoThreads
 from tests.nbdserver.raw_client import read
@@ -34,11 +34,11 @@ class Scene:
     def __init__(self, *, enabled: bool = True) -> None:
         self.now_s = 100.0
         #: For how long others keep the processor when they are given it.
-        self.away_s = LOOK_S
+        self.pause_s = LOOK_S
         self.callbacks: list[Callable[[], None]] = []
         loop = cast(asyncio.AbstractEventLoop, self)
         self.threads = IoThreads(loop, "disk", 1)
-        self.spin = Spin(
+        self.spin = BusyPoll(
             loop, [self.threads], enabled=enabled, now_s=lambda: self.now_s, give_way=self._give_way
         )
 
@@ -46,7 +46,7 @@ class Scene:
         self.callbacks.append(callback)
 
     def _give_way(self) -> None:
-        self.now_s += self.away_s
+        self.now_s += self.pause_s
 
     def turns(self, count: int, gap_s: float = LOOK_S, requests: int = 1, size: int = 4096) -> None:
         for _ in range(count):
@@ -61,7 +61,7 @@ class Scene:
         begun_s = self.now_s
         while self.callbacks:
             self.callbacks.pop()()
-            assert self.now_s - begun_s <= WINDOW_S + self.away_s, "it never sleeps"
+            assert self.now_s - begun_s <= WINDOW_S + self.pause_s, "it never sleeps"
         return self.now_s - begun_s
 
 
@@ -127,8 +127,8 @@ def rest_s(scene: Scene) -> float:
 
 
 def test_a_crowded_processor_is_tried_ever_more_rarely(scene: Scene) -> None:
-    scene.away_s = 3 * CROWDED_S
-    first_s = REST_FACTOR * scene.away_s
+    scene.pause_s = 3 * CROWDED_S
+    first_s = REST_FACTOR * scene.pause_s
     expected = [first_s, 4 * first_s, 16 * first_s, REST_S_MAX, REST_S_MAX]
     assert [rest_s(scene) for _ in expected] == pytest.approx(expected, rel=0.05)
     scene.now_s += 2 * REST_S_MAX
@@ -141,7 +141,7 @@ def test_an_engine_is_awake_between_small_requests_only(tmp_path: Path) -> None:
         looks: list[None] = []
         # By this clock every request is prompt, and no window ever ends.
         stopped_s = volume_now_s() + 3600
-        served.engine.spin = Spin(
+        served.engine.spin = BusyPoll(
             served.loop,
             [],
             enabled=True,

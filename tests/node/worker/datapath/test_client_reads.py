@@ -20,7 +20,7 @@ from nbdserver.linux.writeback import LostWrites
 from nbdserver.net.sendfile import PageCache
 from nbdserver.terms import ReplyStyle, Terms
 from repl.core.model.lineage import mark_answered
-from repl.core.model.timeouts import AWAY_S
+from repl.core.model.timeouts import PAUSE_S
 from repl.node.worker.datapath import client_writes
 from repl.store import fallocate
 from repl.store.backing import Backing
@@ -128,19 +128,19 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         served = await ServedEngine.primary(tmp_path)
         client, volume = served.client(Terms()), served.engine.volume
         # Whoever has answered alone goes on alone; this one has answered nobody yet.
-        volume.state.facts = replace(
-            volume.facts, lineage=mark_answered(volume.facts.lineage, False)
+        volume.state.record = replace(
+            volume.record, lineage=mark_answered(volume.record.lineage, False)
         )
         monkeypatch.setattr(Backing, "preadv_cached", lambda *_: False)
         monkeypatch.setattr(Backing, "preadv", slow)
         await client.send(read(0, 8))
         await eventually(begun.is_set, "the disk is asked")
-        time.sleep(AWAY_S + 0.1)  # as a stopped process does
+        time.sleep(PAUSE_S + 0.1)  # as a stopped process does
         runs_on.set()
         await eventually(lambda: volume.is_revalidating, "the peer may be primary")
         await eventually(lambda: bool(volume.parts.writes._held), "it waits")
         assert served.connection.requests_in_flight == 1
-        served.engine._in_next_turn(volume.parts.absence.forget)
+        served.engine._in_next_turn(volume.parts.process_pause.end_revalidation)
         assert await client.receive(24) == simple_reply(0) + bytes(8)
         await served.close()
 

@@ -13,7 +13,7 @@ from repl.node.worker.datapath.client_writes import ZERO_IN_TURN_BYTES, Writer
 from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
 
-NO_ROOM = OSError(errno.ENOSPC, "No space left on device")
+NO_SPACE = OSError(errno.ENOSPC, "No space left on device")
 
 
 class Disk:
@@ -23,7 +23,7 @@ class Disk:
         self.written: list[tuple[int, int]] = []
         self.zeroed: list[tuple[int, int]] = []
         self.room_until = 1 << 40
-        self.error: OSError = NO_ROOM
+        self.error: OSError = NO_SPACE
 
     def _check(self, end: int) -> None:
         if end > self.room_until:

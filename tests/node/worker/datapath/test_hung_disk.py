@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from repl.core.model.timeouts import AWAY_S
+from repl.core.model.timeouts import PAUSE_S
 from tests.node.recorded_pair import RecordedPair, Tape
 
 #: The recorder stands between an engine and its connections as a class of its own.
@@ -29,7 +29,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
     def hang(*arguments: Any) -> None:
         nonlocal hung_until_s
         write(*arguments)
-        time.sleep(AWAY_S + 0.1)
+        time.sleep(PAUSE_S + 0.1)
         hung_until_s = time.monotonic()
 
     def answer_late(replies: Any, reads: Any) -> None:

@@ -25,7 +25,7 @@ def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str])
     volume = Volume(
         "r0",
         "alpha",
-        store.facts,
+        store.record,
         store.maps,
         boot_id="test",
         random_id=lambda: next(numbers),
@@ -58,7 +58,7 @@ def test_closing_with_a_commit_under_way_starts_nothing_new(tmp_path: Path) -> N
     store.close()
     loop.close()
     assert fatal == []
-    assert engine.volume.facts.fresh, "nothing was begun after the end"
+    assert engine.volume.record.fresh, "nothing was begun after the end"
 
 
 @pytest.mark.parametrize("clean", [True, False])
@@ -69,8 +69,8 @@ def test_after_an_unclean_close_nothing_happens_before_the_cache_is_forgotten(
     numbers = itertools.count(100)
     arguments = (str(tmp_path), "r0", SIZE, str(tmp_path / "r0.img"), ())
     store = open_store(*arguments, lambda: next(numbers))
-    facts = replace(store.facts, clean=clean)
-    store.metadata.carry_out(store.metadata.prepare(Commit(1, facts)))
+    record = replace(store.record, clean=clean)
+    store.metadata.carry_out(store.metadata.prepare(Commit(1, record)))
     store.close()
     store = open_store(*arguments, lambda: next(numbers))
     done: list[str] = []

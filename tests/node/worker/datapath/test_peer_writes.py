@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from repl.core.model.outbox import ApplyJob
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, Type
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
@@ -37,8 +37,8 @@ class Core:
     """What the applier tells the volume."""
 
     def __init__(self) -> None:
-        self.maps = Maps.empty(1 << 20, ("beta",))
-        self.facts = Facts(node_id=1, size_bytes=1 << 20)
+        self.maps = Bitmaps.empty(1 << 20, ("beta",))
+        self.record = VolumeRecord(node_id=1, size_bytes=1 << 20)
         self.different: list[bytes] = []
         self.notes: list[str] = []
         self.applied_seqs: list[int] = []
@@ -168,7 +168,7 @@ def digest_frame(seq: int, blocks: int) -> ApplyJob:
 
 def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
     core = Core()
-    core.facts = replace(core.facts, inconsistent=True)
+    core.record = replace(core.record, inconsistent=True)
     make_applier(core, Disk(), []).apply([digest_frame(1, 10), digest_frame(2, 1)])
     assert core.different == [b"\xff\x03", b"\x01"]
     (note,) = core.notes
@@ -178,7 +178,7 @@ def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
 def test_half_a_copy_that_was_cut_short_is_failed(tmp_path: Path) -> None:
     """What was found equal before is gone too, and would not be asked for again."""
     core, image = Core(), tmp_path / "r0.img"
-    core.facts = replace(core.facts, inconsistent=True)
+    core.record = replace(core.record, inconsistent=True)
     image.write_bytes(bytes(1 << 20))
     failures: list[str] = []
     with contextlib.closing(Backing.open(str(image), "r0")) as backing:
@@ -198,7 +198,7 @@ def test_whole_copy_that_cannot_be_read_is_failed() -> None:
 
 def test_what_is_still_unreadable_is_told_again_on_the_next_connection() -> None:
     core = Core()
-    core.facts = replace(core.facts, inconsistent=True)
+    core.record = replace(core.record, inconsistent=True)
     applier = make_applier(core, Disk(), [])
     applier.apply([digest_frame(1, 1)])
     applier.discard("beta")

@@ -1,4 +1,4 @@
-"""Whatever step of a real engine the power is cut at, nothing promised is lost (design §5, §6).
+"""Whatever step of a real engine the power is cut at, nothing promised is lost.
 
 Every sync that the run needs is taken out of the recording once: the judge must notice each. Which
 those are, and what proves the others, is in `tests/syncs.py`.

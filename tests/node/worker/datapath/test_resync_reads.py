@@ -10,10 +10,10 @@ from typing import Any, cast
 import pytest
 
 from nbdserver.linux.writeback import LostWrites
-from repl.core.model.record import Maps
+from repl.core.model.record import Bitmaps
 from repl.link.connection import Owner
 from repl.node.worker.datapath.iothreads import IoThreads
-from repl.node.worker.datapath.resync_reads import Copier
+from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.backing import Backing
 
 KIB = 1 << 10
@@ -25,7 +25,7 @@ class Core:
     """Notes what was read of the volume, and the bytes if they are to be sent."""
 
     def __init__(self) -> None:
-        self.maps = Maps.empty(SIZE_BYTES, ("beta",))
+        self.maps = Bitmaps.empty(SIZE_BYTES, ("beta",))
         self.holes: dict[int, int] = {}
         self.sent: dict[int, bytes] = {}
         #: Who owns the bytes that were sent: to be retained while a socket still needs them.
@@ -33,7 +33,7 @@ class Core:
         self.payloads: list[bytearray | memoryview] = []
         #: Chunks that a write made stale meanwhile.
         self.stale: set[int] = set()
-        self.copier: Copier
+        self.copier: ResyncReader
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
         assert peer == "beta" and digests is None
@@ -79,7 +79,7 @@ class Bench:
         self.backing = Backing.open(str(path), "r0")
         self.core, self.threads = Core(), Threads()
         self.failures: list[str] = []
-        self.copier = self.core.copier = Copier(
+        self.copier = self.core.copier = ResyncReader(
             self.core,
             self.backing,
             cast(IoThreads, self.threads),
