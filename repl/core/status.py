@@ -35,7 +35,7 @@ _CONNECTION: dict[Phase, ConnectionState] = {
     Phase.SPLIT_BRAIN: ConnectionState.SPLIT_BRAIN,
 }
 
-#: Phases in which the peer counts as unreachable. GREETING is one of them, because the kernel of a
+#: Phases in which the peer counts as unreachable. HANDSHAKE is one of them, because the kernel of a
 #: hung node still accepts connections.
 _AWAY = (Phase.DOWN, Phase.HANDSHAKE)
 

@@ -350,7 +350,7 @@ def test_outdated_for_ever() -> None:
     pair.run()
     assert number
     assert not pair.beta.metadata.record.outdated
-    assert pair.beta.volume.disk_state_text == "up-to-date"
+    assert pair.beta.volume.state.disk_state_text == "up-to-date"
 
 
 def test_both_leave_in_either_order_and_start_in_either_order() -> None:
