@@ -17,7 +17,7 @@ def behind_pair() -> Pair:
     pair.cut()
     pair.alpha.write(0, data(1))
     pair.advance(2.0)
-    assert pair.alpha.volume.facts.alone
+    assert pair.alpha.volume.record.alone
     return pair
 
 
@@ -150,8 +150,8 @@ def established_secondary() -> Node:
 
 STAGES: dict[str, tuple[Stage, Phase]] = {
     "down": (down, Phase.DOWN),
-    "greeting": (greeting, Phase.GREETING),
-    "greeting-decided": (greeting_decided, Phase.GREETING),
+    "greeting": (greeting, Phase.HANDSHAKE),
+    "greeting-decided": (greeting_decided, Phase.HANDSHAKE),
     "idle": (idle, Phase.IDLE),
     "refused": (refused, Phase.REFUSED),
     "split-brain": (split_brain, Phase.SPLIT_BRAIN),
@@ -171,7 +171,7 @@ def at(stage: str) -> Node:
     """Build a new pair and return the node that is at this stage."""
     build, phase = STAGES[stage]
     node = build()
-    assert node.session.phase is phase, (stage, node.session.phase)
+    assert node.peer_state.phase is phase, (stage, node.peer_state.phase)
     return node
 
 
@@ -179,6 +179,6 @@ def _run_until(pair: Pair, node: Node, phase: Phase) -> None:
     for _ in range(1000):
         for each in pair.nodes:
             each.step()
-            if node.session.phase is phase:
+            if node.peer_state.phase is phase:
                 return
     raise AssertionError(f"{node.name} never came to {phase.value}")

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any
 
 from repl.core import wire
+from repl.core.cluster.connect import Session
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import (
     ApplyJob,
@@ -26,10 +27,10 @@ from repl.core.model.outbox import (
     Outbox,
     WriteKind,
 )
-from repl.core.model.record import Facts, Maps, PeerRecord
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
-from repl.core.state.peer import Session
+from repl.core.state.volume_state import Peer
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.events import Note
@@ -47,7 +48,7 @@ STEPS_MAX = 5000
 class Metadata:
     """What the metadata file would hold: facts, and the pages of every map."""
 
-    facts: Facts
+    record: VolumeRecord
     pages: dict[tuple[MapName, str, int], bytes] = field(default_factory=dict)
 
     def store(self, commit: Commit) -> None:
@@ -55,13 +56,13 @@ class Metadata:
             self.pages = {key: bits for key, bits in self.pages.items() if key[:2] != emptied}
         for page in commit.pages:
             self.pages[page.map, page.peer, page.page_no] = page.bits
-        if commit.facts is not None:
-            self.facts = commit.facts
+        if commit.record is not None:
+            self.record = commit.record
 
-    def maps(self, peers: Container[str] | None = None) -> Maps:
+    def maps(self, peers: Container[str] | None = None) -> Bitmaps:
         """What is stored, for all peers or those that are configured now."""
-        names = tuple(r.name for r in self.facts.peers if peers is None or r.name in peers)
-        maps = Maps.empty(self.facts.size_bytes, names)
+        names = tuple(r.name for r in self.record.peers if peers is None or r.name in peers)
+        maps = Bitmaps.empty(self.record.size_bytes, names)
         for (name, peer, page_no), bits in self.pages.items():
             if name is MapName.DIRTY and peer not in maps.dirty:
                 continue
@@ -78,11 +79,11 @@ class Metadata:
 class Node:
     """One volume with its disk, its metadata and what came out of it."""
 
-    def __init__(self, pair: Pair, name: str, peer: str, facts: Facts) -> None:
+    def __init__(self, pair: Pair, name: str, peer: str, record: VolumeRecord) -> None:
         self.pair = pair
         self.name = name
         self.peer_name = peer
-        self.metadata = Metadata(facts)
+        self.metadata = Metadata(record)
         self.disk = bytearray(SIZE)
         self.durable = bytes(SIZE)
         self.hold_commits = self.hold_syncs = self.hold_disk = False
@@ -120,7 +121,7 @@ class Node:
         self.volume = Volume(
             "r0",
             self.name,
-            self.metadata.facts,
+            self.metadata.record,
             self.metadata.maps(peers),
             boot_id=boot_id,
             random_id=lambda: next(self.pair.ids),
@@ -142,8 +143,12 @@ class Node:
         return [note for note in self.told if note.code == code][-1]
 
     @property
+    def peer_state(self) -> Peer:
+        return self.volume.state.peers[self.peer_name]
+
+    @property
     def session(self) -> Session:
-        return self.volume.sessions[self.peer_name]
+        return self.volume.parts.sessions[self.peer_name]
 
     @property
     def other(self) -> Node:
@@ -218,7 +223,7 @@ class Node:
         self.pair.now_s += self.hangs_s
         self.hangs_s = 0.0
         replies, reads, box.replies, box.reads = box.replies, box.reads, [], []
-        self.begin_turn().absence.answer_late(replies, reads)
+        self.begin_turn().resubmit(replies, reads)
 
     def _finish_disk(self) -> bool:
         volume, moved = self.begin_turn(), False
@@ -263,7 +268,7 @@ class Node:
             self.sync = (box.sync, self.durable if unchanged else bytes(self.disk))
         if self.hangs_s and box.replies:
             self._answer_late(box)
-        self.volume.absence.answers_leave(box.replies)
+        self.volume.before_replies(box.replies)
         self.replies += box.replies
         self.reads += box.reads
         self.forgotten += box.forget
@@ -313,7 +318,7 @@ class Node:
                 self.feed(header.type, *header[2:7], payload)
         except PeerError as error:
             self.broken.append(str(error))
-            self.session.drop(f"it broke the protocol: {error}")
+            self.peer_state.drop(f"it broke the protocol: {error}")
 
     def feed(
         self,
@@ -448,8 +453,8 @@ class Pair:
         return self.alpha.disk == self.beta.disk
 
 
-def _fresh(node_id: int, peer: str, known_zeroes: bool) -> Facts:
-    return Facts(node_id, SIZE, known_zeroes=known_zeroes, peers=(PeerRecord(peer),))
+def _fresh(node_id: int, peer: str, known_zeroes: bool) -> VolumeRecord:
+    return VolumeRecord(node_id, SIZE, known_zeroes=known_zeroes, peers=(PeerRecord(peer),))
 
 
 def established_pair(*, primary: bool = True) -> Pair:

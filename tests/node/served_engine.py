@@ -38,7 +38,7 @@ class ServedEngine:
         volume = Volume(
             "r0",
             "alpha",
-            self.store.facts,
+            self.store.record,
             self.store.maps,
             boot_id="test",
             random_id=lambda: next(numbers),
@@ -79,6 +79,6 @@ class ServedEngine:
         return LoopClient(theirs)
 
     async def close(self) -> None:
-        await eventually(lambda: self.engine.volume.writes.drained, "nothing is in flight")
+        await eventually(lambda: self.engine.volume.parts.writes.drained, "nothing is in flight")
         self.engine.close()
         self.store.close()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import SendJob
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
@@ -30,7 +30,7 @@ class Plot:
     target: Volume
     rule: str
     #: The blocks that are looked at.
-    blocks: BlockMap
+    blocks: Bitmap
 
 
 class Meeting:
@@ -54,7 +54,7 @@ class Meeting:
             plot = self._talk()
             if plot is not None:
                 return plot
-            refused = any(each.sessions[_peer(each)].shows_replacement for each in self._volumes)
+            refused = any(each.state.peers[_peer(each)].shows_replacement for each in self._volumes)
             if refused or not self._broken:
                 return None
             for volume in self._volumes:
@@ -100,7 +100,7 @@ class Meeting:
 
     def _begun(self) -> Plot | None:
         for volume in self._volumes:
-            session = volume.sessions[_peer(volume)]
+            session = volume.state.peers[_peer(volume)]
             if session.phase is Phase.SOURCE:
                 assert session.decision is not None
                 blocks = volume.maps.dirty[session.name]
@@ -113,5 +113,5 @@ class Meeting:
 
 
 def _peer(volume: Volume) -> str:
-    (name,) = volume.sessions
+    (name,) = volume.state.peers
     return name

@@ -10,11 +10,10 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.cluster.generations import Kind
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
-from repl.core.model.record import Facts, PeerRecord
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.record import PeerRecord, VolumeRecord
+from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import ReplError
@@ -44,7 +43,7 @@ TEAR = 0.15
 
 
 #: What the checkers and the aimed faults follow: primary, phase, procedures under way.
-Seen = tuple[bool, Phase, Kind | None, Task | None]
+Seen = tuple[bool, Phase, ChangeKind | None, Task | None]
 _NOTHING_SEEN: Seen = (False, Phase.DOWN, None, None)
 
 
@@ -124,21 +123,21 @@ class Node:
         """What `repld` does when a volume is first opened."""
         self.meta = SectorDisk(self.meta.size_bytes)
         self.started = True
-        facts = Facts(
+        record = VolumeRecord(
             node_id=self.node_id,
             size_bytes=self.data.size_bytes,
             known_zeroes=known_zeroes,
             peers=(PeerRecord(self.peer),),
         )
-        Metadata.create(self.meta, VOLUME, facts, Stamp(BackingKind.FILE, self.data.size_bytes))
+        Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, self.data.size_bytes))
 
     def stored(self) -> Loaded:
         """What the metadata file holds at this moment, as a restart would read it."""
         return Metadata.load(self.meta.copy(), VOLUME)
 
-    def stored_facts(self) -> Facts:
+    def stored_facts(self) -> VolumeRecord:
         """The stored record."""
-        return self.stored().facts
+        return self.stored().record
 
     def open(self, loaded: Loaded, boot_number: int, random_id: Callable[[], int]) -> Volume:
         """Make the core of a process that starts with this metadata."""
@@ -146,7 +145,7 @@ class Node:
         return Volume(
             VOLUME,
             self.name,
-            loaded.facts,
+            loaded.record,
             loaded.maps,
             boot_id=f"{self.name}-{boot_number}",
             random_id=random_id,
@@ -169,7 +168,7 @@ class Node:
             raise Violation(Rule.METADATA, f"{self.name}: {error.lines()}") from error
         for report in loaded.reports:
             self.say(f"metadata: {report}")
-        self._notice_what_was_stored(loaded.facts)
+        self._notice_what_was_stored(loaded.record)
         self.incarnation += 1
         self.running, self.without_cache = True, False
         self.backlog = Backlog()
@@ -182,7 +181,7 @@ class Node:
         self._seen = _NOTHING_SEEN
         self.port = PeerPort(self)
         self.client_port = ClientPort(self)
-        self.laws = self.last_known = Laws(self.name, loaded.facts, loaded.maps)
+        self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
         self.defers = False
         self.work = DiskWork(self, self.volume, loaded.metadata)
@@ -190,10 +189,10 @@ class Node:
         self._tick()
         return True
 
-    def _notice_what_was_stored(self, facts: Facts) -> None:
+    def _notice_what_was_stored(self, record: VolumeRecord) -> None:
         """A crash may come between a record's last step and the process hearing of it."""
-        if self.last_known is not None and self.last_known.facts.node_id == facts.node_id:
-            self.world.lines.stored(self, self.last_known.facts, facts)
+        if self.last_known is not None and self.last_known.record.node_id == record.node_id:
+            self.world.lines.stored(self, self.last_known.record, record)
 
     def _tick(self) -> None:
         if self.volume is None:
@@ -212,7 +211,7 @@ class Node:
             self.fuse, self.dies_after_failure = self.dies_after_failure, 0
 
     def metadata_failed(self, error: OSError) -> None:
-        """design §6: what the file holds is unknown, and the process ends."""
+        """What the file holds is unknown, and the process ends."""
         self.say(f"the metadata cannot be written: {error}")
         self.note(Event.METADATA_FAILED)
         self.crash()
@@ -244,7 +243,7 @@ class Node:
 
     def _end(self, *, silent: bool, died: bool) -> None:
         was_running, self.running = self.running, False
-        if was_running and self.core.failed and not self.laws.facts.inconsistent:
+        if was_running and self.core.failed and not self.laws.record.inconsistent:
             self.hidden_failure = True
         self.volume = None
         self.backlog = Backlog()
@@ -269,7 +268,7 @@ class Node:
 
         def close() -> None:
             self.client_port.abandon()
-            self.core.sessions[self.peer].drop("this node is stopping")
+            self.core.state.peers[self.peer].drop("this node is stopping")
             self.core.close(lambda: self.later(0.0, closed))
 
         def closed() -> None:
@@ -277,7 +276,7 @@ class Node:
             then()
 
         def leave(number: int) -> None:
-            self.core.client_names = ["client"] * len(self.clients)
+            self.core.set_clients(["client"] * len(self.clients))
             self.core.leave(number)
 
         self.admin(leave, left)
@@ -320,7 +319,7 @@ class Node:
         volume, clock = self.core, self.world.clock
         try:
             volume.turn(clock.now_s, clock.wall_clock_s)
-            if not volume.outbox.replies:
+            if not volume.state.outbox.replies:
                 self.laws.watch(volume)
             action()
             while self.volume is volume and not (box := volume.take()).empty:
@@ -355,8 +354,13 @@ class Node:
     def _look(self) -> None:
         """Notice what the turn changed, for the checkers."""
         volume, world = self.core, self.world
-        session = volume.sessions[self.peer]
-        seen = (volume.is_primary, session.phase, volume.changes.kind, volume.roles.task)
+        session = volume.state.peers[self.peer]
+        seen = (
+            volume.is_primary,
+            session.phase,
+            volume.state.generation_change,
+            volume.state.role_task,
+        )
         before, self._seen = self._seen, seen
         if seen == before:
             return
@@ -391,7 +395,7 @@ class Node:
             self.work.commit(box.commit)
         for jobs in box.send.values():
             self.port.send(jobs)
-        self.core.absence.answers_leave(box.replies)
+        self.core.before_replies(box.replies)
         for op in box.replies:
             self.effect()
             self.client_port.reply(cast(Op, op))
@@ -468,7 +472,7 @@ class Node:
         self.note(Event.VOUCH if request.peer_dead else event)
 
         def ask(number: int) -> None:
-            if not self.core.roles.busy and not self.core.is_primary:
+            if not self.core.state.is_changing_role and not self.core.is_primary:
                 self.request = request
                 self.vouched_truly = self.world.may_vouch(self)
                 if request.peer_dead:
@@ -494,7 +498,7 @@ class Node:
 
     def disconnect(self) -> None:
         """`replctl disconnect`."""
-        self.turn(lambda: self.core.sessions[self.peer].drop("an operator disconnected it"))
+        self.turn(lambda: self.core.state.peers[self.peer].drop("an operator disconnected it"))
 
     @property
     def unanswered(self) -> int:

@@ -140,12 +140,12 @@ def is_split(node: Node) -> bool:
     volume = node.volume
     if volume is None or node.stopping:
         return False
-    return volume.sessions[node.peer].phase is Phase.SPLIT_BRAIN
+    return volume.state.peers[node.peer].phase is Phase.SPLIT_BRAIN
 
 
 def is_unheard(world: World, node: Node) -> bool:
     """Whether this node's copy was chosen, and the other one, which agreed, does not hear of it."""
-    mine, theirs = node.core.facts, world.other(node).core.facts
+    mine, theirs = node.core.record, world.other(node).core.record
     return theirs.generation.id in mine.discarded and theirs.outdated
 
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from repl.core.cluster.generations import Kind
-from repl.core.model.states import Phase, Role, Task
+from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.wire import Type
 from tests.sim.cells import (
     NEVER_ENTERED,
@@ -70,7 +69,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     ),
     (
         (Type.HELLO, Type.DECISION),
-        _both(Phase.GREETING),
+        _both(Phase.HANDSHAKE),
         "peer protocol: each side sends one as the first thing on a connection",
     ),
     (
@@ -136,7 +135,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     ),
     (
         (Type.GOODBYE,),
-        _both(Phase.GREETING, Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED),
+        _both(Phase.HANDSHAKE, Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED),
         "a copy that failed or has no room refuses a new connection or stops applying",
     ),
     (
@@ -157,7 +156,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     (
         (Type.STATUS,),
         _both(
-            Phase.GREETING,
+            Phase.HANDSHAKE,
             Phase.SOURCE_STARTING,
             Phase.ESTABLISHED,
             Phase.REFUSED,
@@ -174,7 +173,7 @@ _NEVER: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
     (
         NEVER_ENTERED,
         (*Event, *Type),
-        "a primary is never the target of anything (design §5)",
+        "a primary is never the target of anything",
     ),
     (
         (Task.LEAVING,),
@@ -190,7 +189,7 @@ _NEVER: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         "no operator of the simulator gives orders to a process that he is stopping",
     ),
     (
-        (Task.COMPARING, Task.ASKING, Task.PROMOTING, Kind.PROMOTE, Kind.CREATE),
+        (Task.COMPARING, Task.ASKING, Task.PROMOTING, ChangeKind.PROMOTE, ChangeKind.CREATE),
         (Event.CLIENT_GONE,),
         "a secondary has no clients",
     ),
@@ -234,7 +233,7 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         "a primary that both sides let wait does so for a moment",
     ),
     (
-        (Kind.CREATE,),
+        (ChangeKind.CREATE,),
         (Event.PEER_DOWN,),
         "a link that breaks during the one commit that makes the first generation",
     ),

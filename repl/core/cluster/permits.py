@@ -12,25 +12,23 @@ is waiting for the peer.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from repl.core.model.lineage import Origin
 from repl.core.model.verdict import Verdict, granted, operator, refused
-from repl.core.state.barrier import Waiter
-
-if TYPE_CHECKING:
-    from repl.core.state.peer import Session
-    from repl.core.volume import Volume
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
 
 FREEZE = "no leave to go on alone"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.
 SHOWN_MAX = 8
 #: Origins of the generations whose permits `status` shows.
-_TOLD_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
+_SHOWN_ORIGINS = frozenset({Origin.ALONE, Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PermitRequest:
     """A request to continue without `peer`, valid for one generation only."""
 
     peer: str
@@ -45,7 +43,7 @@ class Provider(Protocol):
     #: fields `peer` and `volume`.
     next_step: str
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Return the text of the permit, or "" if there is none yet."""
 
     def withdraw(self) -> None:
@@ -60,7 +58,7 @@ class Manual:
 
     next_step = ""
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Grant the permit, since the configuration allows it in advance."""
         return f"manual: {question.peer} did not answer"
 
@@ -74,9 +72,9 @@ class AskOperator:
     next_step = "bring {peer} back; or go on without it:  replctl continue {volume}"
 
     def __init__(self) -> None:
-        self._given: tuple[Question, str] | None = None
+        self._given: tuple[PermitRequest, str] | None = None
 
-    def ask(self, question: Question) -> str:
+    def ask(self, question: PermitRequest) -> str:
         """Return the permit if an operator gave one for exactly this request."""
         if self._given is None or self._given[0] != question:
             return ""
@@ -86,19 +84,20 @@ class AskOperator:
         """Forget the permit, so that it does not apply to the peer's next outage."""
         self._given = None
 
-    def give(self, question: Question, by: str) -> None:
+    def give(self, question: PermitRequest, by: str) -> None:
         """Record an operator's permit for this request."""
         words = f"{operator(by)} continued without {question.peer}, which did not answer"
         self._given = (question, words)
 
 
-class Alone:
+class Permits:
     """The open request for a permit, if any, and the freeze that lasts while it is open."""
 
-    def __init__(self, volume: Volume, provider: Provider) -> None:
+    def __init__(self, volume: VolumeState, provider: Provider, writes: ClientWrites) -> None:
+        self._writes = writes
         self._volume = volume
         self.provider = provider
-        self.question: Question | None = None
+        self.question: PermitRequest | None = None
         #: When the freeze began: on the volume's clock, and on the wall clock for display.
         self.since_s = 0.0
         self.since_wall_s = 0
@@ -112,15 +111,15 @@ class Alone:
         now = self._volume.now - self.since_s if self.question is not None else 0.0
         return self._frozen_before_s + now
 
-    def permit(self, session: Session) -> str:
+    def permit(self, peer: Peer) -> str:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
-        if not session.awaited_by(Waiter.WRITE, Waiter.FLUSH):
-            return f"{session.name} did not answer, and nobody is answered by this"
-        if session.source is not None and session.source.target_is_incomplete:
-            return f"{session.name} has stored that its copy is incomplete"
+        if not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+            return f"{peer.name} did not answer, and nobody is answered by this"
+        if peer.source is not None and peer.source.target_is_inconsistent:
+            return f"{peer.name} has stored that its copy is incomplete"
         volume = self._volume
-        generation = volume.facts.generation
-        question = Question(session.name, generation.id, generation.counter)
+        generation = volume.record.generation
+        question = PermitRequest(peer.name, generation.id, generation.counter)
         permit = self.provider.ask(question)
         if not permit:
             if self.question is None:
@@ -128,12 +127,12 @@ class Alone:
             self.question = question
         return permit
 
-    def _begin(self, question: Question) -> None:
+    def _begin(self, question: PermitRequest) -> None:
         volume = self._volume
         self.question = question
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
         volume.freeze(FREEZE)
-        volume.tell(
+        volume.emit(
             "FROZEN",
             f"{volume.name} is frozen: {question.peer} did not answer, and nobody has permitted "
             f"{volume.node} to go on without it",
@@ -149,19 +148,19 @@ class Alone:
         volume = self._volume
         waiting = volume.is_primary and not volume.failed
         if waiting and (
-            volume.changes.busy
-            or any(s.needed_since_s is not None for s in volume.sessions.values())
+            volume.is_changing_generation
+            or any(s.needed_since_s is not None for s in volume.peers.values())
         ):
             return
         question, self.question = self.question, None
         self.provider.withdraw()
         passed_s = volume.now - self.since_s
         self._frozen_before_s += passed_s
-        back = volume.sessions[question.peer].is_member
+        back = volume.peers[question.peer].is_member
         why = f"{question.peer} is back" if back else f"it goes on without {question.peer}"
         if not waiting:
             why = f"{volume.node} is not primary any more"
-        volume.tell(
+        volume.emit(
             "THAWED",
             f"{volume.name} was frozen for {passed_s:.1f} s: {why}",
             frozen_s=round(passed_s, 1),
@@ -170,19 +169,22 @@ class Alone:
         if number:
             verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
             volume.answer(number, verdict)
-        volume.thaw(FREEZE)
+        self._writes.thaw(FREEZE)
         volume.outbox.changed = True
 
-    def give(self, number: int, by: str) -> None:
-        """Handle `replctl continue`. The command completes when the permit has taken effect."""
+    def give(self, number: int, by: str) -> bool:
+        """Handle `replctl continue`. Return True if the permit was given and can now be used.
+
+        The command completes when the permit has taken effect.
+        """
         volume, provider = self._volume, self.provider
         refusal = self._refusal()
         if refusal is not None:
             volume.answer(number, refusal)
-            return
+            return False
         assert self.question is not None and isinstance(provider, AskOperator)
         provider.give(self.question, by)
-        volume.tell(
+        volume.emit(
             "ALONE_PERMITTED",
             f"{operator(by)} lets {volume.node} go on without {self.question.peer}",
             by=by,
@@ -190,7 +192,7 @@ class Alone:
             generation=self.question.counter,
         )
         self._number = number
-        volume.upkeep.look_for_losses()
+        return True
 
     def _refusal(self) -> Verdict | None:
         volume = self._volume
@@ -209,18 +211,18 @@ class Alone:
         return None
 
 
-def standing(volume: Volume) -> list[dict[str, Any]]:
+def standing(volume: VolumeState) -> list[dict[str, Any]]:
     """Return the permits that are still relevant, newest first, at most `SHOWN_MAX`.
 
     A permit is relevant until all configured peers have been in the in-sync set again.
     """
-    facts = volume.facts
-    peers = {record.node_id for record in facts.peers if record.name in volume.sessions}
+    record = volume.record
+    peers = {known.node_id for known in record.peers if known.name in volume.peers}
     found: list[dict[str, Any]] = []
-    for entry in facts.lineage:
+    for entry in record.lineage:
         if len(found) == SHOWN_MAX or (peers and peers <= set(entry.members)):
             break
-        if entry.origin in _TOLD_ORIGINS:
+        if entry.origin in _SHOWN_ORIGINS:
             found.append(
                 {
                     "generation": entry.counter,

@@ -54,12 +54,21 @@ class Task(enum.Enum):
     COMPARING = "giving up its copy for a full comparison"
 
 
+class ChangeKind(enum.Enum):
+    """The kind of generation change in progress."""
+
+    LOSE = "losing a peer"
+    JOIN = "adding a peer"
+    PROMOTE = "promotion"
+    CREATE = "first generation"
+
+
 class Phase(enum.Enum):
     """The state of one connection to a peer."""
 
     DOWN = "down"
     #: Connected. The nodes exchange HELLO frames and each computes the handshake's decision.
-    GREETING = "greeting"
+    HANDSHAKE = "greeting"
     #: In these three, the handshake ended with no data to exchange. IDLE means that both replicas
     #: are fresh, or that this node waits for the peer to change its generation.
     IDLE = "idle"
@@ -78,8 +87,8 @@ class Phase(enum.Enum):
 
 
 PHASE_TRANSITIONS: dict[Phase, frozenset[Phase]] = {
-    Phase.DOWN: frozenset({Phase.GREETING}),
-    Phase.GREETING: frozenset(
+    Phase.DOWN: frozenset({Phase.HANDSHAKE}),
+    Phase.HANDSHAKE: frozenset(
         {
             Phase.DOWN,
             Phase.IDLE,

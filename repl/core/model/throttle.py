@@ -11,13 +11,9 @@ The settings outlive a connection. `repl.node` passes them on to the next worker
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from repl.core.model.verdict import granted, operator
 from repl.core.wire import Fields, PeerError
-
-if TYPE_CHECKING:
-    from repl.core.volume import Volume
 
 #: A rate-limited resync may save up at most this many seconds of unused budget.
 BURST_S = 0.25
@@ -26,7 +22,7 @@ RATE_BYTES_PER_S_MAX = 1 << 60
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class ThrottleSettings:
     """One node's throttle settings. A rate of 0 means no limit, and `by` names the operator."""
 
     paused: bool = False
@@ -36,21 +32,21 @@ class Wish:
     since_s: int = 0
 
 
-class Pacing:
+class Throttle:
     """This node's throttle settings for a volume, and the byte budget of its outgoing resyncs."""
 
-    def __init__(self, wish: Wish, now_s: float) -> None:
-        self.own = wish
+    def __init__(self, throttle_settings: ThrottleSettings, now_s: float) -> None:
+        self.own = throttle_settings
         self._budget_bytes = 0.0
         self._filled_s = now_s
 
-    def limit(self, theirs: Wish) -> int:
+    def limit(self, theirs: ThrottleSettings) -> int:
         """Return the stricter of both nodes' limits in bytes per second, or 0 for no limit."""
         return min(
             (w.rate_bytes_per_s for w in (self.own, theirs) if w.rate_bytes_per_s), default=0
         )
 
-    def may_read(self, theirs: Wish, now_s: float) -> bool:
+    def may_read(self, theirs: ThrottleSettings, now_s: float) -> bool:
         """Refill the budget, and return whether the next resync chunk may be read now."""
         if self.own.paused or theirs.paused:
             return False
@@ -70,58 +66,26 @@ class Pacing:
         self._budget_bytes -= count_bytes
 
 
-def wish_to_json(wish: Wish) -> dict[str, Any]:
+def settings_to_json(throttle_settings: ThrottleSettings) -> dict[str, Any]:
     """Return the throttle settings as the fields of a STATUS frame."""
     return {
-        "paused": wish.paused,
-        "rate_bytes_per_s": wish.rate_bytes_per_s,
-        "paused_by": wish.by,
-        "paused_since_s": wish.since_s,
+        "paused": throttle_settings.paused,
+        "rate_bytes_per_s": throttle_settings.rate_bytes_per_s,
+        "paused_by": throttle_settings.by,
+        "paused_since_s": throttle_settings.since_s,
     }
 
 
-def wish_from(fields: Fields) -> Wish:
+def settings_from(fields: Fields) -> ThrottleSettings:
     """Parse the peer's throttle settings from STATUS. An older version sends none.
 
     Raises `PeerError` if the rate exceeds `RATE_BYTES_PER_S_MAX`.
     """
     if not fields.has("paused"):
-        return Wish()
+        return ThrottleSettings()
     rate = fields.number("rate_bytes_per_s")
     if rate > RATE_BYTES_PER_S_MAX:
         raise PeerError("STATUS: the rate limit is beyond all rates")
-    return Wish(
+    return ThrottleSettings(
         fields.flag("paused"), rate, fields.text("paused_by", 200), fields.number("paused_since_s")
     )
-
-
-def order(volume: Volume, number: int, wish: Wish) -> None:
-    """Apply an operator's new throttle settings and send them to the connected peers."""
-    before, volume.pacing.own = volume.pacing.own, wish
-    name, who = volume.name, operator(wish.by)
-    if wish.paused != before.paused:
-        code = "RESYNC_PAUSED" if wish.paused else "RESYNC_RESUMED"
-        text = f"{who} {'paused' if wish.paused else 'resumed'} the copies of {name}"
-        volume.tell(code, text, by=wish.by)
-    elif wish.rate_bytes_per_s != before.rate_bytes_per_s:
-        limit = f"{wish.rate_bytes_per_s} bytes/s" if wish.rate_bytes_per_s else "no limit"
-        text = f"{who} set the rate limit of the copies of {name}: {limit}"
-        volume.tell("RESYNC_LIMITED", text, by=wish.by, rate_bytes_per_s=wish.rate_bytes_per_s)
-    else:
-        text = "nothing changes: that was ordered before"
-    volume.outbox.changed = True
-    volume.send_status()
-    volume.answer(number, granted(text + _stricter(volume)))
-
-
-def _stricter(volume: Volume) -> str:
-    """Describe the peers' settings that are stricter than ours, for the command's result."""
-    own, said = volume.pacing.own, ""
-    for session in volume.sessions.values():
-        theirs = session.their_wish
-        if theirs.paused and not own.paused:
-            said += f"; {session.name} still pauses them"
-        limit = volume.pacing.limit(theirs)
-        if limit != own.rate_bytes_per_s:
-            said += f"; {session.name} limits them to {limit} bytes/s"
-    return said

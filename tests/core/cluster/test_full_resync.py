@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 
 from repl.core.cluster import full_resync
-from repl.core.cluster.full_resync import Ordered
+from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict
-from repl.core.status import volume_snapshot
 from repl.core.wire import Type
 from repl.errors import CODES
 from tests.core.every_phase import at, behind_pair, split_pair
@@ -25,8 +24,8 @@ from tests.core.pair_of_cores import (
 )
 
 
-def judged(node: Node) -> Ordered | Verdict:
-    return full_resync.judge(node.volume, node.peer_name)
+def judged(node: Node) -> FullResyncMethod | Verdict:
+    return node.volume.judge_full_resync(node.peer_name)
 
 
 def refused(node: Node) -> str:
@@ -38,8 +37,8 @@ def refused(node: Node) -> str:
 
 def order(node: Node) -> int:
     """Give the order; the node stands back first, and nothing moves yet."""
-    assert judged(node) is Ordered.GIVE_UP_CLAIM
-    return node.ask(lambda n: full_resync.order(node.volume, n, node.peer_name, "uid 0"))
+    assert judged(node) is FullResyncMethod.INVALIDATE
+    return node.ask(lambda n: node.volume.start_full_resync(n, node.peer_name, "uid 0"))
 
 
 def carried_out(node: Node) -> None:
@@ -55,7 +54,7 @@ def carried_out(node: Node) -> None:
 
 def gave_up(node: Node) -> bool:
     """Whether it is stored that nothing of this copy is trusted."""
-    return node.metadata.facts.inconsistent and node.metadata.facts.everything_suspect
+    return node.metadata.record.inconsistent and node.metadata.record.everything_suspect
 
 
 def written_pair() -> Pair:
@@ -86,10 +85,10 @@ def test_only_what_differs_is_brought(primary: bool) -> None:
     before = resync_bytes(pair.alpha)
     carried_out(pair.beta)
     reconnect(pair)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.equal()
     assert resync_bytes(pair.alpha) - before == BLOCK
-    assert not pair.beta.metadata.facts.inconsistent
+    assert not pair.beta.metadata.record.inconsistent
     assert pair.beta.event("FULL_COMPARISON_ORDERED").fields == {"peer": "alpha", "by": "uid 0"}
 
 
@@ -103,7 +102,7 @@ def test_an_interrupted_comparison_is_taken_up_again_even_after_a_restart() -> N
     pair.run()
     pair.alpha.hold_copies = False
     reconnect(pair)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_primary_goes_on_while_its_peers_copy_is_compared() -> None:
@@ -117,7 +116,7 @@ def test_a_primary_goes_on_while_its_peers_copy_is_compared() -> None:
     assert op in pair.alpha.replies, "it has gone on alone before the copy gave up its claim"
     pair.alpha.hold_copies = False
     pair.advance(30.0)
-    assert pair.equal() and pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_copy_under_comparison_is_not_promotable() -> None:
@@ -126,7 +125,7 @@ def test_a_copy_under_comparison_is_not_promotable() -> None:
     number = pair.beta.promote(PromoteRequest(peer_dead="alpha"))
     pair.run()
     assert pair.beta.answers[number].code == "PROMOTE_INCONSISTENT"
-    assert volume_snapshot(pair.beta.volume)["disk_state"] == "inconsistent"
+    assert pair.beta.volume.status()["disk_state"] == "inconsistent"
 
 
 # The claim is given up only when the other node has everything on stable storage.
@@ -155,7 +154,7 @@ def test_a_copy_keeps_its_claim_until_the_primary_has_synced_and_stored_that_it_
     pair.alpha.hold_commits = False
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
     lost(pair, pair.alpha)
     assert pair.alpha.disk[:BLOCK] == data(60) and pair.equal()
 
@@ -174,8 +173,8 @@ def test_a_primary_that_loses_power_before_it_has_everything_gets_it_from_the_co
     lost(pair, pair.alpha)
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
     assert pair.equal() and pair.alpha.disk[:BLOCK] == data(60)
-    facts = pair.beta.metadata.facts
-    assert not (facts.outdated or facts.released), "what was stored to stand back is taken back"
+    record = pair.beta.metadata.record
+    assert not (record.outdated or record.released), "what was stored to stand back is taken back"
 
 
 def test_a_secondary_that_is_the_source_syncs_before_the_claim_is_given_up() -> None:
@@ -188,7 +187,7 @@ def test_a_secondary_that_is_the_source_syncs_before_the_claim_is_given_up() -> 
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
     reconnect(pair)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_cut_before_the_other_sides_answer_leaves_the_copy_as_it_was() -> None:
@@ -200,18 +199,18 @@ def test_a_cut_before_the_other_sides_answer_leaves_the_copy_as_it_was() -> None
     pair.alpha.hold_syncs = False
     reconnect(pair)
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
-    assert pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_a_crash_of_the_target_while_it_stands_back_loses_the_order_only() -> None:
     pair = written_pair()
     order(pair.beta)
     pair.run()
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
     pair.restart(pair.beta)
     reconnect(pair)
     assert not gave_up(pair.beta)
-    assert pair.equal() and pair.beta.session.phase is Phase.ESTABLISHED
+    assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_an_order_without_an_answer_is_refused_in_time() -> None:
@@ -220,8 +219,8 @@ def test_an_order_without_an_answer_is_refused_in_time() -> None:
     number = order(pair.beta)
     pair.run()
     # A peer that shows that it lives, and does not answer.
-    pair.beta.session.live.excuse(full_resync.PATIENCE_S)
-    pair.now_s += full_resync.PATIENCE_S
+    pair.beta.peer_state.live.excuse(full_resync.TIMEOUT_S)
+    pair.now_s += full_resync.TIMEOUT_S
     pair.beta.begin_turn()
     pair.run()
     assert pair.beta.answers[number].code == "RESYNC_SOURCE" and not gave_up(pair.beta)
@@ -236,7 +235,7 @@ def test_two_orders_that_cross_give_up_neither_copy() -> None:
     reconnect(pair)
     for node, number in zip(pair.nodes, numbers, strict=True):
         assert not node.answers[number].ok and not gave_up(node)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert not any(node.broken for node in pair.nodes)
 
 
@@ -249,7 +248,7 @@ def test_an_order_is_refused_while_the_other_node_is_being_stopped() -> None:
     stopped = alpha.leave()
     beta.hold_syncs = True
     pair.run()
-    assert alpha.metadata.facts.released and beta.metadata.facts.holds_release
+    assert alpha.metadata.record.released and beta.metadata.record.holds_release
     assert stopped not in alpha.answers
     number = order(beta)
     pair.run()
@@ -257,7 +256,7 @@ def test_an_order_is_refused_while_the_other_node_is_being_stopped() -> None:
     beta.hold_syncs = False
     pair.run()
     assert stopped in alpha.answers
-    assert beta.metadata.facts.holds_release and not alpha.metadata.facts.holds_release
+    assert beta.metadata.record.holds_release and not alpha.metadata.record.holds_release
 
 
 def test_nobody_is_promoted_while_a_copy_stands_back_for_it() -> None:
@@ -278,7 +277,7 @@ def test_an_order_during_a_settle_waits_for_its_end() -> None:
     pair.restart(pair.beta)
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.TARGET
+    assert pair.beta.peer_state.phase is Phase.TARGET
     number = order(pair.beta)
     pair.run()
     assert not gave_up(pair.beta) and number not in pair.beta.answers
@@ -294,7 +293,7 @@ def test_a_copy_that_claims_nothing_need_not_stand_back() -> None:
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
-    assert pair.beta.session.phase is Phase.TARGET and pair.beta.metadata.facts.inconsistent
+    assert pair.beta.peer_state.phase is Phase.TARGET and pair.beta.metadata.record.inconsistent
     number = order(pair.beta)
     pair.run()
     assert pair.beta.answers[number].ok and gave_up(pair.beta)
@@ -324,7 +323,7 @@ def test_a_primary_of_an_older_version_does_what_is_needed() -> None:
     pair.alpha.incoming.clear()
     pair.alpha.feed_body(Type.LEAVE, {"outdated": True})
     pair.run()
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
 
 
 # Refusals.
@@ -354,7 +353,7 @@ def test_a_source_must_be_connected_and_whole() -> None:
 
 def test_a_failed_source_is_no_source() -> None:
     pair = established_pair()
-    pair.beta.session.peer_status["disk_state"] = "failed"
+    pair.beta.peer_state.peer_status["disk_state"] = "failed"
     assert refused(pair.beta) == "RESYNC_SOURCE"
 
 
@@ -369,7 +368,7 @@ def test_a_split_brain_is_for_a_person_to_resolve() -> None:
 
 def test_an_unknown_peer_and_a_busy_volume_are_refused() -> None:
     pair = established_pair()
-    verdict = full_resync.judge(pair.beta.volume, "gamma")
+    verdict = pair.beta.volume.judge_full_resync("gamma")
     assert isinstance(verdict, Verdict) and verdict.code == "NO_SUCH_PEER"
     assert refused(at("greeting").other) == "VOLUME_BUSY"
 
@@ -390,7 +389,7 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
     contact."""
     pair = written_pair()
     node = pair.beta if restored == "beta" else pair.alpha
-    saved = node.metadata.facts, dict(node.metadata.pages), bytes(node.disk)
+    saved = node.metadata.record, dict(node.metadata.pages), bytes(node.disk)
     for _ in range(2):
         pair.cut()
         pair.connect()
@@ -398,7 +397,7 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
     pair.alpha.write(0, data(50))
     pair.run()
     pair.cut()
-    node.metadata.facts, node.metadata.pages = saved[0], saved[1]
+    node.metadata.record, node.metadata.pages = saved[0], saved[1]
     node.disk[:] = saved[2]
     pair.restart(node, power_loss=in_use)
     pair.run()
@@ -409,9 +408,9 @@ def restored_pair(restored: str = "beta", *, in_use: bool = False) -> Pair:
 
 def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     pair = restored_pair()
-    assert pair.beta.session.phase is Phase.REFUSED
-    assert judged(pair.beta) is Ordered.BECOME_NEW
-    decision = pair.beta.session.decision
+    assert pair.beta.peer_state.phase is Phase.REFUSED
+    assert judged(pair.beta) is FullResyncMethod.RESET
+    decision = pair.beta.peer_state.decision
     assert decision is not None
     assert "on beta: replctl resync r0 --full --from alpha" in decision.next_step
 
@@ -426,24 +425,24 @@ def test_the_newer_of_two_strangers_is_never_the_target() -> None:
     pair.run()
     pair.connect()
     pair.run()
-    assert pair.alpha.session.phase is Phase.REFUSED
+    assert pair.alpha.peer_state.phase is Phase.REFUSED
     assert refused(pair.alpha) == "RESYNC_NEWER"
-    assert judged(pair.beta) is Ordered.BECOME_NEW
+    assert judged(pair.beta) is FullResyncMethod.RESET
 
 
 def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     pair = restored_pair("alpha", in_use=True)
-    assert pair.beta.session.phase is Phase.REFUSED
+    assert pair.beta.peer_state.phase is Phase.REFUSED
     assert refused(pair.beta) == "RESYNC_NEWER"
     for node in pair.nodes:
-        assert node.session.decision is not None
-        assert node.session.decision.next_step.startswith("to keep beta's copy, on alpha: ")
+        assert node.peer_state.decision is not None
+        assert node.peer_state.decision.next_step.startswith("to keep beta's copy, on alpha: ")
     verdict = judged(pair.alpha)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_PRIMARY"
     assert verdict.next_step == "replctl demote r0, then: replctl resync r0 --full --from beta"
     pair.alpha.demote()
     pair.run()
-    assert judged(pair.alpha) is Ordered.BECOME_NEW
+    assert judged(pair.alpha) is FullResyncMethod.RESET
 
 
 def test_a_refusal_that_no_comparison_mends_keeps_its_own_words() -> None:

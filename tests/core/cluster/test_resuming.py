@@ -17,15 +17,15 @@ def test_a_primary_killed_and_restarted_resumes_with_its_peers_agreement() -> No
     op = pair.alpha.write(0, data(1))
     pair.run()
     assert op in pair.alpha.replies
-    counter = pair.alpha.metadata.facts.generation.counter
+    counter = pair.alpha.metadata.record.generation.counter
     pair.restart(pair.alpha)
     pair.run()
     assert not pair.alpha.volume.is_primary
-    assert pair.alpha.volume.roles.resume_pending
+    assert pair.alpha.volume.resume_pending
     pair.connect()
     pair.run()
     assert pair.alpha.volume.is_primary
-    assert pair.alpha.metadata.facts.generation.counter == counter
+    assert pair.alpha.metadata.record.generation.counter == counter
     op = pair.alpha.write(0, data(2))
     pair.run()
     assert op in pair.alpha.replies
@@ -68,7 +68,7 @@ def test_a_lone_survivor_waits_for_no_peer_that_hangs() -> None:
     pair.connect()
     pair.alpha.hold_incoming = True
     pair.run()
-    assert pair.alpha.session.phase is Phase.GREETING
+    assert pair.alpha.peer_state.phase is Phase.HANDSHAKE
     assert not pair.alpha.volume.is_primary
     pair.advance(pair.alpha.volume.timeouts.meeting_s)
     assert pair.alpha.volume.is_primary
@@ -88,7 +88,7 @@ def test_resume_undoes_vouching() -> None:
     pair.run()
     assert pair.alpha.disk[0] == 5
     assert not pair.alpha.volume.is_primary
-    assert not pair.alpha.metadata.facts.is_primary
+    assert not pair.alpha.metadata.record.is_primary
 
 
 def test_primary_as_ancestor() -> None:
@@ -108,7 +108,7 @@ def test_primary_as_ancestor() -> None:
     if not pair.alpha.connected:
         pair.connect()
         pair.run()
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.alpha.disk[0] == pair.beta.disk[0] == 5
 
 
@@ -126,7 +126,7 @@ def test_a_forced_step_down_blames_nobody() -> None:
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
     assert not pair.alpha.broken + pair.beta.broken
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def forked_pair() -> Pair:
@@ -141,15 +141,15 @@ def forked_pair() -> Pair:
     pair.restart(pair.alpha)
     pair.run()
     assert promote(pair.alpha, PromoteRequest(peer_dead="beta")) == ""
-    assert not pair.alpha.metadata.facts.generation.answered
-    assert pair.beta.metadata.facts.generation.answered
+    assert not pair.alpha.metadata.record.generation.answered
+    assert pair.beta.metadata.record.generation.answered
     return pair
 
 
 def test_unanswered_generation_forks() -> None:
     pair = forked_pair()
     contact_until_rest(pair)
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert pair.beta.volume.is_primary and not pair.alpha.volume.is_primary
     assert pair.alpha.disk[0] == 6
     assert pair.equal()
@@ -165,15 +165,15 @@ def test_a_write_answered_between_decision_and_yielding_is_not_given_up() -> Non
     pair.beta.step()
     late = pair.alpha.incoming.pop()
     pair.run()
-    assert pair.alpha.session.decision is not None
-    assert pair.alpha.session.decision.rule == "unanswered-fork"
+    assert pair.alpha.peer_state.decision is not None
+    assert pair.alpha.peer_state.decision.rule == "unanswered-fork"
     op = pair.alpha.write(EXTENT, data(7))
     pair.run()
     assert op in pair.alpha.replies
     pair.alpha.incoming.append(late)
     contact_until_rest(pair)
     assert pair.alpha.disk[EXTENT] == 7
-    assert pair.alpha.session.phase is Phase.SPLIT_BRAIN
+    assert pair.alpha.peer_state.phase is Phase.SPLIT_BRAIN
 
 
 def test_idle_double_power_cut() -> None:
@@ -185,7 +185,7 @@ def test_idle_double_power_cut() -> None:
     pair.connect()
     pair.run()
     assert pair.alpha.volume.is_primary, "the old primary resumes"
-    assert pair.alpha.session.phase is Phase.ESTABLISHED
+    assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
 
 
 def test_promoted_mid_settle() -> None:
@@ -202,7 +202,7 @@ def test_a_failed_primary_hands_its_peer_the_evidence_to_be_promoted() -> None:
     pair.run()
     pair.alpha.begin_turn().disk_failed("test")
     pair.run()
-    assert pair.alpha.metadata.facts.inconsistent
+    assert pair.alpha.metadata.record.inconsistent
     assert not pair.alpha.volume.serving
     assert promote(pair.beta) == ""
     assert pair.beta.disk[0] == 1
@@ -215,5 +215,5 @@ def test_a_failed_secondary_leaves_the_set() -> None:
     op = pair.alpha.write(0, data(1))
     pair.advance(3.0)
     assert op in pair.alpha.replies
-    assert pair.alpha.metadata.facts.generation.members == (ALPHA_ID,)
-    assert pair.beta.metadata.facts.everything_suspect
+    assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
+    assert pair.beta.metadata.record.everything_suspect

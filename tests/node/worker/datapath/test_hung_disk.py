@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from repl.core.model.timeouts import AWAY_S
+from repl.core.model.timeouts import PAUSE_S
 from tests.node.recorded_pair import RecordedPair, Tape
 
 #: The recorder stands between an engine and its connections as a class of its own.
@@ -22,14 +22,14 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
     loop = asyncio.new_event_loop()
     pair = RecordedPair(tmp_path, loop, Tape())
     alpha = pair.engines["alpha"]
-    write, decide = alpha._backing.pwrite, alpha.volume.absence.answer_late
+    write, decide = alpha._backing.pwrite, alpha.volume.resubmit
     decided: list[tuple[int, float]] = []
     hung_until_s = 0.0
 
     def hang(*arguments: Any) -> None:
         nonlocal hung_until_s
         write(*arguments)
-        time.sleep(AWAY_S + 0.1)
+        time.sleep(PAUSE_S + 0.1)
         hung_until_s = time.monotonic()
 
     def answer_late(replies: Any, reads: Any) -> None:
@@ -45,7 +45,7 @@ def test_an_answer_behind_a_hung_write_is_decided_after_it(
         await pair.write(1)
         assert not decided
         monkeypatch.setattr(alpha._backing, "pwrite", hang)
-        monkeypatch.setattr(alpha.volume.absence, "answer_late", answer_late)
+        monkeypatch.setattr(alpha.volume, "resubmit", answer_late)
         await pair.write(1)
 
     try:

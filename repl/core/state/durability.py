@@ -1,20 +1,24 @@
-"""Group commit of metadata, and group sync of the backing store.
+"""Waiting for durability: group commit of metadata, group sync of the backing, and barriers.
 
 Changes to the volume record and the bitmaps take effect in memory at once. A caller that needs them
 durable registers a callback here. At most one commit and one sync run at a time, and all requests
 made meanwhile share the next one. A callback runs only after a commit or sync that began *after*
 its request.
+
+A `Barrier` completes when earlier writes are durable locally and on every member. Flushes use it to
+keep the all-members rule (`docs/internals/replication.md`).
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
+from typing import Final
 
-from repl.core.model.bitmap import BlockMap
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Facts, Maps
+from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.state.invariants import record_may_follow
-from repl.core.state.unsynced import Unsynced
 
 Then = Callable[[], None]
 
@@ -23,7 +27,10 @@ class Commits:
     """The queue that batches requests for durable metadata into numbered commits."""
 
     def __init__(
-        self, stored: Facts, maps: Maps, tell: Callable[[Facts, Facts], None] = lambda *_: None
+        self,
+        stored: VolumeRecord,
+        maps: Bitmaps,
+        on_stored: Callable[[VolumeRecord, VolumeRecord], None] = lambda *_: None,
     ) -> None:
         #: The volume record as of the last durable commit. Only this may be shown to peers (the
         #: sync-first rule).
@@ -31,7 +38,7 @@ class Commits:
         #: The id of the stored current generation, which every frame carries; 0 while fresh.
         self.generation_id = _generation_id(stored)
         #: Called with the old and the new record after a commit, before the waiting callbacks.
-        self._tell = tell
+        self._on_stored = on_stored
         self._maps = maps
         self._number = 0
         self._in_flight: Commit | None = None
@@ -56,9 +63,9 @@ class Commits:
         if then is not None:
             self._waiting.append(then)
 
-    def when_stored(self, facts: Facts, then: Then) -> None:
-        """Call `then` once `facts` is durable: at once if it is, and no commit is requested."""
-        if facts is self.stored and not self._wanted:
+    def when_stored(self, record: VolumeRecord, then: Then) -> None:
+        """Call `then` once `record` is durable: at once if it is, and no commit is requested."""
+        if record is self.stored and not self._wanted:
             then()
         else:
             self.request(then)
@@ -74,15 +81,15 @@ class Commits:
             self._emptied.append((name, peer))
         self._wanted = True
 
-    def take(self, facts: Facts) -> Commit | None:
+    def take(self, record: VolumeRecord) -> Commit | None:
         """Build the next commit if one is requested and none is running."""
         if not self._wanted or self._in_flight is not None:
             return None
         self._number += 1
         commit = Commit(self._number)
-        if facts is not self.stored or self._emptied:
-            record_may_follow(self.stored, facts)
-            commit.facts = facts
+        if record is not self.stored or self._emptied:
+            record_may_follow(self.stored, record)
+            commit.record = record
         commit.emptied = self._emptied
         if self._with_maps or self._emptied:
             self._take_pages(commit, MapName.REMAINING, "")
@@ -100,10 +107,10 @@ class Commits:
         commit = self._in_flight
         assert commit is not None and commit.number == number, "commits end in their order"
         self._in_flight = None
-        if commit.facts is not None:
-            before, self.stored = self.stored, commit.facts
+        if commit.record is not None:
+            before, self.stored = self.stored, commit.record
             self.generation_id = _generation_id(self.stored)
-            self._tell(before, self.stored)
+            self._on_stored(before, self.stored)
         carried, self._carried = self._carried, []
         for then in carried:
             then()
@@ -116,14 +123,14 @@ class Commits:
             changed = [page_no for page_no in changed if page_no in occupied]
         commit.pages += [MapPage(name, peer, page_no, bitmap.page(page_no)) for page_no in changed]
 
-    def _bitmap(self, name: MapName, peer: str) -> BlockMap:
+    def _bitmap(self, name: MapName, peer: str) -> Bitmap:
         if name is MapName.INTENTS:
             return self._maps.intents
         return self._maps.remaining if name is MapName.REMAINING else self._maps.dirty[peer]
 
 
-def _generation_id(facts: Facts) -> int:
-    return facts.generation.id if facts.lineage else 0
+def _generation_id(record: VolumeRecord) -> int:
+    return record.generation.id if record.lineage else 0
 
 
 class Syncs:
@@ -143,10 +150,10 @@ class Syncs:
         """Call `then` when everything written to the backing before now is durable."""
         self._waiting.append(then)
 
-    def request_for_nobody(self) -> None:
+    def request_background(self) -> None:
         """Request a background sync, without a callback, to limit the amount of unsynced data."""
         if not self._waiting:
-            self._waiting.append(_nobody_waits)
+            self._waiting.append(_do_nothing)
 
     def take(self) -> int:
         """Return the number of a sync to start now, or 0."""
@@ -171,5 +178,98 @@ class Syncs:
             then()
 
 
-def _nobody_waits() -> None:
+def _do_nothing() -> None:
     """Do nothing after a background sync. A lambda here would be allocated on every turn."""
+
+
+#: Start a background sync at this much unsynced data. It keeps the page cache well below the
+#: kernel's write throttling, and limits how much is resynced after the loss of a node.
+BACKGROUND_SYNC_BYTES = 512 << 20
+#: The limit on a resync target. It keeps the disk busy throughout, instead of leaving a large sync
+#: for the end. A metadata commit that a client write waits for then collides with a sync more
+#: often, but that sync is short.
+RESYNC_SYNC_BYTES = 32 << 20
+_EXTENT_SHIFT: Final = 20
+
+
+class Unsynced:
+    """The amount of data written since the last sync began.
+
+    Data that is overwritten in the page cache reaches the disk only once, so it counts once, to a
+    precision of 1 MiB extents. Rewriting the same few blocks therefore never triggers a sync.
+    """
+
+    __slots__ = ("_extents", "_written_bytes")
+
+    def __init__(self) -> None:
+        self._written_bytes = 0
+        self._extents: set[int] = set()
+
+    def add(self, offset: int, length: int) -> None:
+        self._written_bytes += length
+        first, last = offset >> _EXTENT_SHIFT, (offset + length - 1) >> _EXTENT_SHIFT
+        self._extents.add(first)
+        if last > first:
+            # A zeroing may cover terabytes. Record only enough extents to make a sync due.
+            last = min(last, first + (BACKGROUND_SYNC_BYTES >> _EXTENT_SHIFT))
+            self._extents.update(range(first + 1, last + 1))
+
+    def clear(self) -> None:
+        """Reset the count, because a sync covers everything written so far."""
+        self._written_bytes = 0
+        self._extents.clear()
+
+    @property
+    def is_sync_due(self) -> bool:
+        """Whether a sync is due."""
+        return self._reaches(BACKGROUND_SYNC_BYTES)
+
+    @property
+    def is_resync_sync_due(self) -> bool:
+        """Whether a sync is due at the target of a resync."""
+        return self._reaches(RESYNC_SYNC_BYTES)
+
+    def _reaches(self, limit_bytes: int) -> bool:
+        written_bytes, extents = self._written_bytes, len(self._extents)
+        return written_bytes >= limit_bytes and extents << _EXTENT_SHIFT >= limit_bytes
+
+
+class Waiter(enum.Enum):
+    """The purpose of a barrier.
+
+    Only a client's request (`WRITE`, `FLUSH`) needs a permit to continue degraded. Only a `WRITE`
+    sets the `answered` mark of the generation that drops the peer. `ROLE` is the flush of a
+    demotion. `CHECKPOINT` is background clearing of write intents, and never causes a peer to be
+    dropped from the set.
+    """
+
+    WRITE = "write"
+    FLUSH = "flush"
+    ROLE = "role"
+    CHECKPOINT = "upkeep"
+
+
+class Barrier:
+    """A callback that runs once all completed writes are durable locally and on `peers`."""
+
+    __slots__ = ("local", "peers", "then", "waiter")
+
+    def __init__(self, peers: set[str], waiter: Waiter, then: Callable[[], None]) -> None:
+        self.waiter = waiter
+        self.local = False
+        self.peers = peers
+        self.then = then
+
+    def local_done(self) -> None:
+        self.local = True
+        self._finish()
+
+    def peer_done(self, peer: str) -> None:
+        """Stop waiting for `peer`: the writes are durable there, or it is no longer a member."""
+        if peer in self.peers:
+            self.peers.discard(peer)
+            self._finish()
+
+    def _finish(self) -> None:
+        if self.local and not self.peers:
+            self.then()
