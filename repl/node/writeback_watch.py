@@ -69,14 +69,14 @@ class WritebackGuard:
         """
         inherited, self._lost_writes = self._lost_writes, False
         self._path, self._failure_stored = path, False
-        if inherited and not volume.facts.fresh:
+        if inherited and not volume.record.fresh:
             volume.disk_failed("a writeback failed before the process was restarted")
         else:
             self._renew()
 
     def check(self, volume: Volume) -> None:
         """Reset the watch once the metadata has recorded the disk failure. Call it periodically."""
-        if volume.failed and not self._failure_stored and volume.commits.stored.everything_suspect:
+        if volume.failed and not self._failure_stored and volume.stored_record.everything_suspect:
             self._failure_stored = True
             self._renew()
 

@@ -19,13 +19,11 @@ from typing import Any, cast
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, VolumeStatus
 from repl.boot import boot_id
-from repl.core.cluster import identity
 from repl.core.cluster.permits import AskOperator, Manual
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, operator
-from repl.core.status import volume_snapshot
 from repl.core.volume import Volume
-from repl.errors import Refused, ReplError
+from repl.errors import ReplError
 from repl.events import Note, event
 from repl.link.connection import PeerConnection
 from repl.link.dialer import Dialer
@@ -130,7 +128,7 @@ class ServedVolume:
         core = Volume(
             self.name,
             self._node,
-            store.facts,
+            store.record,
             store.maps,
             boot_id=boot_id(),
             random_id=random_id,
@@ -143,7 +141,7 @@ class ServedVolume:
                 meeting_s=(timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s)
                 * self._address_count,
             ),
-            wish=resync_commands.wish_of(self._settings.volume.to_json()),
+            throttle_settings=resync_commands.wish_of(self._settings.volume.to_json()),
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             defers_to_peer=defers_to_peer,
         )
@@ -189,7 +187,7 @@ class ServedVolume:
         left: asyncio.Future[Verdict] = self._loop.create_future()
         # Refresh the client list, which `Engine` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
-        engine.volume.client_names = engine.client_names
+        engine.volume.set_clients(engine.client_names)
         engine.leave(lambda verdict: _resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
@@ -248,8 +246,9 @@ class ServedVolume:
     def _unreachable(self, reason: str) -> None:
         refusal = self._tls.take_refusal() if self._tls is not None else None
         if self._engine is not None:
-            for session in self._engine.volume.sessions.values():
-                identity.out_of_reach(session, str(refusal or ""), refusal.code if refusal else "")
+            core = self._engine.volume
+            for name in core.peer_names:
+                core.peer_unreachable(name, str(refusal or ""), refusal.code if refusal else "")
         self._dial_failed(reason)
 
     def _dial_failed(self, reason: str) -> None:
@@ -294,8 +293,8 @@ class ServedVolume:
         self._on_change()
 
     def _changed(self) -> None:
-        sessions = self._engine.volume.sessions.values() if self._engine is not None else ()
-        if self._dialer is not None and any(session.settled for session in sessions):
+        in_sync = self._engine is not None and self._engine.volume.has_peer_in_sync
+        if self._dialer is not None and in_sync:
             self._dialer.established()
         self._on_change()
 
@@ -345,7 +344,7 @@ class ServedVolume:
         if verb == "resync-full":
             return await self._compare(engine, args)
         if verb == "splitbrain":
-            return commands.split_brain(engine.volume, self._cut_by)
+            return engine.volume.split_brain_status(self._cut_by)
         if verb in ("connect", "disconnect"):
             return self._switch_link(engine, verb == "connect", commands.giver(args))
         assert verb == "metadata-dump", verb
@@ -372,12 +371,9 @@ class ServedVolume:
                 self._dialer.stop()
             for name in self._settings.peer_names:
                 engine.drop_peer(name, "an operator disconnected it")
-        elif self._dialer is not None and not self._connected(engine):
+        elif self._dialer is not None and not engine.volume.is_connected:
             self._dialer.start()
         return {"volume": self.status()}
-
-    def _connected(self, engine: Engine) -> bool:
-        return any(session.connected for session in engine.volume.sessions.values())
 
     async def _adopt(self, discard: bool, by: str) -> dict[str, Any]:
         if self._engine is None:
@@ -385,23 +381,10 @@ class ServedVolume:
             # the supervisor would kill a worker whose loop blocked on them.
             await asyncio.to_thread(write_out, self._settings.volume.backing)
         engine = self._engine
-        if engine is not None and engine.volume.is_primary and discard:
-            raise Refused(
-                f"Cannot discard the replica of {self.name} on {self._node}: it is primary.",
-                "a primary's replica is the one in use",
-                f"replctl demote {self.name}",
-                code="ADOPT_PRIMARY",
-            )
-        if engine is not None and discard and commands.may_be_last_copy(engine.volume):
-            raise Refused(
-                f"Cannot discard the replica of {self.name} on {self._node}.",
-                "it may be the only one with all the data: no connected peer is known to have it",
-                f"connect the peer and wait: replctl wait {self.name} --for in-sync",
-                code="ADOPT_LAST_COPY",
-            )
+        if engine is not None and discard:
+            commands.check_discard(engine)
         # While the nodes are in contact, the operator chooses between two replicas that both exist.
-        sessions = engine.volume.sessions.values() if engine is not None else ()
-        defers_to_peer = any(session.their_hello is not None for session in sessions)
+        defers_to_peer = engine is not None and engine.volume.has_peer_hello
         if engine is not None and discard:
             await resync_commands.leave_to_peer(engine, by)
         if discard or engine is None:
@@ -477,7 +460,7 @@ class ServedVolume:
             )
         core = self._engine.volume
         # The core's status lacks the fields that only the worker knows. They are added below.
-        status = cast(VolumeStatus, volume_snapshot(core, self._cut_by))
+        status = cast(VolumeStatus, core.status(self._cut_by))
         space = space_of(self._store.backing) if self._store is not None else None
         primary = self._node if core.is_primary else None
         for peer in status["peers"]:
@@ -493,8 +476,8 @@ class ServedVolume:
             "client_names": self._engine.client_names[:32],
             "export": {
                 "serving": core.serving and not self._stopping,
-                "pending": core.roles.resume_pending,
-                "reason": status["why"] or f"{self.name} is {core.role_text} on {self._node}",
+                "pending": core.resume_pending,
+                "reason": status["why"] or f"{self.name} is {status['role']} on {self._node}",
                 "primary": primary,
                 "read_only": False,
                 "can_multi_conn": self._clients.can_multi_conn,

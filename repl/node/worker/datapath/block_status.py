@@ -19,7 +19,6 @@ from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_STATE_ZERO
 from nbdserver.requests import Extents, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
-from repl.core.status import out_of_sync
 from repl.core.volume import Volume
 from repl.node.contexts import OUT_OF_SYNC_PREFIX
 from repl.node.worker.datapath.iothreads import IoThreads
@@ -80,11 +79,11 @@ class BlockStatus:
     def _behind(
         self, peer: str, request: StatusRequest, count_max: int
     ) -> Sequence[tuple[int, int]]:
-        if peer not in self._volume.sessions:
+        if peer not in self._volume.peer_names:
             # The client negotiated this context before the peer was removed from the configuration.
             # The peer's state is unknown, so report everything as out of sync.
             return [(request.length, STATE_OUT_OF_SYNC)]
-        extents = out_of_sync(self._volume, peer).extents(request.offset, request.length)
+        extents = self._volume.out_of_sync(peer).extents(request.offset, request.length)
         return [
             (length, STATE_OUT_OF_SYNC if behind else 0)
             for length, behind in islice(extents, min(count_max, OUT_OF_SYNC_EXTENTS_MAX))
