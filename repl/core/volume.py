@@ -60,7 +60,7 @@ class Volume:
         timeouts: Timeouts | None = None,
         wish: Wish | None = None,
         provider: Provider | None = None,
-        defers_to_peer: bool = False,
+        discarded_id: int = 0,
     ) -> None:
         self.name = name
         self.node = node
@@ -81,8 +81,8 @@ class Volume:
         #: `leave` also checks whether there are any.
         self.client_names: list[str] = []
         self.is_primary = False
-        #: An operator has just discarded this node's former replica in favour of the peer's.
-        self.defers_to_peer = defers_to_peer
+        #: The node id of the replica that an operator has just discarded in favour of the peer's.
+        self.discarded_id = discarded_id
         self.hearing = Hearing(self)
         self._freezes: set[str] = set()
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop

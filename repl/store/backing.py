@@ -229,10 +229,23 @@ class Backing:
         return self._marker is not None and not self._marker.is_intact()
 
     def refuse_if_disturbed(self) -> None:
-        """Raise DataGone if the backing was truncated, or a loop device or swap can write to it."""
+        """Raise DataGone if the backing was truncated, deleted or replaced, or has a new writer."""
         self.refuse_if_cut_short()
+        if self.kind is BackingKind.FILE and self._has_lost_its_name():
+            raise DataGone(errno.ESTALE, f"{self.path} was deleted or replaced while it was in use")
         if user := other_users.kernel_user(self._layers, writers_only=True):
             raise DataGone(errno.EBUSY, f"{self.path} can be written past the replication: {user}")
+
+    def _has_lost_its_name(self) -> bool:
+        """Return whether the next start would not find the writes that go to this descriptor."""
+        opened = os.fstat(self._fd)
+        try:
+            return not os.path.samestat(opened, os.stat(self.path))
+        except FileNotFoundError:
+            # A file that was only moved away keeps its data, and the next start asks for it.
+            return opened.st_nlink == 0
+        except OSError:
+            return False
 
     def _refuse(self) -> NoReturn:
         raise DataGone(errno.EIO, f"something could not be written to {self.path}")

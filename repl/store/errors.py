@@ -129,7 +129,8 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
         "Put the right one in its place and restart repld. If another node has every write, "
-        f"overwrite this backing:  {_discard(name)}   If only this backing has the data:  "
+        f"overwrite this backing:  {_discard(name)}   If only this backing has the data, keep it, "
+        "and afterwards discard the peer's replica:  "
         f"{_keep_replica(name, metadata_path)}",
         code="BACKING_FOREIGN",
     )

@@ -54,7 +54,10 @@ def difference(recorded: Stamp, found: Stamp) -> str:
             return f"the file carries the id {found.tag}, not {recorded.tag}"
         return ""
     if recorded.tag and found.taggable:
-        return f"the file carries no id, and the one that was recorded has {recorded.tag}"
+        return (
+            f"the file carries no id, and the one that was recorded has {recorded.tag} (a copy "
+            "keeps the id if it is made with cp -a or rsync -X)"
+        )
     if recorded.inode != found.inode:
         return f"the file has inode number {found.inode}, not {recorded.inode}"
     return ""

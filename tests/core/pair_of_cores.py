@@ -106,7 +106,7 @@ class Node:
         self._numbers = count(1)
         self.boot("boot-1")
 
-    def boot(self, boot_id: str, peers: Container[str] | None = None, *, defers=False) -> None:
+    def boot(self, boot_id: str, peers: Container[str] | None = None, *, discarded_id=0) -> None:
         """Open the volume from what is stored, as after any kind of stop; `peers` are configured
         now, all that were ever met unless given."""
         self.commit: Commit | None = None
@@ -127,7 +127,7 @@ class Node:
             now_s=self.pair.now_s,
             wall_clock_s=1000,
             timeouts=Timeouts(),
-            defers_to_peer=defers,
+            discarded_id=discarded_id,
         )
 
     # What tests ask.

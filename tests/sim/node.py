@@ -91,8 +91,8 @@ class Node:
         #: It lost power, and was not started since.
         self.without_cache = False
         self.stopping = False
-        #: Its next process follows a discard that an operator ordered while the two were connected.
-        self.defers = False
+        #: For its next process: the id of the replica that an operator discarded while connected.
+        self.discarded_id = 0
         #: The promotion that an operator asked for last.
         self.request: PromoteRequest | None = None
         #: Whether what he said of the peer was true when he said it.
@@ -154,7 +154,7 @@ class Node:
             wall_clock_s=world.clock.wall_clock_s,
             timeouts=world.timeouts,
             provider=world.provider(),
-            defers_to_peer=self.defers,
+            discarded_id=self.discarded_id,
         )
 
     def start(self) -> bool:
@@ -184,7 +184,7 @@ class Node:
         self.client_port = ClientPort(self)
         self.laws = self.last_known = Laws(self.name, loaded.facts, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
-        self.defers = False
+        self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata)
         self.turn(lambda: None)
         self._tick()

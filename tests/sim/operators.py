@@ -160,8 +160,8 @@ class Operators:
         else:
             node.say("its copy is discarded by an operator")
             node.crash()
+            node.discarded_id = node.node_id
             self._world.replace_disk(node, blank=False)
-            node.defers = True
 
 
 def _awaits_confirmation(node: Node) -> bool:

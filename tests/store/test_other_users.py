@@ -10,7 +10,7 @@ import pytest
 
 from repl.errors import Refused
 from repl.store import backing as backing_module
-from repl.store.backing import Backing, is_in_use
+from repl.store.backing import Backing, DataGone, is_in_use
 from repl.store.open import adopt_store
 from tests.support.daemon import MIB
 from tests.support.small_disk import loop_device_on, needs_loop
@@ -195,3 +195,16 @@ def test_a_lock_that_stays_is_refused(image, monkeypatch):
         with pytest.raises(Refused) as caught:
             Backing.open(str(image), "r0")
     assert caught.value.code == "BACKING_IN_USE"
+
+
+@pytest.mark.parametrize(
+    ("command", "is_lost"),
+    [("cp -a disk new && mv new disk", True), ("rm disk", True), ("mv disk away", False)],
+)
+def test_a_backing_file_that_loses_its_name_while_open_is_noticed(tmp_path, command, is_lost):
+    (tmp_path / "disk").write_bytes(bytes(MIB))
+    with contextlib.closing(Backing.open(str(tmp_path / "disk"), "r0")) as backing:
+        backing.refuse_if_disturbed()
+        subprocess.run(command, shell=True, cwd=tmp_path, check=True)
+        with pytest.raises(DataGone) if is_lost else contextlib.nullcontext():
+            backing.refuse_if_disturbed()

@@ -232,7 +232,8 @@ def record(session: Session, decision: Decision, theirs: Hello) -> int:
         return 0
     known = facts.peer(session.name)
     if known.node_id != theirs.node_id:
-        if decision.action in SOURCE_ACTIONS and not (volume.is_primary or theirs.defers):
+        given_up = theirs.discarded_id == known.node_id
+        if decision.action in SOURCE_ACTIONS and not (volume.is_primary or given_up):
             assert known.node_id not in possibly_newer(facts), "a newer replica would be forgotten"
         known = replace(known, node_id=theirs.node_id, tokens=(), base_from=0, base_to=0)
     shown = 0 if theirs.fresh else theirs.lineage[0].id

@@ -133,8 +133,9 @@ def after_failure(volume: Volume) -> str:
     name, peers = volume.name, ", ".join(volume.sessions)
     if not volume.facts.alone:
         return (
-            "let the peer serve; then mend or replace the disk (or free its space) and restart "
-            f"repld; a disk that is new: replctl volume adopt {name} --discard"
+            "let the peer serve; then remove that cause (repair the disk, free its space, or end "
+            "its other use) and restart repld; a disk that is new: "
+            f"replctl volume adopt {name} --discard"
         )
     why = f"{peers} lacks what was acknowledged here since" if peers else "there is no other copy"
     return (

@@ -36,7 +36,9 @@ def needs_confirmation(session: Session, theirs: Hello, decision: Decision) -> b
     # The same id without a generation is normal until the peer has confirmed storing its first.
     lost_history = theirs.node_id != known.node_id or (theirs.fresh and bool(known.base_from))
     overwrites_peer = decision.action in SOURCE_ACTIONS or decision.action in AWAITED
-    return lost_history and overwrites_peer and not theirs.defers and former_may_be_newer(session)
+    # Discarding some other replica of that node says nothing about the one on record.
+    given_up = theirs.discarded_id == known.node_id
+    return lost_history and overwrites_peer and not given_up and former_may_be_newer(session)
 
 
 def awaits_confirmation(session: Session) -> bool:

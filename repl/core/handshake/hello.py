@@ -50,8 +50,9 @@ class Hello:
     tokens: tuple[int, ...]
     base_from: int
     base_to: int
-    #: This replica is fresh because an operator discarded it in favour of the connected peer's.
-    defers: bool = False
+    #: The node id of the replica that this fresh one replaces, if an operator discarded it in
+    #: favour of the connected peer's; otherwise 0.
+    discarded_id: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -68,7 +69,7 @@ def build(
     block_shift: int,
     primary: bool,
     has_dirt: bool,
-    defers: bool = False,
+    discarded_id: int = 0,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     record = facts.peer(peer)
@@ -93,7 +94,7 @@ def build(
         tokens=record.tokens,
         base_from=record.base_from,
         base_to=record.base_to,
-        defers=defers and facts.fresh,
+        discarded_id=discarded_id if facts.fresh else 0,
     )
 
 
@@ -168,8 +169,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         "base_from": hello.base_from,
         "base_to": hello.base_to,
     }
-    if hello.defers:
-        body["defers"] = True
+    if hello.discarded_id:
+        body["discarded_id"] = hello.discarded_id
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -197,7 +198,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         tokens=fields.numbers("tokens", 2),
         base_from=fields.number("base_from"),
         base_to=fields.number("base_to"),
-        defers=fields.has("defers") and fields.flag("defers"),
+        discarded_id=fields.number("discarded_id") if fields.has("discarded_id") else 0,
     )
     if not hello.node_id:
         raise PeerError("HELLO: a node id is never 0")

@@ -270,7 +270,7 @@ class Session:
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect),
-            defers=volume.defers_to_peer,
+            discarded_id=volume.discarded_id,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

@@ -118,7 +118,7 @@ class ServedVolume:
     def _peer_names(self) -> tuple[str, ...]:
         return (self._peer["name"],) if self._peer is not None else ()
 
-    def _serve(self, store: Store, *, defers_to_peer: bool = False) -> None:
+    def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
         self._problem, self._store = None, store
         for report in store.reports:
             self._tell("METADATA_DAMAGED", report)
@@ -149,7 +149,7 @@ class ServedVolume:
             ),
             wish=resync_commands.wish_of(self._settings["volume"]),
             provider=AskOperator() if self._settings["volume"].get("alone") == "ask" else Manual(),
-            defers_to_peer=defers_to_peer,
+            discarded_id=discarded_id,
         )
         self._engine = Engine(
             self._loop,
@@ -359,7 +359,7 @@ class ServedVolume:
         source, by = str(args["source"]), commands.giver(args)
         text = f"the copy on {self._node} becomes a new one, and is compared with {source}'s"
         self._tell("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
-        self._reopen(discard=True, defers_to_peer=True)
+        self._reopen(discard=True, in_contact=True)
         return {"reason": text, "volume": self.status()}
 
     def _switch_link(self, engine: Engine, enabled: bool, by: str) -> dict[str, Any]:
@@ -402,11 +402,11 @@ class ServedVolume:
             )
         # While the nodes are in contact, the operator chooses between two replicas that both exist.
         sessions = engine.volume.sessions.values() if engine is not None else ()
-        defers_to_peer = any(session.their_hello is not None for session in sessions)
+        in_contact = any(session.their_hello is not None for session in sessions)
         if engine is not None and discard:
             await resync_commands.leave_to_peer(engine, by)
         if discard or engine is None:
-            self._reopen(discard=discard, defers_to_peer=defers_to_peer)
+            self._reopen(discard=discard, in_contact=in_contact)
             engine = self._engine
         assert engine is not None
         if not discard:
@@ -415,7 +415,8 @@ class ServedVolume:
         self._tell(code, f"{operator(by)} {did} the copy on {self._node}", by=by)
         return {"volume": self.status()}
 
-    def _reopen(self, *, discard: bool, defers_to_peer: bool) -> None:
+    def _reopen(self, *, discard: bool, in_contact: bool) -> None:
+        discarded_id = self._store.facts.node_id if self._store is not None and in_contact else 0
         self._close_engine()
         volume = self._settings["volume"]
         try:
@@ -433,7 +434,7 @@ class ServedVolume:
             # with the current error.
             self.open()
             raise
-        self._serve(store, defers_to_peer=defers_to_peer)
+        self._serve(store, discarded_id=discarded_id)
 
     def _dump(self) -> dict[str, Any]:
         from repl.store.metadata.dump import dump_json, dump_text

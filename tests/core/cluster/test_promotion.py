@@ -64,7 +64,7 @@ def test_the_only_whole_copy_is_promoted_while_a_new_disk_is_filled_from_it() ->
     pair = established_pair(primary=False)
     pair.cut()
     pair.beta.metadata = Metadata(Facts(33, SIZE, peers=(PeerRecord("alpha"),)))
-    pair.beta.boot("boot-2", defers=True)
+    pair.beta.boot("boot-2", discarded_id=22)
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()

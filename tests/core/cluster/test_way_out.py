@@ -101,16 +101,28 @@ def test_what_a_loss_of_power_took_is_not_forgotten_beside_a_new_disk() -> None:
     assert alpha.session.settled and pair.equal()
 
 
-def with_a_new_disk(pair: Pair, node: Node, node_id: int, *, defers=False) -> None:
+def with_a_new_disk(pair: Pair, node: Node, node_id: int, *, discarded_id=0) -> None:
     node.metadata = Metadata(Facts(node_id, SIZE, peers=(PeerRecord(node.peer_name),)))
-    node.boot("boot-2", defers=defers)
+    node.boot("boot-2", discarded_id=discarded_id)
+
+
+@pytest.mark.parametrize(("discarded_id", "accepted"), [(22, True), (0, False), (44, False)])
+def test_only_discarding_the_replica_on_record_is_a_confirmation(discarded_id, accepted):
+    """44 is an older disk of beta, mounted again over the replica that may hold newer writes."""
+    pair = established_pair(primary=False)
+    pair.cut()
+    with_a_new_disk(pair, pair.beta, 33, discarded_id=discarded_id)
+    pair.connect()
+    pair.run()
+    assert pair.alpha.session.settled == accepted
+    assert promote(pair.alpha) == ("" if accepted else "PROMOTE_NO_EVIDENCE")
 
 
 def test_a_new_copy_that_lost_its_source_half_way_can_be_made_the_one() -> None:
     pair = established_pair(primary=False)
     beta = pair.beta
     pair.cut()
-    with_a_new_disk(pair, beta, 33, defers=True)
+    with_a_new_disk(pair, beta, 33, discarded_id=22)
     pair.alpha.hold_copies = True
     pair.connect()
     pair.run()
@@ -157,7 +169,7 @@ def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None
     for node in pair.nodes:
         assert next_step(node).endswith("older one: replctl volume adopt r0 --discard")
     pair.cut()
-    with_a_new_disk(pair, pair.alpha, 33, defers=True)
+    with_a_new_disk(pair, pair.alpha, 33, discarded_id=11)
     pair.connect()
     pair.run()
     assert pair.beta.session.settled and pair.equal()
