@@ -38,7 +38,10 @@ DROP_IN = "/run/systemd/system/repld.service.d/test.conf"
 FILES = {
     "/etc/repl/mounts/r1.env": "REPL_MOUNT_DIRECTORY=/mnt/r1\n",
     "/etc/sysctl.d/test.conf": "vm.dirty_writeback_centisecs = 0\n",
-    "/etc/systemd/logind.conf.d/test.conf": "[Login]\nKillUserProcesses=yes\nKillExcludeUsers=\n",
+    # With an empty list of exceptions, logind still spares root.
+    "/etc/systemd/logind.conf.d/test.conf": (
+        "[Login]\nKillUserProcesses=yes\nKillExcludeUsers=nobody\n"
+    ),
     # alpha's backings are on a filesystem that the boot does not wait for.
     "/etc/fstab": "/var/late /srv/alpha none bind,nofail,x-systemd.requires=slow.service 0 0\n",
     "/etc/systemd/system/slow.service": (
