@@ -54,7 +54,7 @@ class Volume:
         timeouts: Timeouts | None = None,
         throttle_settings: ThrottleSettings | None = None,
         provider: Provider | None = None,
-        defers_to_peer: bool = False,
+        discarded_id: int = 0,
     ) -> None:
         self.state = VolumeState(
             name,
@@ -66,7 +66,7 @@ class Volume:
             wall_clock_s=wall_clock_s,
             timeouts=timeouts or Timeouts(),
             throttle_settings=throttle_settings or ThrottleSettings(),
-            defers_to_peer=defers_to_peer,
+            discarded_id=discarded_id,
         )
         self.parts = Parts(self.state, provider or Manual())
         self._timers = Timers(self.parts)

@@ -111,7 +111,7 @@ class VolumeState:
         wall_clock_s: int,
         timeouts: Timeouts,
         throttle_settings: ThrottleSettings,
-        defers_to_peer: bool,
+        discarded_id: int,
     ) -> None:
         self.name = name
         self.node = node
@@ -136,8 +136,8 @@ class VolumeState:
         #: Describes the write that found the backing's filesystem full. Empty while none is
         #: waiting.
         self.full = ""
-        #: An operator has just discarded this node's former replica in favour of the peer's.
-        self.defers_to_peer = defers_to_peer
+        #: The node id of the replica that an operator has just discarded in favour of the peer's.
+        self.discarded_id = discarded_id
 
         #: The export's clients, as last reported by the data path. Shown here and on the peer;
         #: a clean stop also checks whether there are any.

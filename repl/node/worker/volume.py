@@ -112,7 +112,7 @@ class ServedVolume:
             return
         self._serve(store)
 
-    def _serve(self, store: Store, *, defers_to_peer: bool = False) -> None:
+    def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
         self._problem, self._store = None, store
         for report in store.reports:
             self._emit("METADATA_DAMAGED", report)
@@ -143,7 +143,7 @@ class ServedVolume:
             ),
             throttle_settings=resync_commands.wish_of(self._settings.volume.to_json()),
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
-            defers_to_peer=defers_to_peer,
+            discarded_id=discarded_id,
         )
         self._engine = Engine(
             self._loop,
@@ -357,7 +357,7 @@ class ServedVolume:
         source, by = str(args["source"]), commands.giver(args)
         text = f"the replica on {self._node} is reset, and gets a full resync from {source}"
         self._emit("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
-        self._reopen(discard=True, defers_to_peer=True)
+        self._reopen(discard=True, in_contact=True)
         return {"reason": text, "volume": self.status()}
 
     def _switch_link(self, engine: Engine, enabled: bool, by: str) -> dict[str, Any]:
@@ -384,11 +384,11 @@ class ServedVolume:
         if engine is not None and discard:
             commands.check_discard(engine)
         # While the nodes are in contact, the operator chooses between two replicas that both exist.
-        defers_to_peer = engine is not None and engine.volume.has_peer_hello
+        in_contact = engine is not None and engine.volume.has_peer_hello
         if engine is not None and discard:
             await resync_commands.leave_to_peer(engine, by)
         if discard or engine is None:
-            self._reopen(discard=discard, defers_to_peer=defers_to_peer)
+            self._reopen(discard=discard, in_contact=in_contact)
             engine = self._engine
         assert engine is not None
         if not discard:
@@ -397,7 +397,8 @@ class ServedVolume:
         self._emit(code, f"{operator(by)} {did} the replica on {self._node}", by=by)
         return {"volume": self.status()}
 
-    def _reopen(self, *, discard: bool, defers_to_peer: bool) -> None:
+    def _reopen(self, *, discard: bool, in_contact: bool) -> None:
+        discarded_id = self._store.record.node_id if self._store is not None and in_contact else 0
         self._close_engine()
         volume = self._settings.volume
         try:
@@ -415,7 +416,7 @@ class ServedVolume:
             # with the current error.
             self.open()
             raise
-        self._serve(store, defers_to_peer=defers_to_peer)
+        self._serve(store, discarded_id=discarded_id)
 
     def _dump(self) -> dict[str, Any]:
         from repl.store.metadata.dump import dump_json, dump_text
