@@ -27,6 +27,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any, Final
 
+from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers.kernel_reconnect import (
@@ -45,7 +46,6 @@ RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 #: server that was paused could then apply the two copies in either order.
 CONNECTIONS: Final = 1
 
-PR_SET_IO_FLUSHER: Final = 57
 MCL_CURRENT, MCL_FUTURE, MCL_ONFAULT = 1, 2, 4
 
 log = logging.getLogger("repl.attach")
@@ -238,9 +238,11 @@ def _write_through(reconnector: Reconnector, record: Record) -> None:
 def _protect_from_own_device() -> None:
     """Ensure that this process can run while all writers to its device are blocked."""
     os.chdir("/")
+    try:
+        become_io_flusher()
+    except OSError as error:
+        log.warning("cannot exempt this process from write-back: errno %d", error.errno)
     libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) != 0:
-        log.warning("cannot exempt this process from write-back: errno %d", ctypes.get_errno())
     if libc.mlockall(MCL_CURRENT | MCL_FUTURE | MCL_ONFAULT) != 0:
         log.warning("cannot keep this process in memory: errno %d", ctypes.get_errno())
     with contextlib.suppress(OSError):

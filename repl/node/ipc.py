@@ -18,12 +18,10 @@ from __future__ import annotations
 import array
 import asyncio
 import contextlib
-import ctypes
 import enum
 import errno
 import json
 import os
-import signal
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -39,7 +37,6 @@ SEND_BUFFER_BYTES: Final = 1 << 20
 
 _FDS_PER_MESSAGE_MAX: Final = 4
 _FD_BYTES: Final = array.array("i").itemsize
-_PR_SET_PDEATHSIG: Final = 1
 #: Errors which mean that too many descriptors are in flight, or that the kernel is out of memory.
 _FD_REFUSED: Final = frozenset({errno.ETOOMANYREFS, errno.ENOBUFS, errno.ENOMEM})
 
@@ -59,16 +56,6 @@ def channel_pair() -> tuple[socket.socket, socket.socket]:
         end.setblocking(False)
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
     return ours, theirs
-
-
-def die_with_parent() -> None:
-    """Ask the kernel to SIGKILL this process when the thread that started it ends (prctl(2)).
-
-    This does not cover a parent that died before the call. EOF on the channel reveals that case.
-    """
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
 
 
 def encode(message: Message) -> bytes:

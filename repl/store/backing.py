@@ -25,12 +25,13 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NoReturn
 
+from nbdserver.linux import fallocate
 from nbdserver.linux.holes import LookForData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites, write_range_out
 from nbdserver.linux.zeroing import punching_zeroes
 from repl.backing_layers import layers_of
 from repl.errors import ReplError
-from repl.store import fallocate, other_users
+from repl.store import other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.errors import in_use, not_a_backing, open_failure
 from repl.store.stamp import BackingKind, Stamp

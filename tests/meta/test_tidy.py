@@ -58,9 +58,7 @@ FORBIDDEN_ARROWS = {
 }
 
 #: Modules that both sides need and that know neither.
-EXCEPTIONS = {
-    "repl.store": ("nbdserver.linux.holes", "nbdserver.linux.writeback", "nbdserver.linux.zeroing")
-}
+EXCEPTIONS = {"repl.store": ("nbdserver.linux",)}
 
 
 def python_files(*folders: str) -> list[Path]:

@@ -18,8 +18,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from nbdserver.linux.process import die_with_parent
 from repl.errors import Refused
-from repl.node.ipc import Channel, Message, die_with_parent
+from repl.node.ipc import Channel, Message
 
 HEARTBEAT_S = 0.1
 

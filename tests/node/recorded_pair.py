@@ -23,6 +23,7 @@ import pytest
 
 from nbdserver.connection import Connection
 from nbdserver.export import ExportInfo
+from nbdserver.linux import fallocate
 from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
@@ -30,7 +31,6 @@ from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
 from repl.node.worker.datapath.iothreads import Done, IoThreads
 from repl.node.worker.datapath.loop import Engine
-from repl.store import fallocate
 from repl.store.metadata.file import metadata_path
 from repl.store.open import Store, open_store
 from tests.node.power_cuts import (

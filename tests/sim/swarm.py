@@ -9,7 +9,7 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, field
 from itertools import islice
 
-from repl.node.ipc import die_with_parent
+from nbdserver.linux.process import die_with_parent
 from tests.sim.cells import Coverage, Row
 from tests.sim.plan import AIM_ROWS
 from tests.sim.scenario import Outcome, run_seed

@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nbdserver.linux import fallocate
 from nbdserver.linux.writeback import write_range_out
 from nbdserver.net.sendfile import PageCache
 from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store import backing as backing_module
-from repl.store import fallocate
 from repl.store.backing import BUFFERS_MAX, Backing
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.stamp import BackingKind

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from nbdserver.linux import fallocate
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.errors import PermissionRefused, Refused, ReplError
-from repl.store import fallocate
 from repl.store import open as opening
 from repl.store.backing import TAG_ATTRIBUTE, Backing
 from repl.store.metadata import file as metafile

@@ -13,7 +13,6 @@ the replay proxy, which closes that connection only when the monitor decides to.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import signal
@@ -23,6 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote
 
+from nbdserver.linux.process import die_with_parent
 from repl.attach.drivers.driver import Availability, permitted
 from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
 from repl.attach.host import mounts
@@ -37,7 +37,6 @@ TOOL_TIMEOUT_S = 5.0
 LEAVE_S = 2.0
 POLL_PAUSE_S = 0.02
 FUSE_DEVICE = "/dev/fuse"
-_PR_SET_PDEATHSIG = 1
 
 
 class NbdfuseDriver:
@@ -136,8 +135,6 @@ class NbdfuseDriver:
         return self._process is not None and self._process.poll() is not None
 
     def _start(self, file: Path, uri: str) -> None:
-        # Loaded here, since nothing may be loaded between fork and exec.
-        prctl = ctypes.CDLL(None, use_errno=True).prctl
         with self._words.open("wb") as words:
             self._process = subprocess.Popen(
                 ["nbdfuse", "-o", "auto_unmount", str(file), uri],
@@ -146,7 +143,7 @@ class NbdfuseDriver:
                 stderr=words,
                 env={**os.environ, "PATH": SEARCH_PATH, "LC_ALL": "C"},
                 start_new_session=True,
-                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
+                preexec_fn=die_with_parent,
             )
         self.program = ProcessId.of(self._process.pid)
 

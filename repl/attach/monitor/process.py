@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import logging
 import os
 import signal
@@ -26,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.handshake import Cause, HandshakeFailed, Offer
 from repl.attach.client.replay_proxy import ReplayProxy
 from repl.attach.drivers.driver import Driver
@@ -44,7 +44,6 @@ IN_USE_POLL_S: Final = 0.1
 #: The exit status after a force-detach.
 FORCE_DETACH_EXIT_STATUS: Final = 1
 OOM_SCORE_ADJUST: Final = "-900"
-_PR_SET_IO_FLUSHER: Final = 57
 
 _log = logging.getLogger("repl.attach")
 
@@ -392,6 +391,7 @@ def protect_process() -> None:
     Throttling could block the monitor on its own device. The program that serves the device
     inherits both settings. Both need root, and a failure is ignored.
     """
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_IO_FLUSHER, 1, 0, 0, 0)
+    with contextlib.suppress(OSError):
+        become_io_flusher()
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUST)

@@ -10,12 +10,12 @@ import argparse
 import asyncio
 import contextlib
 import os
-import resource
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
 import repl
+from nbdserver.linux.process import raise_descriptor_limit
 from repl.config.settings import Config, load_config
 from repl.errors import ReplError, UsageError
 from repl.node import logs, signals
@@ -59,14 +59,6 @@ def refuse_without_assertions() -> None:
             "python -O or PYTHONOPTIMIZE removes checks that stop a bug before it reaches a disk",
             "unset PYTHONOPTIMIZE and start Python without -O",
         )
-
-
-def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files to the hard one; the workers inherit it."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # A container may forbid even this. The existing limit then applies.
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 async def run(config: Config, worker_command: Sequence[str]) -> None:

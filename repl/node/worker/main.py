@@ -28,13 +28,14 @@ from functools import partial
 from typing import Any, NoReturn
 
 from nbdserver import terms
+from nbdserver.linux.process import die_with_parent
 from repl.api.commands import caller_gone
 from repl.errors import Refused, ReplError
 from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
 from repl.node.clock import volume_now_s
 from repl.node.event_loop import new_event_loop
-from repl.node.ipc import Channel, MessageTooBig, die_with_parent
+from repl.node.ipc import Channel, MessageTooBig
 from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
@@ -258,7 +259,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="repl.node.worker")
     parser.add_argument("--channel-fd", type=int, required=True)
     arguments = parser.parse_args(argv)
-    die_with_parent()
+    die_with_parent()  # If the parent has died already, EOF on the channel reveals that.
     # Objects created at import live forever, so exclude them from garbage collection.
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)

@@ -13,7 +13,7 @@ import fcntl
 import os
 from collections.abc import Callable
 
-from repl.store import fallocate
+from nbdserver.linux import fallocate
 from repl.store.errors import in_use, open_failure
 
 #: The used part of a metadata file is preallocated if it is at most this large. A full filesystem

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from nbdserver import protocol as nbd
+from nbdserver.linux import fallocate
 from nbdserver.linux.writeback import LostWrites
 from nbdserver.net.sendfile import PageCache
 from nbdserver.terms import ReplyStyle, Terms
 from repl.core.model.lineage import mark_answered
 from repl.core.model.timeouts import PAUSE_S
 from repl.node.worker.datapath import client_writes
-from repl.store import fallocate
 from repl.store.backing import Backing
 from tests.nbdserver.raw_client import (
     Chunk,
