@@ -26,7 +26,7 @@ from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
 from repl.node.clock import volume_now_s
 from repl.node.event_loop import new_event_loop
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 from repl.store.open import open_store
 
 DEADLINE_S = 30.0
@@ -36,7 +36,7 @@ _next_id = partial(next, itertools.count(1))
 @contextlib.contextmanager
 def node(
     loop: asyncio.AbstractEventLoop, folder: Path, peer: str, link: socket.socket
-) -> Iterator[Engine]:
+) -> Iterator[DataPath]:
     """Yield the running engine of a node that is named after its folder."""
     folder.mkdir()
     store = open_store(str(folder), "r0", VOLUME_BYTES, str(folder / "r0.img"), (peer,), _next_id)
@@ -47,7 +47,7 @@ def node(
         now_s=volume_now_s(),
         wall_clock_s=0,
     )
-    engine = Engine(
+    engine = DataPath(
         *(loop, volume, store),
         on_note=lambda _note: None,
         on_change=lambda: None,

@@ -30,7 +30,7 @@ RECORDED = (
 
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
-    "repl/node/worker/datapath/loop.py::Engine._sync": RECORDED,
+    "repl/node/worker/datapath/loop.py::DataPath._sync": RECORDED,
     "repl/node/supervisor/state_dir.py::_make_durably": (
         "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),

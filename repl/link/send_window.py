@@ -3,7 +3,7 @@
 With a fixed byte limit, the queue could take a minute to drain on a slow link. Everything that
 waits for the peer, such as the end of a resync, would be delayed by as much.
 
-This module only computes the limit from byte counts and times. `Engine` enforces it by making
+This module only computes the limit from byte counts and times. `DataPath` enforces it by making
 clients wait.
 """
 

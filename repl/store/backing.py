@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from nbdserver.linux import fallocate
-from nbdserver.linux.holes import LookForData, next_data, next_data_now
+from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites, write_range_out
 from nbdserver.linux.zeroing import punching_zeroes
 from repl.backing_layers import layers_of
@@ -474,7 +474,7 @@ class Backing:
         """Like `next_data`, but do not block. Data in the page cache may be reported as a hole."""
         return self._look_for_data(next_data_now, offset)
 
-    def _look_for_data(self, look: LookForData, offset: int) -> tuple[int, int] | None:
+    def _look_for_data(self, look: FindData, offset: int) -> tuple[int, int] | None:
         if offset >= self.size_bytes:
             return None
         found = look(self._fd, self.size_bytes, offset)

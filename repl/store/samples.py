@@ -193,7 +193,7 @@ class Sampler:
     def _flush(self) -> bool:
         """Sync the backing and return whether that succeeded.
 
-        A failure needs no report here: the next sync by `Engine` fails too, and reports it.
+        A failure needs no report here: the next sync by `DataPath` fails too, and reports it.
         """
         with contextlib.suppress(OSError):
             self._backing.sync()

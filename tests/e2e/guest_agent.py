@@ -166,9 +166,9 @@ class Agent:
         kernel_nbd.resume(Path(device))
 
     def attach_guarded(self, address: str, export: str) -> str:
-        from repl.attach.drivers.kernel import KernelWay
+        from repl.attach.drivers.kernel import KernelDriver
 
-        self._driver = KernelWay()
+        self._driver = KernelDriver()
         return str(self._driver.attach(address, export))
 
     def permit(self, reason: str) -> None:

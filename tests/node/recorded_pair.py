@@ -30,7 +30,7 @@ from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
 from repl.node.worker.datapath.iothreads import Done, IoThreads
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 from repl.store.metadata.file import metadata_path
 from repl.store.open import Store, open_store
 from tests.node.power_cuts import (
@@ -210,7 +210,7 @@ class RecordedPair:
         self._loop = loop
         self.tape = tape
         self.stores: dict[str, Store] = {}
-        self.engines: dict[str, Engine] = {}
+        self.engines: dict[str, DataPath] = {}
         self.versions: dict[int, int] = {}
         self._cookies = itertools.count(1)
         self._waiting: set[int] = set()
@@ -241,7 +241,7 @@ class RecordedPair:
         self.stores[name] = store
         self.engines[name] = self._engine(name, store, random_id)
 
-    def _engine(self, name: str, store: Store, random_id: Callable[[], int]) -> Engine:
+    def _engine(self, name: str, store: Store, random_id: Callable[[], int]) -> DataPath:
         volume = Volume(
             VOLUME,
             name,
@@ -252,7 +252,7 @@ class RecordedPair:
             now_s=time.monotonic(),
             wall_clock_s=int(time.time()),
         )
-        return Engine(
+        return DataPath(
             self._loop,
             volume,
             store,

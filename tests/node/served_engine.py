@@ -17,7 +17,7 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.contexts import contexts_of
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 from repl.store.open import adopt_store, open_store
 from tests.nbdserver.raw_client import LoopClient, eventually
 
@@ -45,7 +45,7 @@ class ServedEngine:
             now_s=time.monotonic(),
             wall_clock_s=int(time.time()),
         )
-        self.engine = Engine(
+        self.engine = DataPath(
             self.loop,
             volume,
             self.store,

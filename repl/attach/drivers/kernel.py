@@ -41,7 +41,7 @@ GOING_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.02
 
 
-class KernelWay:
+class KernelDriver:
     """The kernel's nbd driver. `mark` identifies a device; tests fake `control` and `sysfs`."""
 
     name = "kernel-nbd"

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.schema import VolumeStatus
-from repl.attach.drivers.kernel import KernelWay
+from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.registry import Folder, Phase, Record
 from repl.boot import boot_id
@@ -145,8 +145,8 @@ def _device_exists(record: Record) -> bool:
 
     A killed attachment monitor leaves its record behind whether or not the device remains.
     """
-    if record.way == KernelWay.name:
-        return KernelWay(record.mark).owns(Path(record.device))
+    if record.way == KernelDriver.name:
+        return KernelDriver(record.mark).owns(Path(record.device))
     return bool(record.mark) and binding_of(record.device) == record.mark
 
 

@@ -1,6 +1,6 @@
 """The state shared by one volume's NBD clients: limits, a memory budget, counters and events.
 
-It also creates the `Connection` for a client that the supervisor has negotiated with. `Engine`
+It also creates the `Connection` for a client that the supervisor has negotiated with. `DataPath`
 decides whether and when that client is served.
 """
 

@@ -15,7 +15,7 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 
 #: A command is retried for this long before a transient refusal is returned to the caller.
 TRANSIENT_WAIT_S: Final = 5.0
@@ -31,7 +31,7 @@ Answer = Callable[[Verdict], None]
 Args = Mapping[str, Any]
 
 
-async def promote(data_path: Engine, args: Args) -> Verdict:
+async def promote(data_path: DataPath, args: Args) -> Verdict:
     """Make this node primary. Arguments: `peer_dead`, `lose_data`, `accept_half_copied`."""
     request = PromoteRequest(
         peer_dead=args.get("peer_dead") or "",
@@ -69,7 +69,7 @@ async def promote(data_path: Engine, args: Args) -> Verdict:
     return require_granted(f"Cannot promote {here(data_path)}", verdict)
 
 
-async def _probe_peers(data_path: Engine, is_current: Callable[[], bool]) -> None:
+async def _probe_peers(data_path: DataPath, is_current: Callable[[], bool]) -> None:
     """Ping each connected peer, and wait until it replies or its connection times out.
 
     A peer that lost power still counts as connected for up to `peer_timeout_s`.
@@ -83,7 +83,7 @@ async def _probe_peers(data_path: Engine, is_current: Callable[[], bool]) -> Non
             await asyncio.sleep(TRANSIENT_STEP_S)
 
 
-def _overtaken(data_path: Engine) -> Refused:
+def _overtaken(data_path: DataPath) -> Refused:
     """Return the error for a promotion that became obsolete while the peer was being probed."""
     return Refused(
         f"Cannot promote {here(data_path)}.",
@@ -93,7 +93,7 @@ def _overtaken(data_path: Engine) -> Refused:
     )
 
 
-async def demote(data_path: Engine, args: Args) -> Verdict:
+async def demote(data_path: DataPath, args: Args) -> Verdict:
     """Make this node secondary. Refused while clients are connected, unless `drop_clients`."""
     data_path.demotions_requested += 1
     drop_clients = bool(args.get("drop_clients"))
@@ -115,7 +115,7 @@ def _holders(count: int) -> str:
     return "1 client holds" if count == 1 else f"{count} clients hold"
 
 
-async def continue_degraded(data_path: Engine, args: Args) -> Verdict:
+async def continue_degraded(data_path: DataPath, args: Args) -> Verdict:
     """Permit a frozen primary to continue degraded, without its peer."""
     volume, by = data_path.volume, giver(args)
     verdict = await ask(
@@ -124,7 +124,7 @@ async def continue_degraded(data_path: Engine, args: Args) -> Verdict:
     return require_granted(f"Cannot continue {here(data_path)}", verdict)
 
 
-async def resolve(data_path: Engine, args: Args) -> Verdict:
+async def resolve(data_path: DataPath, args: Args) -> Verdict:
     """Resolve a split-brain in favour of the replica on the node `keep`."""
     keep = str(args.get("keep"))
     verdict = await ask_with_retries(
@@ -138,19 +138,19 @@ async def resolve(data_path: Engine, args: Args) -> Verdict:
     return require_granted(f"Cannot resolve the split-brain of {data_path.volume.name}", verdict)
 
 
-async def adopt(data_path: Engine) -> Verdict:
+async def adopt(data_path: DataPath) -> Verdict:
     """Declare the local replica to be the volume's data."""
     return require_granted(f"Cannot adopt {here(data_path)}", await ask(data_path.adopt))
 
 
-def check_discard(data_path: Engine) -> None:
+def check_discard(data_path: DataPath) -> None:
     """Raise Refused unless the core allows the local replica to be discarded."""
     verdict = data_path.volume.judge_discard()
     primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
     require_granted(f"Cannot discard the copy of {here(data_path)}{primary}", verdict)
 
 
-ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
+VOLUME_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict]]]] = {
     "promote": promote,
     "demote": demote,
     "continue": continue_degraded,
@@ -172,7 +172,7 @@ def giver(args: Args) -> str:
     return str(args.get("by") or "")
 
 
-def here(data_path: Engine) -> str:
+def here(data_path: DataPath) -> str:
     """Return "VOLUME on NODE", for use in messages."""
     return f"{data_path.volume.name} on {data_path.volume.node}"
 

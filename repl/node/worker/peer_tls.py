@@ -11,7 +11,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-from nbdserver.net.handshake_slots import Crowd
+from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import client_origin
 from repl.background import spawn
 from repl.link.tls import TlsFailure, TlsRefusal, TlsSocket, secure
@@ -41,7 +41,7 @@ class PeerTls:
         self._accepted = accepted
         self._refused = refused
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._slots: Crowd[asyncio.Task[None]] = Crowd(HANDSHAKES_MAX)
+        self._slots: HandshakeSlots[asyncio.Task[None]] = HandshakeSlots(HANDSHAKES_MAX)
 
     async def encrypt(self, sock: socket.socket) -> TlsSocket:
         """Run the handshake on a socket that this node dialled. Raises TlsFailure or OSError."""

@@ -23,10 +23,10 @@ from repl.node.worker.commands import (
     here,
     require_granted,
 )
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 
 
-def wish_of(volume: Mapping[str, Any]) -> ThrottleSettings:
+def throttle_settings_of(volume: Mapping[str, Any]) -> ThrottleSettings:
     """Return the resync throttle settings: an operator's if any, otherwise the configured ones."""
     ordered = volume.get("resync_order")
     if ordered is None:
@@ -35,7 +35,7 @@ def wish_of(volume: Mapping[str, Any]) -> ThrottleSettings:
     return ThrottleSettings(ordered["paused"], rate, ordered["by"], since_s)
 
 
-async def pause(data_path: Engine, args: Args) -> Verdict:
+async def pause(data_path: DataPath, args: Args) -> Verdict:
     """Pause the volume's resyncs. If they are already paused, keep the recorded caller and time."""
     volume = data_path.volume
     throttle_settings = volume.throttle_settings
@@ -46,7 +46,7 @@ async def pause(data_path: Engine, args: Args) -> Verdict:
     return await _set_throttle(data_path, throttle_settings)
 
 
-async def resume(data_path: Engine, args: Args) -> Verdict:
+async def resume(data_path: DataPath, args: Args) -> Verdict:
     """Resume the volume's resyncs."""
     throttle_settings = data_path.volume.throttle_settings
     return await _set_throttle(
@@ -54,7 +54,7 @@ async def resume(data_path: Engine, args: Args) -> Verdict:
     )
 
 
-async def limit(data_path: Engine, args: Args) -> Verdict:
+async def limit(data_path: DataPath, args: Args) -> Verdict:
     """Limit the resync rate to the argument `rate_bytes_per_s`; 0 means no limit."""
     volume, rate = data_path.volume, int(args.get("rate_bytes_per_s") or 0)
     if not 0 <= rate <= RATE_BYTES_PER_S_MAX:
@@ -68,7 +68,7 @@ async def limit(data_path: Engine, args: Args) -> Verdict:
     return await _set_throttle(data_path, replace(throttle_settings, rate_bytes_per_s=rate, by=by))
 
 
-async def compare(data_path: Engine, args: Args) -> FullResyncMethod | Verdict:
+async def compare(data_path: DataPath, args: Args) -> FullResyncMethod | Verdict:
     """Start a full comparison of the local replica with the one on the node `source`.
 
     Returns `FullResyncMethod.RESET` if the caller must first reopen the replica as a new one.
@@ -99,7 +99,7 @@ async def compare(data_path: Engine, args: Args) -> FullResyncMethod | Verdict:
     return require_granted(what, await ask(lambda answer: data_path.ask(command, answer)))
 
 
-async def leave_to_peer(data_path: Engine, by: str) -> None:
+async def hand_over_to_peer(data_path: DataPath, by: str) -> None:
     """Make sure that an in-sync peer no longer needs the local replica, before discarding it.
 
     Raises `Refused` if the peer does not prove that it has every write on stable storage.
@@ -118,14 +118,14 @@ async def leave_to_peer(data_path: Engine, by: str) -> None:
     require_granted(f"Cannot discard the copy of {here(data_path)}", verdict)
 
 
-COPY_ORDERS: Final[Mapping[str, Callable[[Engine, Args], Awaitable[Verdict]]]] = {
+RESYNC_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict]]]] = {
     "resync-pause": pause,
     "resync-resume": resume,
     "resync-limit": limit,
 }
 
 
-async def _set_throttle(data_path: Engine, throttle_settings: ThrottleSettings) -> Verdict:
+async def _set_throttle(data_path: DataPath, throttle_settings: ThrottleSettings) -> Verdict:
     volume = data_path.volume
 
     def command(number: int) -> None:

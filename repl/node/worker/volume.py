@@ -32,10 +32,10 @@ from repl.link.tls import TlsSocket
 from repl.node.clock import volume_now_s
 from repl.node.worker import commands, resync_commands
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
-from repl.node.worker.commands import ORDERS
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.commands import VOLUME_COMMANDS
+from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.peer_tls import PeerTls
-from repl.node.worker.resync_commands import COPY_ORDERS
+from repl.node.worker.resync_commands import RESYNC_COMMANDS
 from repl.node.worker_settings import WorkerSettings
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use, write_out
@@ -74,7 +74,7 @@ class ServedVolume:
             else None
         )
         self._store: Store | None = None
-        self._engine: Engine | None = None
+        self._engine: DataPath | None = None
         self._dialer: Dialer | None = None
         self._problem: ReplError | None = None
         #: A description of the operator who disconnected the volume from its peer. Empty while the
@@ -141,11 +141,11 @@ class ServedVolume:
                 meeting_s=(timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s)
                 * self._address_count,
             ),
-            throttle_settings=resync_commands.wish_of(self._settings.volume.to_json()),
+            throttle_settings=resync_commands.throttle_settings_of(self._settings.volume.to_json()),
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             discarded_id=discarded_id,
         )
-        self._engine = Engine(
+        self._engine = DataPath(
             self._loop,
             core,
             store,
@@ -185,7 +185,7 @@ class ServedVolume:
         if engine is None:
             return
         left: asyncio.Future[Verdict] = self._loop.create_future()
-        # Refresh the client list, which `Engine` updates only once a tick. It decides whether the
+        # Refresh the client list, which `DataPath` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
         engine.volume.set_clients(engine.client_names)
         engine.leave(lambda verdict: _resolve(left, verdict))
@@ -333,9 +333,9 @@ class ServedVolume:
         if engine is None:
             assert self._problem is not None
             raise self._problem
-        if verb in ORDERS or verb in COPY_ORDERS:
+        if verb in VOLUME_COMMANDS or verb in RESYNC_COMMANDS:
             args = {**args, "cut_by": self._cut_by}
-            verdict = await (ORDERS.get(verb) or COPY_ORDERS[verb])(engine, args)
+            verdict = await (VOLUME_COMMANDS.get(verb) or RESYNC_COMMANDS[verb])(engine, args)
             if verb == "splitbrain-resolve":
                 keep, by = str(args.get("keep")), commands.giver(args)
                 text = f"{operator(by)} chose to keep the replica on {keep}"
@@ -350,7 +350,7 @@ class ServedVolume:
         assert verb == "metadata-dump", verb
         return self._dump()
 
-    async def _compare(self, engine: Engine, args: dict[str, Any]) -> dict[str, Any]:
+    async def _compare(self, engine: DataPath, args: dict[str, Any]) -> dict[str, Any]:
         ordered = await resync_commands.compare(engine, args)
         if isinstance(ordered, Verdict):
             return {"reason": ordered.reason, "volume": self.status()}
@@ -360,7 +360,7 @@ class ServedVolume:
         self._reopen(discard=True, in_contact=True)
         return {"reason": text, "volume": self.status()}
 
-    def _switch_link(self, engine: Engine, enabled: bool, by: str) -> dict[str, Any]:
+    def _switch_link(self, engine: DataPath, enabled: bool, by: str) -> dict[str, Any]:
         if enabled == bool(self._cut_by):
             code = "PEER_ENABLED" if enabled else "PEER_DISABLED"
             did = f"lets {self._node}" if enabled else f"forbids {self._node} to"
@@ -386,7 +386,7 @@ class ServedVolume:
         # While the nodes are in contact, the operator chooses between two replicas that both exist.
         in_contact = engine is not None and engine.volume.has_peer_hello
         if engine is not None and discard:
-            await resync_commands.leave_to_peer(engine, by)
+            await resync_commands.hand_over_to_peer(engine, by)
         if discard or engine is None:
             self._reopen(discard=discard, in_contact=in_contact)
             engine = self._engine

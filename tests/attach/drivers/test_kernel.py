@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.drivers import kernel, nbd_control
-from repl.attach.drivers.kernel import KernelWay
+from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.nbd_netlink import DeviceSettings
 from repl.errors import ReplError
 from tests.attach.errors import raises_code
@@ -25,7 +25,7 @@ class Scene:
     def __init__(self, folder: Path, server: ServerProcess) -> None:
         self.kernel = OwnedKernel(folder)
         self.address = str(server.socket)
-        self.driver = KernelWay("", self.kernel.control, folder)
+        self.driver = KernelDriver("", self.kernel.control, folder)
 
     def is_supplied(self) -> bool:
         return not self.kernel.dead
@@ -48,7 +48,7 @@ def test_device_is_the_kernels_and_known_by_its_owner(scene: Scene) -> None:
     assert scene.driver.attach(scene.address, "") == DEVICE
     assert scene.kernel.size_bytes == MIB and len(scene.kernel.slots) == 1
     assert scene.driver.owns(DEVICE) and not scene.driver.owns(Path("/dev/nbd5"))
-    assert KernelWay(scene.driver.mark, sysfs=scene.driver._sysfs).owns(DEVICE)
+    assert KernelDriver(scene.driver.mark, sysfs=scene.driver._sysfs).owns(DEVICE)
     scene.kernel._pid.write_text("7\n")
     assert not scene.driver.owns(DEVICE)
     scene.kernel._pid.write_text(f"{scene.kernel.owner}\n")

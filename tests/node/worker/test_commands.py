@@ -13,8 +13,8 @@ from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.errors import Refused
 from repl.node.worker import commands
-from repl.node.worker.commands import ORDERS
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.commands import VOLUME_COMMANDS
+from repl.node.worker.datapath.loop import DataPath
 from tests.core.every_phase import at
 
 BUSY = refused("VOLUME_BUSY", "another change is in progress")
@@ -69,7 +69,7 @@ class EngineWithAnswers:
 
 def carried_out(verb: str, engine: EngineWithAnswers, **args: Any) -> Verdict:
     async def order() -> Verdict:
-        return await ORDERS[verb](cast(Engine, engine), args)
+        return await VOLUME_COMMANDS[verb](cast(DataPath, engine), args)
 
     return asyncio.run(order())
 
@@ -103,7 +103,7 @@ def test_an_operators_word_that_a_peer_is_dead_ends_when_the_two_meet() -> None:
 
     async def met_meanwhile() -> None:
         args = {"peer_dead": "beta"}
-        waiting = asyncio.create_task(commands.promote(cast(Engine, engine), args))
+        waiting = asyncio.create_task(commands.promote(cast(DataPath, engine), args))
         while not engine.volume.asked:
             await asyncio.sleep(0)
         engine.volume.handshakes_decided += 1
@@ -119,11 +119,11 @@ def test_a_promotion_that_waits_is_given_up_when_a_demotion_is_ordered() -> None
     engine = EngineWithAnswers(BUSY)
 
     async def interrupted() -> None:
-        waiting = asyncio.create_task(commands.promote(cast(Engine, engine), {}))
+        waiting = asyncio.create_task(commands.promote(cast(DataPath, engine), {}))
         while not engine.volume.asked:
             await asyncio.sleep(0)
         engine.volume.verdicts = [granted("it was not primary")]
-        assert (await commands.demote(cast(Engine, engine), {})).ok
+        assert (await commands.demote(cast(DataPath, engine), {})).ok
         engine.volume.verdicts = [granted("promoted")]
         with pytest.raises(Refused) as caught:
             await waiting
@@ -132,7 +132,7 @@ def test_a_promotion_that_waits_is_given_up_when_a_demotion_is_ordered() -> None
     asyncio.run(interrupted())
 
 
-@pytest.mark.parametrize("verb", ORDERS)
+@pytest.mark.parametrize("verb", VOLUME_COMMANDS)
 def test_a_refusal_that_stays_is_given_out_with_its_code(verb: str) -> None:
     engine = EngineWithAnswers(refused("SPLIT_BRAIN", "both were written", "look at it"))
     with pytest.raises(Refused) as caught:
@@ -186,7 +186,7 @@ def test_a_demotion_names_the_clients_that_bar_it() -> None:
 )
 def test_a_discard_that_the_core_refuses_is_an_error(stage: str, code: str) -> None:
     with pytest.raises(Refused) as caught:
-        commands.check_discard(cast(Engine, SimpleNamespace(volume=at(stage).volume)))
+        commands.check_discard(cast(DataPath, SimpleNamespace(volume=at(stage).volume)))
     assert caught.value.code.startswith(code)
 
 

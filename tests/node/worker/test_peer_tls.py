@@ -6,7 +6,7 @@ import asyncio
 import socket
 from pathlib import Path
 
-from nbdserver.net.handshake_slots import SHELTER_S
+from nbdserver.net.handshake_slots import HANDSHAKE_GRACE_S
 from repl.config.settings import TimeoutSettings
 from repl.link.tls import TlsSocket, secure
 from repl.node.worker.peer_tls import HANDSHAKES_MAX, PeerTls
@@ -42,7 +42,7 @@ def test_silent_handshakes_do_not_keep_the_peer_out(tmp_path: Path) -> None:
         for _, theirs in silent:
             tls.take(theirs)
         # All of these are of one origin, this process: nobody takes a place in its first second.
-        await asyncio.sleep(SHELTER_S)
+        await asyncio.sleep(HANDSHAKE_GRACE_S)
         near, far = socket.socketpair()
         near.setblocking(False)
         tls.take(far)

@@ -12,8 +12,8 @@ from repl.core.cluster.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import Refused
-from repl.node.worker.datapath.loop import Engine
-from repl.node.worker.resync_commands import leave_to_peer
+from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.resync_commands import hand_over_to_peer
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BLOCK, Node, data, established_pair
 
@@ -40,7 +40,7 @@ class EngineOfCore:
 def left_to_peer(node: Node, meanwhile: Callable[[], None] = lambda: None) -> bool:
     """Carry it out; return whether the peer was asked to do without this copy."""
     engine = EngineOfCore(node, meanwhile)
-    asyncio.run(leave_to_peer(cast(Engine, engine), "uid 0"))
+    asyncio.run(hand_over_to_peer(cast(DataPath, engine), "uid 0"))
     return engine.asked
 
 

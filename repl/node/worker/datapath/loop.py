@@ -5,9 +5,9 @@ the core, and the resulting outbox is carried out. That takes one sendmsg per pe
 pwritev calls, and one batch of replies per client. A request costs no task, future, log line or
 data copy. Blocking work runs in threads: syncs, metadata commits and uncached reads.
 
-`Engine` manages the lifetime of payloads. A payload stays in the client's or peer's receive buffer
-until the local write is done and the kernel has accepted it for every peer. The core makes all
-replication decisions.
+`DataPath` manages the lifetime of payloads. A payload stays in the client's or peer's receive
+buffer until the local write is done and the kernel has accepted it for every peer. The core makes
+all replication decisions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
-from nbdserver.ordering.reconnect_barrier import Succession
+from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.protocol import (
     NBD_CMD_FLAG_FAST_ZERO,
     NBD_CMD_FLAG_FUA,
@@ -61,7 +61,7 @@ SPACE_INTERVAL_S = 1.0
 WATCH_INTERVAL_S = 0.5
 
 
-class Engine:
+class DataPath:
     """The data path that connects a `Volume` to real sockets, files and clocks.
 
     It implements nbdserver's `Backend`.
@@ -99,7 +99,9 @@ class Engine:
         self.clients: set[Connection] = set()
         #: The reconnect barrier: a new client waits until no request of a departed client can still
         #: take effect.
-        self._reconnect_barrier = Succession(loop, (limits or Limits()).leave_s, lambda _gone: None)
+        self._reconnect_barrier = ReconnectBarrier(
+            loop, (limits or Limits()).leave_s, lambda _gone: None
+        )
         self._stalled: list[tuple[Connection, Sequence[Request]]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0

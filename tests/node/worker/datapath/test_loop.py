@@ -12,7 +12,7 @@ import pytest
 
 from repl.core.model.outbox import Commit
 from repl.core.volume import Volume
-from repl.node.worker.datapath.loop import Engine
+from repl.node.worker.datapath.loop import DataPath
 from repl.store.backing import Backing
 from repl.store.metadata.commit import Metadata
 from repl.store.open import Store, open_store
@@ -20,7 +20,7 @@ from repl.store.open import Store, open_store
 SIZE = 1 << 20
 
 
-def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str]) -> Engine:
+def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str]) -> DataPath:
     numbers = itertools.count(1)
     volume = Volume(
         "r0",
@@ -32,7 +32,7 @@ def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str])
         now_s=time.monotonic(),
         wall_clock_s=int(time.time()),
     )
-    return Engine(
+    return DataPath(
         loop,
         volume,
         store,
