@@ -47,9 +47,10 @@ demo: ## two nodes on this machine: replicate, kill one during writes, fail over
 	@deploy/setup/setup.sh demo
 	@$(PYTHON) deploy/demo/demo.py
 
-lint: setup ## format, lint and types
+lint: setup ## format, lint, import layers and types
 	@ruff format --check .
 	@ruff check .
+	@lint-imports --no-cache
 	@mypy
 
 test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
@@ -57,6 +58,7 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
 	  "lint" "ruff check ." \
+	  "layers" "lint-imports --no-cache" \
 	  "types" "mypy" \
 	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS)" \
@@ -68,6 +70,7 @@ test-all: setup ## everything: about an hour on two quiet cores
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
 	  "lint" "ruff check ." \
+	  "layers" "lint-imports --no-cache" \
 	  "types" "mypy" \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \

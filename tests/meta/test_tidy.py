@@ -1,4 +1,4 @@
-"""The house rules that a machine can check: who imports whom, names, what is forbidden.
+"""The house rules that a machine can check: the purity of the core, names, what is forbidden.
 
 A rule that cannot be checked here belongs in a review; a rule that can must not need one.
 """
@@ -10,8 +10,6 @@ import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 from repl import errors
 from tests.conftest import allowed_skips
@@ -38,27 +36,6 @@ CORE_MAY_IMPORT = {
 }
 #: What of `repl` itself the core may import.
 CORE_MAY_IMPORT_OF_REPL = ("repl.core", "repl.errors", "repl.events")
-
-#: package → the packages of ours that it must never import (design §3).
-FORBIDDEN_ARROWS = {
-    "nbdserver": ("repl",),
-    "repl.cli": ("repl.node", "repl.core", "repl.store", "repl.link", "repl.control", "nbdserver"),
-    "repl.store": ("repl.node", "repl.control", "repl.cli", "repl.link", "nbdserver"),
-    "repl.link": ("repl.node", "repl.control", "repl.cli", "repl.store", "nbdserver"),
-    "repl.control": ("repl.core", "repl.store", "repl.link", "repl.cli"),
-    "repl.attach": (
-        "repl.node",
-        "repl.core",
-        "repl.store",
-        "repl.link",
-        "repl.control",
-        "repl.cli",
-    ),
-    "repl.core": ("repl.node", "repl.control", "repl.cli", "repl.store", "repl.link", "nbdserver"),
-}
-
-#: Modules that both sides need and that know neither.
-EXCEPTIONS = {"repl.store": ("nbdserver.linux",)}
 
 
 def python_files(*folders: str) -> list[Path]:
@@ -105,19 +82,6 @@ def is_under(name: str, package: str) -> bool:
     return name == package or name.startswith(package + ".")
 
 
-@pytest.mark.parametrize("package", sorted(FORBIDDEN_ARROWS))
-def test_imports_follow_the_arrows_of_the_design(package: str) -> None:
-    wrong = [
-        f"{shown(path)}:{line} imports {name}"
-        for path in python_files(package.replace(".", "/"))
-        for line, name in imported_modules(path)
-        for forbidden in FORBIDDEN_ARROWS[package]
-        if is_under(name, forbidden)
-        and not any(is_under(name, known) for known in EXCEPTIONS.get(package, ()))
-    ]
-    assert not wrong, "\n".join(wrong)
-
-
 def core_may_import(name: str) -> bool:
     """Whether the core may import this name. A parent package of what it may import is harmless."""
     if not is_under(name, "repl"):
@@ -134,13 +98,6 @@ def test_core_imports_nothing_with_io_in_it() -> None:
             if not core_may_import(name):
                 wrong.append(f"{shown(path)}:{line} imports {name}")
     assert not wrong, "\n".join(wrong)
-
-
-def test_every_package_folder_exists_and_is_checked() -> None:
-    assert {path.name for path in (ROOT / "repl").iterdir() if (path / "__init__.py").exists()} >= {
-        package.partition(".")[2] for package in FORBIDDEN_ARROWS if package.startswith("repl.")
-    }
-    assert len(ALL_FILES) > 20
 
 
 def test_no_module_has_a_name_that_says_nothing() -> None:
