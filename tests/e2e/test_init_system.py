@@ -331,10 +331,19 @@ def test_restart_that_fails_loses_nothing_written_before_and_leaves_nothing_hang
 
 
 def test_mounts_of_the_last_release_are_unmounted_first_after_an_upgrade(guest):
+    for_each(guest, REPLICATED, "replctl wait $v --for in-sync --timeout 300")
     guest.run("systemctl stop repld")
     guest.install("old")
     try:
-        guest.run("systemctl start repld")
+        # The last release cannot read today's metadata, so this node gets new replicas.
+        guest.run("rm /var/lib/repl/alpha/volumes/r2.meta; systemctl start repld")
+        guest.run("replctl volume adopt r2")
+        for_each(
+            guest,
+            REPLICATED,
+            """replctl volume adopt $v --discard --confirm $v
+            replctl wait $v --for in-sync --timeout 300""",
+        )
         mount_all(guest)
     finally:
         guest.install("new")
