@@ -24,7 +24,7 @@ def why_stalled(peer: Peer) -> str:
         return ""
     for_s = f"for {peer.progress.still_s(now):.0f} s"
     if peer.phase is Phase.TARGET:
-        return f"{peer.name}, the source, has sent nothing of the copy {for_s}"
+        return f"{peer.name}, the source, has sent no resync data {for_s}"
     return f"{_missing(peer)} {for_s}"
 
 
@@ -68,7 +68,9 @@ def _missing(peer: Peer) -> str:
     if not volume.is_primary and (removed := identity.removed_members(volume)):
         return f"{removed[0].name}, which is no peer any more, may be primary: promote this node"
     if not volume.is_primary and not peer.is_member and promotion.join_refusal(volume) is not None:
-        return f"the copy on {volume.node} is known to lack writes, which an operator has to accept"
+        return (
+            f"the replica on {volume.node} is known to lack writes, which an operator has to accept"
+        )
     if volume.full:
         return "waiting for room on this node's disk: a write has not ended"
     if not peer.rejoin_backoff.over(volume.now):

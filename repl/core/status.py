@@ -226,10 +226,10 @@ def _peer_status(peer: Peer) -> dict[str, Any]:
 
 def _full_why_and_next(parts: Parts) -> tuple[str, str]:
     volume = parts.state
-    why = f"no space is left for the local copy: {volume.full}"
+    why = f"no space is left for the local replica: {volume.full}"
     if not volume.is_primary:
-        return why, "make room under the backing; the copy is brought up to date by itself then"
-    next_step = "make room under the backing, and they go on"
+        return why, "free space under the backing; the replica then resyncs automatically"
+    next_step = "free space under the backing, and they continue"
     if not volume.record.alone:
         next_step += (
             "; or let the peer serve: "
@@ -296,8 +296,8 @@ def _frozen_why_and_next(parts: Parts, question: PermitRequest) -> tuple[str, st
     volume = parts.state
     waited_s = volume.now - parts.permits.since_s
     why = (
-        f"{question.peer} did not answer, and {volume.node} may not go on without it: nothing has "
-        f"been acknowledged for {waited_s:.0f} s"
+        f"{question.peer} did not answer, and {volume.node} may not continue without it: "
+        f"nothing has been acknowledged for {waited_s:.0f} s"
     )
     peer = volume.peers[question.peer]
     if peer.connected:
@@ -341,8 +341,8 @@ def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tu
     why, next_step = f"{peers} is not connected", f"start repld on {peers} or look at the network"
     if volume.is_primary and volume.record.released:
         next_step = (
-            f"look at the network, then start repld on {peers}: it could be promoted without a "
-            f"word, and would serve an older copy, if it did not reach {volume.node}"
+            f"look at the network, then start repld on {peers}: it could be promoted without "
+            f"warning, and would serve an older replica, if it did not reach {volume.node}"
         )
     if cut_by:
         why, next_step = f"{cut_by} disconnected {name} from {peers}", f"replctl connect {name}"
@@ -354,11 +354,11 @@ def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tu
         return f"waiting for {peers} to connect for the first time: {why}", next_step
     split = [peer.name for peer in away if _in_split_brain(peer)]
     if split:
-        why += f"; at the last contact this copy and that on {split[0]} were in a split-brain"
+        why += f"; at the last contact this replica and that on {split[0]} were in a split-brain"
         next_step += f"; then, to keep one of the two: replctl splitbrain show {name}"
     if volume.is_primary:
         if volume.record.alone and volume.record.generation.permit:
-            why += f"; {volume.node} goes on without it: {volume.record.generation.permit}"
+            why += f"; {volume.node} continues without it: {volume.record.generation.permit}"
     elif here := _serve_here(volume):
         next_step += here
     elif peer_dead_would_help(volume):
@@ -377,19 +377,19 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     name = volume.name
     if volume.unconfirmed_peers:
         unconfirmed = ", ".join(volume.unconfirmed_peers)
-        why = f"{volume.node} did not run for a while, and clients wait for word of {unconfirmed}"
+        why = f"{volume.node} did not run for a while, and clients wait to hear from {unconfirmed}"
         if any(
             identity.has_newer_generation(volume.peers[peer_name])
             for peer_name in volume.unconfirmed_peers
         ):
-            why += ", which has a newer generation: their handshake goes on"
+            why += ", which has a newer generation: their handshake is in progress"
             return (
                 why,
                 f"if it stays so: see whether a disk of {volume.node} or {unconfirmed} hangs",
             )
-        return why, "nothing to do: it goes on by itself"
+        return why, "nothing to do: it continues automatically"
     if volume.failed:
-        return f"the local copy failed: {volume.failed}", after_failure(volume)
+        return f"the local replica failed: {volume.failed}", after_failure(volume)
     if volume.full:
         return _full_why_and_next(parts)
     if parts.permits.question is not None:
@@ -414,8 +414,8 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             why += f"; it is dropped after {slow.limit_s:g} s"
             return why, f"look at the network and the disk of {peer.name}"
         if paused := paused_on(peer):
-            next_step = f"to let it go on, on {paused}: replctl resync {name} resume"
-            return f"the copy is {pause_reason(peer)}", next_step
+            next_step = f"to resume it, on {paused}: replctl resync {name} resume"
+            return f"the resync is {pause_reason(peer)}", next_step
         lacks = None if volume.is_primary or peer.is_member else join_refusal(volume)
         if peer.phase is Phase.SOURCE and lacks is not None:
             former = f"put the former disk of {peer.name} back; if it is gone for good: "
@@ -427,7 +427,9 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     if volume.resume_pending:
         peers = ", ".join(volume.peers)
         if volume.is_sole_survivor and not volume.superseded:
-            why = f"{volume.node} was primary, alone, and looks whether {peers} has gone on since"
+            why = (
+                f"{volume.node} was a degraded primary and checks whether {peers} has superseded it"
+            )
             return why, "nothing to do: it resumes by itself"
         why = f"{volume.node} was primary and resumes as soon as {peers} agrees"
         if not away:

@@ -234,7 +234,7 @@ class Volume:
         state = self.state
         if state.failed:
             return
-        state.emit("DISK_FAILED", f"the local copy failed: {reason}", reason=reason)
+        state.emit("DISK_FAILED", f"the local replica failed: {reason}", reason=reason)
         state.record = state.record.mark_failed()
         self.parts.roles.disk_failed()
         state.outbox.abandon_clients = state.is_primary
@@ -251,7 +251,7 @@ class Volume:
             if peer.phase is Phase.ESTABLISHED:
                 peer.send_control(Type.LEAVE, {"outdated": True})
             else:
-                peer.drop(f"the local copy failed: {self.state.failed}")
+                peer.drop(f"the local replica failed: {self.state.failed}")
 
     def no_space(self, reason: str) -> None:
         """Handle a full backing filesystem. No data is lost, and the replica is not failed.
@@ -264,11 +264,11 @@ class Volume:
         if state.full or state.failed:
             return
         state.mark_full(reason)
-        state.emit("DISK_FULL", f"no space is left for the local copy: {reason}", reason=reason)
+        state.emit("DISK_FULL", f"no space is left for the local replica: {reason}", reason=reason)
         if not state.is_primary:
             for peer in state.peers.values():
                 if peer.connected:
-                    peer.drop("no space is left for the local copy")
+                    peer.drop("no space is left for the local replica")
                     self._dismiss(peer.name)
         state.outbox.changed = True
 
@@ -277,16 +277,16 @@ class Volume:
         state = self.state
         if state.full:
             state.clear_full()
-            state.emit("DISK_HAS_ROOM", "the local copy has room again")
+            state.emit("DISK_HAS_ROOM", "the local replica has free space again")
             state.outbox.changed = True
 
     def _dismiss(self, peer: str) -> None:
         """Queue a GOODBYE that tells the peer that the local disk has failed or is full."""
         state = self.state
         if state.failed:
-            code, sentence = "DISK_FAILED", f"its copy failed: {state.failed[:400]}"
+            code, sentence = "DISK_FAILED", f"its replica failed: {state.failed[:400]}"
         else:
-            code, sentence = "DISK_FULL", f"its copy has no space left: {state.full[:400]}"
+            code, sentence = "DISK_FULL", f"its replica has no space left: {state.full[:400]}"
         body = encode_body({"code": code, "sentence": sentence, "alone": state.record.alone})
         state.outbox.send.setdefault(peer, []).append((Type.GOODBYE, 0, 0, 0, 0, 0, body))
 
@@ -320,7 +320,7 @@ class Volume:
         state = self.state
         if state.failed or (state.full and not state.is_primary):
             self._dismiss(peer)
-            state.outbox.drop.append((peer, "the local copy takes nothing"))
+            state.outbox.drop.append((peer, "the local replica accepts no writes"))
             return
         self._sessions[peer].up()
 

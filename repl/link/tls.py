@@ -64,7 +64,7 @@ def check_identity(session: ssl.SSLObject, name: str, fingerprint: str) -> None:
 
 def _told(names: Sequence[str]) -> str:
     """Format untrusted certificate names for a message: escaped, on one line and truncated."""
-    told = ", ".join(ascii(name)[1:-1] for name in names) or "nobody"
+    told = ", ".join(ascii(name)[1:-1] for name in names) or "an unnamed node"
     return told if len(told) <= MESSAGE_CHARACTERS_MAX else f"{told[:MESSAGE_CHARACTERS_MAX]}…"
 
 
@@ -236,7 +236,7 @@ def refusal_in(data: bytes) -> TlsFailure:
     """
     try:
         if len(data) < wire.HEADER_BYTES:
-            raise wire.PeerError("no whole frame")
+            raise wire.PeerError("no complete frame")
         header = wire.decode_header(data)
         payload = memoryview(data)[wire.HEADER_BYTES : wire.HEADER_BYTES + header.payload_bytes]
         wire.verify(header, data, payload)

@@ -188,7 +188,7 @@ def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refuse
     return Refused(
         f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
         f"It remembers what each of these lacks: {', '.join(peer_names)}.",
-        "Take a peer out of the configuration. To forget the earlier ones by a full copy from "
+        "Take a peer out of the configuration. To forget the earlier ones by a full resync from "
         f"another node:  {_discard(name)}",
         code="METADATA_MISMATCH",
     )
@@ -208,7 +208,7 @@ def adopt_not_needed(name: str) -> Refused:
     """Build the error for adopting a replica that already has a generation."""
     return Refused(
         f"Volume {name} needs no adoption.",
-        "Its metadata exists and already says what its copy holds.",
+        "Its metadata exists and already says what its replica holds.",
         f"To promote this replica:  replctl promote {name}   To overwrite it with another node's:  "
         f"{_discard(name)}",
         code="ADOPT_NOT_NEEDED",

@@ -145,7 +145,7 @@ def split_brain_shown(**changed: Any) -> dict[str, Any]:
         "size_bytes": 40 * GIB,
         "split_brain": True,
         "step": "none",
-        "why": "Both copies acknowledged writes that the other lacks, since generation 2.",
+        "why": "Both replicas acknowledged writes that the other lacks, since generation 2.",
         "next": "replctl splitbrain show r0",
         "fork": generation(2, "promoted"),
         "sides": [
@@ -166,7 +166,7 @@ def not_split_shown() -> dict[str, Any]:
         "peer": "beta",
         "size_bytes": 40 * GIB,
         "split_brain": False,
-        "why": "both copies hold the same writes (beta)",
+        "why": "both replicas hold the same writes (beta)",
         "next": "replctl status r0",
     }
 

@@ -283,8 +283,8 @@ def test_a_split_brain_is_not_forgotten_with_its_connection() -> None:
     node.pair.cut()
     node.pair.run()
     shown = snapshot(node)
-    assert "at the last contact this copy and that on " in shown["why"]
-    assert shown["why"].endswith("were in a split-brain") or "; alpha goes on" in shown["why"]
+    assert "at the last contact this replica and that on " in shown["why"]
+    assert shown["why"].endswith("were in a split-brain") or "; alpha continues" in shown["why"]
     assert "to keep one of the two: replctl splitbrain show r0" in shown["next"]
     assert "--peer-dead" not in shown["next"]
     assert shown["peers"][0]["split_brain"]

@@ -55,7 +55,7 @@ def patient() -> Iterator[Networked]:
 
 def assert_said_slow_first(log: str) -> None:
     """The log names the peer as slow, and only later as dropped."""
-    slow, dropped = log.find("beta is slow: "), log.find("going on without beta")
+    slow, dropped = log.find("beta is slow: "), log.find("continuing without beta")
     assert 0 <= slow < dropped, log
 
 

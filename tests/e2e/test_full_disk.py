@@ -51,7 +51,7 @@ def test_full_primary_freezes_and_goes_on_when_there_is_room(pair: Pair, ledger:
     with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
         frozen = pair.alpha.wait_volume(is_full, "is full")
         assert frozen["role"] == "primary" and frozen["frozen"], frozen
-        assert "room" in frozen["next"], frozen
+        assert "free space" in frozen["next"], frozen
         # It is well otherwise: the peer is in sync, and nothing was failed.
         pair.wait_in_sync()
         make_room(pair.alpha)
@@ -150,7 +150,7 @@ def test_full_primary_killed_with_writes_waiting_settles_on_return(
     pair.alpha.start()
     # What beta has of the writes in flight finds no room here either.
     volume = pair.alpha.wait_volume(is_full, "is full")
-    assert "make room" in volume["next"]
+    assert "free space" in volume["next"]
     make_room(pair.alpha)
     pair.alpha.wait_primary()
     with LedgerClient(ledger, pair.alpha.uri(), seed=2) as second:

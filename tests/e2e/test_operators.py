@@ -72,7 +72,7 @@ def test_nothing_is_acknowledged_alone_until_an_operator_continues(
         alpha.wait_volume(lambda v: v["alone"]["for_s"] > 3, "is still frozen")
         assert client.acknowledged == before
         said = alpha.ctl("continue", "r0")
-        assert (said.returncode, said.stderr) == (0, "it goes on without beta\n")
+        assert (said.returncode, said.stderr) == (0, "it continues without beta\n")
         client.wait_acknowledged(200)
         [permit] = alpha.volume()["permits"]
         assert permit["kind"] == "alone" and ME in permit["permit"]

@@ -59,7 +59,7 @@ def test_cut_off_secondary_needs_a_word_and_the_lineage_keeps_it(
     vouched = pair.beta.ctl("promote", "r0", "--peer-dead", "alpha")
     assert vouched.returncode == 0
     assert "You confirm: alpha is down and acknowledged no write" in vouched.stderr
-    assert_recorded(pair.beta, "peer-dead", "an operator vouched that alpha is stopped")
+    assert_recorded(pair.beta, "peer-dead", "an operator confirmed that alpha is stopped")
     judge_over_nbd(ledger, pair.beta.uri())
     pair.alpha.start()
     assert_promises_kept(pair, pair.beta, ledger)

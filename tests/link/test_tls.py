@@ -93,7 +93,7 @@ def test_certificate_of_an_nbd_client_is_no_node_whatever_its_name(
     async def script() -> None:
         near, far = await shake(client, files(tmp_path, "beta"))
         assert isinstance(far, TlsFailure)
-        assert "is of nobody, not of alpha" in str(far)
+        assert "is of an unnamed node, not of alpha" in str(far)
         close(near, far)
 
     play(script)

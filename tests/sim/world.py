@@ -294,7 +294,8 @@ class World:
             return
         if (node.name, entries[1].id) in self.continued:
             return
-        if not entries[0].permit.startswith(node.peer) or "nobody is answered" in entries[0].permit:
+        permit = entries[0].permit
+        if not permit.startswith(node.peer) or "no write is acknowledged" in permit:
             text = f"{node.name} answers alone: {entries[0].permit!r}"
             raise Violation(Rule.PERMIT, text)
 

@@ -25,7 +25,7 @@ def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
     if not volume.record.fresh:
         verdict = refused(
             "ADOPT_NOT_NEEDED",
-            "this copy belongs to the volume already",
+            "this replica belongs to the volume already",
             f"replctl status {volume.name}",
         )
         volume.answer(number, verdict)
@@ -39,8 +39,8 @@ def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
         wait = f"replctl wait {volume.name} --for in-sync"
         verdict = refused(
             "ADOPT_NOT_NEEDED",
-            f"{holder or 'a peer'} holds the volume's data and this copy is new or half copied",
-            wait if holder else f"{wait}   (if no other copy is left:  {last_resort(volume)})",
+            f"{holder or 'a peer'} holds the volume's data and this replica is new or inconsistent",
+            wait if holder else f"{wait}   (if no other replica is left:  {last_resort(volume)})",
         )
         volume.answer(number, verdict)
         return
@@ -48,15 +48,19 @@ def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
         volume.answer(number, refused("VOLUME_BUSY", "another change is in progress"))
         return
     for peer in volume.peers.values():
-        peer.drop("this copy was declared the one")
-    generations.adopt(lambda: volume.answer(number, granted("this copy is the one")))
+        peer.drop("this replica was adopted as the data source")
+    generations.adopt(
+        lambda: volume.answer(number, granted("this replica is adopted as the data source"))
+    )
 
 
 def judge_discard(volume: VolumeState, splits: Iterable[SplitBrain]) -> Verdict:
     """Decide whether the local replica may be discarded. `splits` are the open split-brains."""
     if volume.is_primary:
         return refused(
-            "ADOPT_PRIMARY", "a primary's copy is the one in use", f"replctl demote {volume.name}"
+            "ADOPT_PRIMARY",
+            "a primary's replica is the one in use",
+            f"replctl demote {volume.name}",
         )
     if _may_be_last_replica(volume, splits):
         return refused(

@@ -64,11 +64,11 @@ def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
 def _local_refusal(volume: VolumeState) -> Verdict | None:
     record, name = volume.record, volume.name
     if volume.failed:
-        return refused("DISK_FAILED", f"the local copy failed: {volume.failed}", "")
+        return refused("DISK_FAILED", f"the local replica failed: {volume.failed}", "")
     if record.fresh:
         return refused(
             "ALREADY",
-            "this copy is new: all of it is copied anyway",
+            "this replica is new: it gets a full resync anyway",
             f"replctl wait {name} --for in-sync",
         )
     peers = ", ".join(volume.peers)
@@ -81,9 +81,9 @@ def _local_refusal(volume: VolumeState) -> Verdict | None:
     if volume.is_primary:
         return refused(
             "RESYNC_PRIMARY",
-            f"{volume.node} is primary: its copy is the one in use",
-            f"to mend the copy on {peers} by this one, there: replctl resync {name} --full --from "
-            f"{volume.node}   (to mend this one, first: replctl demote {name})",
+            f"{volume.node} is primary: its replica is the one in use",
+            f"to fix the replica on {peers} from this one, there: replctl resync "
+            f"{name} --full --from {volume.node}   (to fix this one, first: replctl demote {name})",
         )
     if volume.is_changing_generation or volume.is_changing_role:
         return refused(
@@ -97,17 +97,17 @@ def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
     if not peer.connected:
         return refused(
             "RESYNC_SOURCE",
-            f"{peer_name} is not connected: nobody knows whether its copy is whole",
+            f"{peer_name} is not connected: its replica may not be up to date",
             f"replctl wait {name} --for connected",
         )
     if peer.phase is Phase.HANDSHAKE or theirs is None:
         return refused(
-            "VOLUME_BUSY", f"the handshake with {peer_name} goes on", "try again in a moment"
+            "VOLUME_BUSY", f"the handshake with {peer_name} is in progress", "try again in a moment"
         )
     if peer.phase is Phase.SPLIT_BRAIN:
         return refused(
             "SPLIT_BRAIN",
-            f"this copy and {peer_name}'s were both written without the other",
+            f"this replica and {peer_name}'s have diverged (split-brain)",
             peer.decision.next_step if peer.decision is not None else "",
         )
     state = peer.peer_status.get("disk_state", "")
@@ -117,13 +117,13 @@ def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
     if state in ("inconsistent", "failed", "outdated", "diskless"):
         return refused(
             "RESYNC_SOURCE",
-            f"the copy on {peer_name} is {state}: nothing can be compared with it",
+            f"the replica on {peer_name} is {state}: nothing can be compared with it",
             "",
         )
     if peer.phase not in _COMPARABLE and peer.phase is not Phase.REFUSED:
         return refused(
             "RESYNC_SOURCE",
-            f"{peer_name} is being brought up to this copy",
+            f"{peer_name} is being resynced from this replica",
             f"replctl wait {name} --for in-sync",
         )
     return _newer_refusal(volume, peer, theirs)
@@ -136,17 +136,17 @@ def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | 
     if relation in (Relation.DESCENDANT, Relation.FORKED):
         return refused(
             "RESYNC_NEWER",
-            f"this copy holds writes that {peer.name}'s lacks",
+            f"this replica holds writes that {peer.name}'s lacks",
             f"run it on {peer.name}:  replctl resync {volume.name} --full --from {volume.node}",
         )
     if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.record.cache_lost:
         name = volume.name
         return refused(
             "RESYNC_NEWER",
-            f"{peer.name} lost power, or was restored as it was while in use: this copy may "
+            f"{peer.name} lost power, or was restored as it was while in use: this replica may "
             "hold writes that it lacks",
             f"on {peer.name}:  replctl resync {name} --full --from {volume.node}   (or, to keep "
-            f"that copy, first there:  replctl promote {name} --lose-data {name})",
+            f"that replica, first there:  replctl promote {name} --lose-data {name})",
         )
     return None
 
@@ -164,7 +164,7 @@ def start(volume: VolumeState, roles: Roles, number: int, peer: str, by: str) ->
     elif isinstance(found, Verdict):
         volume.answer(number, found)
     else:
-        reason = f"the two copies met again, and do not know each other: {found.value}"
+        reason = f"the replicas reconnected and did not recognize each other: {found.value}"
         volume.answer(number, refused("VOLUME_BUSY", reason, "try again"))
 
 
@@ -209,7 +209,7 @@ class FullResync:
     def _hand_over(self) -> None:
         peer = self._peer
         if not peer.connected:
-            self._refuse(f"the connection to {peer.name} ended before the copies were equal")
+            self._refuse(f"the connection to {peer.name} ended before the replicas were equal")
         elif self._volume.record.holds_release:
             # If two promotion grants crossed, both nodes could be promoted.
             self._refuse(f"{peer.name} is being stopped")
@@ -219,7 +219,7 @@ class FullResync:
             self._volume.hand_over_for_comparison()
             self._roles.send_leave(peer, compares=True)
         elif self._volume.now >= self._until_s:
-            self._refuse("this copy is still being settled")
+            self._refuse("a crash-recovery resync of this replica is still running")
 
     def _check_hello(self, theirs: Hello) -> None:
         """Check the first hello after the disconnect for a generation that excludes this node."""
@@ -229,7 +229,7 @@ class FullResync:
         if behind and not theirs.inconsistent:
             self._invalidate()
         else:
-            self._refuse(f"{name} was lost before it had stored that it goes on alone")
+            self._refuse(f"{name} was lost before it had stored that it continues degraded")
 
     def on_leave_stored(self, peer: Peer) -> None:
         """Handle LEAVE_STORED: the peer, a secondary, has synced everything that it applied."""
@@ -240,7 +240,7 @@ class FullResync:
         """Refuse the command. The replica stays valid; the next handshake undoes the handover."""
         volume, name = self._volume, self._peer.name
         if self._step is _Step.ASKED:
-            self._peer.drop("the order to compare this copy was not carried out")
+            self._peer.drop("the full resync of this replica was not carried out")
         next_step = (
             f"replctl wait {volume.name} --for in-sync, then: "
             f"replctl resync {volume.name} --full --from {name}"
@@ -256,12 +256,12 @@ class FullResync:
         volume, peer_name = self._volume, self._peer.name
         number = self._roles.end_full_resync()
         for peer in volume.peers.values():
-            peer.drop("this copy is to be compared as a whole")
+            peer.drop("this replica needs a full resync")
         volume.cancel_resume()
         volume.record = volume.record.invalidate()
         text = (
-            f"the whole copy on {volume.node} is compared with {peer_name}'s; "
-            "what differs is brought"
+            f"a full resync compares the replica on {volume.node} with {peer_name}'s; "
+            "blocks that differ are overwritten"
         )
         volume.emit("FULL_COMPARISON_ORDERED", text, peer=peer_name, by=self._by)
         volume.commits.request(lambda: volume.answer(number, granted(text)))

@@ -108,8 +108,8 @@ class Generations:
         assert self._volume.is_primary and not self._volume.is_changing_generation
         self._volume.begin_generation_change(ChangeKind.LOSE)
         for peer in lost:
-            peer.drop("this node goes on without it")
-        self._volume.note("warning", f"going on without {', '.join(s.name for s in lost)}")
+            peer.drop("this node continues without it")
+        self._volume.note("warning", f"continuing without {', '.join(s.name for s in lost)}")
         self._sync(lambda: self._lose_synced(lost, permit, agreed))
 
     def _lose_synced(self, lost: list[Peer], permit: str, agreed: bool) -> None:

@@ -34,7 +34,7 @@ class Handover:
         outdated = fields.flag("outdated") if fields.has("outdated") else True
         compares = fields.has("compares") and fields.flag("compares")
         if peer.phase is not Phase.ESTABLISHED:
-            raise PeerError("LEAVE: the copies are not established")
+            raise PeerError("LEAVE: the replicas are not established")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
         if self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
@@ -62,7 +62,7 @@ class Handover:
             # part. A peer that did not yet know that we are primary has not marked itself outdated,
             # and can still be promoted with `--peer-dead`. In that case our new generation must be
             # discardable until it acknowledges a write, so it is not marked `answered` in advance.
-            why = "is to be compared as a whole" if compares else "left cleanly"
+            why = "needs a full resync" if compares else "completed its handover"
             self._generations.lose([peer], f"{peer.name} {why}", agreed=outdated)
 
     def _take_over(self, peer: Peer) -> None:
@@ -74,8 +74,10 @@ class Handover:
         if volume.role_task is Task.COMPARING:
             # Full comparisons may have been started on both nodes at once. Cancel ours, so that the
             # two replicas do not both become inconsistent.
-            self._fail_task(f"{peer.name} is leaving, or was told the same at once")
-            peer.drop("both nodes stand back for each other")
+            self._fail_task(
+                f"{peer.name} is handing over, or got the same command at the same time"
+            )
+            peer.drop("both nodes started a handover at the same time")
 
 
 def grant_winner(record: VolumeRecord, peer_id: int) -> int:

@@ -69,7 +69,7 @@ class Manual:
 class AskOperator:
     """The provider for `alone = "ask"`: an operator must permit each generation separately."""
 
-    next_step = "bring {peer} back; or go on without it:  replctl continue {volume}"
+    next_step = "bring {peer} back; or continue without it:  replctl continue {volume}"
 
     def __init__(self) -> None:
         self._given: tuple[PermitRequest, str] | None = None
@@ -114,9 +114,9 @@ class Permits:
     def permit(self, peer: Peer) -> str:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
         if not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
-            return f"{peer.name} did not answer, and nobody is answered by this"
+            return f"{peer.name} did not answer, and no write is acknowledged by this"
         if peer.source is not None and peer.source.target_is_inconsistent:
-            return f"{peer.name} has stored that its copy is incomplete"
+            return f"{peer.name} has stored that its replica is inconsistent"
         volume = self._volume
         generation = volume.record.generation
         question = PermitRequest(peer.name, generation.id, generation.counter)
@@ -134,8 +134,8 @@ class Permits:
         volume.freeze(FREEZE)
         volume.emit(
             "FROZEN",
-            f"{volume.name} is frozen: {question.peer} did not answer, and nobody has permitted "
-            f"{volume.node} to go on without it",
+            f"{volume.name} is frozen: {question.peer} did not answer, and no operator has "
+            f"permitted {volume.node} to continue without it",
             peer=question.peer,
             generation=question.counter,
         )
@@ -157,7 +157,7 @@ class Permits:
         passed_s = volume.now - self.since_s
         self._frozen_before_s += passed_s
         back = volume.peers[question.peer].is_member
-        why = f"{question.peer} is back" if back else f"it goes on without {question.peer}"
+        why = f"{question.peer} is back" if back else f"it continues without {question.peer}"
         if not waiting:
             why = f"{volume.node} is not primary any more"
         volume.emit(
@@ -186,7 +186,7 @@ class Permits:
         provider.give(self.question, by)
         volume.emit(
             "ALONE_PERMITTED",
-            f"{operator(by)} lets {volume.node} go on without {self.question.peer}",
+            f"{operator(by)} lets {volume.node} continue without {self.question.peer}",
             by=by,
             peer=self.question.peer,
             generation=self.question.counter,
@@ -201,7 +201,7 @@ class Permits:
             why = (
                 "it does not wait for a permit: nothing that was written waits for a peer"
                 if asks or not volume.is_primary
-                else 'it goes on without its peer by itself: its configuration has no alone = "ask"'
+                else 'it continues degraded automatically: its configuration has no alone = "ask"'
             )
             return refused("CONTINUE_NOT_NEEDED", why, f"replctl status {volume.name}")
         if self._number:

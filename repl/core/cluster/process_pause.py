@@ -94,7 +94,7 @@ class ProcessPause:
         volume.freeze(_FREEZE)
         names = ", ".join(volume.unconfirmed_peers)
         if pause_s > LONG_PAUSE_S:
-            text = f"this node did not run for {pause_s:.1f} s: clients wait for word of {names}"
+            text = f"this node did not run for {pause_s:.1f} s: clients wait to hear from {names}"
             volume.emit("NODE_WAS_ABSENT", text, pause_s=round(pause_s, 1))
 
     def on_pong(self, peer: Peer, number: int) -> None:
@@ -143,7 +143,7 @@ class ProcessPause:
             self._back_at_s = volume.now
         if volume.unconfirmed_peers and volume.now - self._back_at_s >= volume.timeouts.meeting_s:
             volume.note(
-                "warning", f"{', '.join(volume.unconfirmed_peers)} cannot be reached: going on"
+                "warning", f"{', '.join(volume.unconfirmed_peers)} cannot be reached: continuing"
             )
             self.end_revalidation()
 

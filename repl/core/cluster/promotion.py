@@ -67,8 +67,8 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
         if peer.connected and served:
             return refused(
                 "PROMOTE_PEER_REFUSED",
-                f"{peer.name} is connected and primary, and its copy is whole: there would be "
-                "two, written apart",
+                f"{peer.name} is connected and primary, and its replica is up to date: there "
+                "would be two primaries, and the replicas would diverge",
                 f"on {peer.name}: replctl demote {volume.name}; to make two all the same, "
                 f"first: replctl disconnect {volume.name}",
             )
@@ -84,7 +84,7 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     if refusal is not None:
         return Evidence(refusal)
     if request.lose_data:
-        half = ", of a half copied volume even" if request.accept_half_copied else ""
+        half = ", even of an inconsistent replica" if request.accept_half_copied else ""
         accepted = f"an operator accepted the loss of data by name{half}"
         return Evidence(granted(accepted + _caller(request)))
     if request.peer_dead:
@@ -119,7 +119,7 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
     if volume.failed:
         return refused(
             "DISK_FAILED",
-            f"the local copy failed: {volume.failed}",
+            f"the local replica failed: {volume.failed}",
             after_failure(volume),
         )
     if volume.record.fresh:
@@ -130,7 +130,7 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
             "PROMOTE_FRESH",
             "the volume is new on this node and holds no data yet",
             f"wait for the peer:  replctl wait {name} --for in-sync   (or, if no other node has "
-            f"the data, make this copy the one:  {last_resort(volume)})",
+            f"the data, promote this replica:  {last_resort(volume)})",
         )
     if volume.is_changing_generation or volume.is_changing_role:
         return refused(
@@ -139,7 +139,7 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
     if volume.abandoned_writes:
         return refused(
             "VOLUME_BUSY",
-            "the local disk still works on writes that were let go when this node was demoted",
+            "the local disk still works on writes that were abandoned when this node was demoted",
             "try again in a moment",
         )
     return None
@@ -154,10 +154,12 @@ def after_failure(volume: VolumeState) -> str:
             "its other use) and restart repld; a disk that is new: "
             f"replctl volume adopt {name} --discard"
         )
-    why = f"{peers} lacks what was acknowledged here since" if peers else "there is no other copy"
+    why = (
+        f"{peers} lacks what was acknowledged here since" if peers else "there is no other replica"
+    )
     return (
-        f"{why}: save what can be read of the backing, mend the disk (or free its space), restart "
-        f"repld, then: {last_resort(volume)}"
+        f"{why}: save what can be read of the backing, repair the disk (or free its space), "
+        f"restart repld, then: {last_resort(volume)}"
     )
 
 
@@ -179,7 +181,7 @@ def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict 
     if volume.record.inconsistent and not request.accept_half_copied:
         return refused(
             "PROMOTE_INCONSISTENT",
-            "the copy is half copied: files on it may be damaged",
+            "the replica is inconsistent: files on it may be damaged",
             f"to accept even that: {last_resort(volume)}",
         )
     return None
@@ -223,15 +225,17 @@ def _connection_refusal(volume: VolumeState) -> Verdict | None:
     for peer in volume.peers.values():
         if peer.phase in (Phase.TARGET, Phase.TARGET_STARTING):
             return refused(
-                "PROMOTE_SETTLING", f"this copy is being brought up to {peer.name}'s", wait
+                "PROMOTE_SETTLING", f"this replica is being resynced from {peer.name}'s", wait
             )
         if peer.phase is Phase.HANDSHAKE or identity.is_about_to_yield(peer):
-            return refused("PROMOTE_HANDSHAKE", f"the handshake with {peer.name} goes on", wait)
+            return refused(
+                "PROMOTE_HANDSHAKE", f"the handshake with {peer.name} is in progress", wait
+            )
         if peer.phase is Phase.SPLIT_BRAIN:
             return refused(
                 "SPLIT_BRAIN",
-                f"this copy and {peer.name}'s were both written without the other",
-                f"choose the copy to keep:  replctl splitbrain show {name}",
+                f"this replica and {peer.name}'s have diverged (split-brain)",
+                f"choose the replica to keep:  replctl splitbrain show {name}",
             )
         decision = peer.decision
         if peer.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
@@ -241,7 +245,7 @@ def _connection_refusal(volume: VolumeState) -> Verdict | None:
                 "PROMOTE_PEER_REFUSED",
                 f"{peer.name} has data under this name, too, and may be serving it: "
                 f"{decision.sentence}",
-                f"{decision.next_step}   (or, to go on without {peer.name}:  "
+                f"{decision.next_step}   (or, to continue without {peer.name}:  "
                 f"replctl disconnect {name})",
             )
         # A peer that has stored that its replica is inconsistent does not block the promotion. It
@@ -249,7 +253,7 @@ def _connection_refusal(volume: VolumeState) -> Verdict | None:
         incomplete = peer.source is not None and peer.source.target_is_inconsistent
         settling = peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
         if (settling and peer.is_member) or peer.phase is Phase.JOINING:
-            return refused("PROMOTE_SETTLING", f"{peer.name} is being settled from here", wait)
+            return refused("PROMOTE_SETTLING", f"{peer.name} is in a crash-recovery resync", wait)
     return None
 
 
@@ -260,15 +264,15 @@ def _record_refusal(volume: VolumeState) -> Verdict | None:
     if record.inconsistent:
         return refused(
             "PROMOTE_INCONSISTENT",
-            "this copy is incomplete: half copied, or its disk failed",
-            f"connect the node with the complete copy, then: {wait}   (if none is left:  "
+            "this replica is inconsistent: a resync did not finish, or its disk failed",
+            f"connect the node with the consistent replica, then: {wait}   (if none is left:  "
             f"{last_resort(volume)})",
         )
     if record.outdated:
         return refused(
             "PROMOTE_OUTDATED",
-            "this copy is outdated: its node agreed to be left behind, when it was stopped or when "
-            "a split-brain was resolved, or its disks were taken back to an earlier time",
+            "this replica is outdated: its node marked it so, either when it was stopped or when "
+            "a split-brain was resolved, or its disks were restored to an earlier time",
             f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
         )
     if record.cache_lost and not record.alone:
@@ -313,7 +317,7 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
             f"{peer_name} is connected: it is not dead",
             f"replctl promote {volume.name}",
         )
-    return granted(f"an operator vouched that {peer_name} is stopped{_caller(request)}")
+    return granted(f"an operator confirmed that {peer_name} is stopped{_caller(request)}")
 
 
 def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
@@ -349,13 +353,13 @@ def _evidence(volume: VolumeState) -> Evidence:
         return Evidence(
             refused(
                 "PROMOTE_HANDSHAKE",
-                f"this node has just started, or stood still, and {peers} may say yet that it went "
-                "on meanwhile",
+                f"this node has just started, or was paused, and {peers} may still report "
+                "a newer generation",
                 "try again in a moment",
             )
         )
     if survives:
-        return Evidence(granted("this node was the last one to acknowledge writes, alone"))
+        return Evidence(granted("this node was the last one to acknowledge writes, while degraded"))
     alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
     if record.holds_release and alive is not None:
         return Evidence(

@@ -94,7 +94,7 @@ class Roles:
         self._reason, self._request = permit, request
         if request.lose_data:
             for peer in volume.peers.values():
-                peer.drop("an operator promotes this copy as it is")
+                peer.drop("an operator promotes this replica as it is")
         self._granted = lambda: self._start_promotion(origin, permit, evidence.ask)
         if evidence.ask is not None:
             self._ask(evidence.ask, resume=False)
@@ -315,7 +315,7 @@ class Roles:
     def _demoted(self) -> None:
         number, self._number = self._number, 0
         self._end()
-        self._volume.answer(number, granted("all writes are on every copy that is in sync"))
+        self._volume.answer(number, granted("all writes are on every replica that is in sync"))
 
     def step_down(self, reason: str) -> None:
         """Become secondary at once and drop all peers. Writes in flight never get a reply."""
@@ -351,7 +351,9 @@ class Roles:
         if volume.is_primary and volume.full:
             # Writes cannot drain to a full disk. The volume record still says primary, so this node
             # resumes at the next start.
-            volume.answer(number, granted("left; writes that waited for room were not answered"))
+            volume.answer(
+                number, granted("stopped; writes waiting for intent slots were not acknowledged")
+            )
             self._number = 0
         elif volume.is_primary and not volume.failed:
             self._begin_demotion(Task.LEAVING, True, self._demoted_for_stop)
@@ -399,13 +401,13 @@ class Roles:
     def on_leave_stored(self, peer: Peer) -> None:
         """Handle LEAVE_STORED: the peer stored the promotion grant, or continues without us."""
         if self._volume.failed:
-            peer.drop("the local copy failed")
+            peer.drop("the local replica failed")
         elif self._volume.role_task is Task.LEAVING:
             self._left()
         elif self._on_comparison_stored is not None and self._volume.is_handing_over:
             self._on_comparison_stored(peer)
         else:
-            raise PeerError("LEAVE_STORED: this node is not leaving")
+            raise PeerError("LEAVE_STORED: this node is not handing over")
 
     def _left(self) -> None:
         number, self._number = self._number, 0
@@ -467,7 +469,7 @@ class Roles:
     def disk_failed(self) -> None:
         """Abort the current procedure and cancel a pending resume after a local disk failure."""
         self._volume.cancel_resume()
-        self.fail_task("the local copy failed")
+        self.fail_task("the local replica failed")
 
     def fail_task(self, reason: str) -> None:
         """Abort the current procedure and fail its command. A clean stop still reports success."""
@@ -476,7 +478,7 @@ class Roles:
         self._end()
         self._volume.agree_to_promotion(None)
         if number:
-            verdict = granted("left") if leaving else refused("VOLUME_BUSY", reason)
+            verdict = granted("stopped") if leaving else refused("VOLUME_BUSY", reason)
             self._volume.answer(number, verdict)
 
     def _during(self, act: Callable[[], None]) -> Callable[[], None]:

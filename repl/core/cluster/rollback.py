@@ -26,8 +26,8 @@ def discard_unacknowledged(peer: Peer, roles: Roles) -> None:
         peer.drop("a write was answered during the handshake: it begins anew")
         return
     roll_back(peer)
-    reason = f"it answered nothing under its own; the copy of {peer.name} goes on"
-    volume.emit("FORK_DISCARDED", f"{volume.node} gives up a generation: {reason}")
+    reason = f"it acknowledged no write in it; the replica on {peer.name} is kept"
+    volume.emit("FORK_DISCARDED", f"{volume.node} rolls back a generation: {reason}")
     roles.step_down(reason)
 
 

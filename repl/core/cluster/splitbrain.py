@@ -126,16 +126,16 @@ class SplitBrain:
         assert decision is not None
         show = f"replctl splitbrain show {volume.name}"
         if self.discard_refusal is not None:
-            why = f"{volume.node} is kept, but {peer_name} does not give up its copy: "
+            why = f"{volume.node} is kept, but {peer_name} does not discard its changes: "
             return why + self.discard_refusal.reason, self.discard_refusal.next_step
         if self.kept:
             return (
-                f"{volume.node} is kept; {peer_name} is giving up what only it has",
+                f"{volume.node} is kept; {peer_name} is discarding its changes",
                 "nothing to do",
             )
         if self.agreed:
             why = (
-                f"{volume.node} agreed to be given up for {peer_name}, "
+                f"{volume.node} agreed to discard its changes in favor of {peer_name}, "
                 "which has not stored its choice"
             )
             return why, f"replctl splitbrain resolve {volume.name} --keep {peer_name}"
@@ -168,7 +168,7 @@ class SplitBrain:
         elif self.step in (Step.FORWARDED, Step.AGREED):
             why = (
                 f"the connection to {peer_name} broke; if {peer_name} has stored the choice, "
-                "it goes on"
+                "the resolution continues"
             )
             self._answer(refused("RESOLVE_INTERRUPTED", why, again))
         elif self.step is Step.ASKING:
@@ -241,7 +241,7 @@ class SplitBrain:
         mine = self._volume.commits.stored.generation.id
         if discarded_id != (mine if keep_it else self._their_generation):
             # One node has created a generation since the handshake. Reconnect to compare again.
-            self._peer.drop("a copy changed its generation while it was being chosen")
+            self._peer.drop("a replica changed its generation while it was being chosen")
             return
         refusal = self._refusal_to_discard() if keep_it else self._refusal_to_keep()
         if refusal is not None:
@@ -267,7 +267,7 @@ class SplitBrain:
         if self.kept:
             return refused(
                 "RESOLVE_DECIDED",
-                f"{volume.node} was chosen to be kept already, and {peer_name} to be given up",
+                f"{volume.node} was chosen to be kept already, and {peer_name} to be discarded",
                 f"replctl splitbrain resolve {name} --keep {volume.node}",
             )
         if volume.is_primary:
@@ -276,7 +276,7 @@ class SplitBrain:
             return refused(
                 "RESOLVE_PRIMARY",
                 f"{name} is primary on {volume.node}{held if clients else ''}; "
-                "a copy in use is not given up",
+                "a replica in use cannot be discarded",
                 f"on {volume.node}: replctl demote {name} --drop-clients   "
                 f"(then again: replctl splitbrain resolve {name} --keep {peer_name})",
             )
@@ -289,7 +289,7 @@ class SplitBrain:
     def _refusal_to_keep(self) -> Verdict | None:
         """Return why a forwarded command to keep this replica must be refused, or None."""
         if self.step in (Step.AGREED, Step.DISCARDING):
-            return refused("VOLUME_BUSY", f"{self._volume.node} is being given up already")
+            return refused("VOLUME_BUSY", f"{self._volume.node} is already being discarded")
         if self.step is Step.FORWARDED and self._volume.record.node_id < self._peer.node_id:
             return self._raced(self._volume.node)
         return None
@@ -320,7 +320,7 @@ class SplitBrain:
         volume.record = volume.record.mark_outdated()
 
         def agree() -> None:
-            self._send_answer(number, granted(f"{volume.node} agrees to be given up"))
+            self._send_answer(number, granted(f"{volume.node} agrees to discard its changes"))
             volume.send_status()
 
         volume.commits.when_stored(volume.record, peer.on_this_connection(agree))
@@ -336,7 +336,7 @@ class SplitBrain:
             # replica restored from a backup may have no such record.
             refusal = self._refusal_to_discard() or refused(
                 "RESOLVE_PEER_REFUSED",
-                f"{volume.node} does not remember that it agreed to be given up",
+                f"{volume.node} does not remember that it agreed to discard its changes",
                 f"replctl splitbrain resolve {volume.name} --keep {peer_name}",
             )
         if refusal is not None:
@@ -345,7 +345,7 @@ class SplitBrain:
         if self.step is Step.ASKING:
             self._answer(self._raced(peer_name))
         self._go(Step.DISCARDING)
-        text = f"{peer_name} is kept: what only {volume.node} has is given up"
+        text = f"{peer_name} is kept: the changes on {volume.node} are discarded"
         volume.emit("COPY_GIVEN_UP", text, peer=peer_name)
         roll_back(self._peer)
         volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
@@ -354,7 +354,7 @@ class SplitBrain:
         peer_name = self._peer.name
         self._answer(
             granted(
-                f"{peer_name} is kept; what only {self._volume.node} has is given up, and the "
+                f"{peer_name} is kept; the changes on {self._volume.node} are discarded, and the "
                 f"blocks that differ are copied from {peer_name}"
             )
         )
@@ -383,7 +383,7 @@ class SplitBrain:
         if number == 0 and self.step is Step.TELLING and not agree:
             self._go(Step.NONE)
             self.discard_refusal = refusal
-            self._volume.note("warning", f"{self._peer.name} is not given up: {reason}")
+            self._volume.note("warning", f"{self._peer.name} is not discarded: {reason}")
             self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
         elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
             if agree and self.step is Step.ASKING:
@@ -406,7 +406,7 @@ class SplitBrain:
 
     def _stored(self) -> None:
         volume, peer_name = self._volume, self._peer.name
-        text = f"{volume.node} is kept; {peer_name} is to give up what only it has"
+        text = f"{volume.node} is kept; {peer_name} is to discard its changes"
         volume.emit("COPY_KEPT", text, peer=peer_name)
         if self._alive and not volume.failed:
             self._send_discard()
@@ -421,7 +421,7 @@ class SplitBrain:
 
     def _kept_sentence(self, more: str) -> str:
         node, peer_name = self._volume.node, self._peer.name
-        return f"{node} is kept; {peer_name} is to give up what only it has ({more})"
+        return f"{node} is kept; {peer_name} is to discard its changes ({more})"
 
     def on_discarded(self, generation_id: int) -> None:
         """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
@@ -430,13 +430,13 @@ class SplitBrain:
         node, peer_name = self._volume.node, self._peer.name
         self._answer(
             granted(
-                f"{node} is kept; {peer_name} has given up what only it had, and the blocks "
+                f"{node} is kept; {peer_name} has discarded its changes, and the blocks "
                 f"that differ are copied to it"
             )
         )
         # The command has its result. Reset the step so that `ended` reports nothing more.
         self.step = Step.NONE
-        self._peer.drop(f"{peer_name} gave up its own writes and shakes hands again")
+        self._peer.drop(f"{peer_name} discarded its changes and repeats the handshake")
 
 
 def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
@@ -448,7 +448,9 @@ def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, 
         known = ", ".join((volume.node, *volume.peers))
         volume.answer(
             number,
-            refused("NO_SUCH_PEER", f"the volume has no copy on {keep}", f"name one of: {known}"),
+            refused(
+                "NO_SUCH_PEER", f"the volume has no replica on {keep}", f"name one of: {known}"
+            ),
         )
         return
     peers = [s for s in volume.peers.values() if keep in (volume.node, s.name)]
@@ -471,7 +473,7 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
     peer_name, decision = peer.name, peer.decision
     if peer.phase is Phase.HANDSHAKE:
         return refused(
-            "VOLUME_BUSY", f"the handshake with {peer_name} goes on", "try again in a moment"
+            "VOLUME_BUSY", f"the handshake with {peer_name} is in progress", "try again in a moment"
         )
     if peer.phase is Phase.DOWN:
         away = (
@@ -488,18 +490,20 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
             away, fix = identity.refusal_and_fix(peer)
         return refused(
             "NOT_SPLIT",
-            f"{away.rstrip('.')}: whether the copies went apart shows at contact, and both sides "
-            "take part in choosing",
+            f"{away.rstrip('.')}: only a handshake shows whether the replicas diverged, and "
+            "both sides take part in choosing",
             f"{fix}, then: replctl status {name}",
         )
     if peer.phase is Phase.ESTABLISHED:
         return refused(
-            "NOT_SPLIT", f"both copies hold the same writes ({peer_name})", f"replctl status {name}"
+            "NOT_SPLIT",
+            f"both replicas hold the same writes ({peer_name})",
+            f"replctl status {name}",
         )
     if peer.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
         return refused("NOT_SPLIT", decision.sentence.rstrip("."), decision.next_step)
     return refused(
         "NOT_SPLIT",
-        f"the copies here and on {peer_name} are being made equal already",
+        f"the replicas here and on {peer_name} are already being resynced",
         f"replctl wait {name} --for in-sync",
     )

@@ -109,12 +109,12 @@ def _comparison(mine: Hello, theirs: Hello) -> str:
     older, newer = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
     plain = not (older.is_primary or newer.inconsistent)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT) and plain:
-        return f"{older.node}'s copy is the older one; on {older.node}: {command} {newer.node}"
+        return f"{older.node}'s replica is the older one; on {older.node}: {command} {newer.node}"
     # Suggest keeping the other replica first if one lost power or was restored from an image taken
     # while in use. That one may lack writes.
     first, second = (mine, theirs) if theirs.cache_lost and not mine.cache_lost else (theirs, mine)
     return (
-        f"to keep {first.node}'s copy, on {second.node}: {command} {first.node}; "
+        f"to keep {first.node}'s replica, on {second.node}: {command} {first.node}; "
         f"to keep {second.node}'s, on {first.node}: {command} {second.node}"
     )
 
@@ -129,13 +129,13 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.node_id == theirs.node_id:
         return _refuse(
             "cloned-node",
-            "The peer shows this node's own id: one of the two is a copy of the other machine.",
-            f"on the copy: replctl volume adopt {mine.volume} --discard",
+            "The peer shows this node's own id: one of the two is a clone of the other machine.",
+            f"on the clone: replctl volume adopt {mine.volume} --discard",
         )
     if mine.size_bytes != theirs.size_bytes or mine.block_shift != theirs.block_shift:
         return _refuse(
             "size",
-            f"The copies have different sizes: {mine.size_bytes} bytes on {mine.node}, "
+            f"The replicas have different sizes: {mine.size_bytes} bytes on {mine.node}, "
             f"{theirs.size_bytes} on {theirs.node}.",
             "give the volume one size in both configurations",
         )
@@ -143,7 +143,7 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "other-volume",
             f"The volume called {mine.volume} on {theirs.node} is another volume.",
-            f"on the node whose copy may be overwritten: "
+            f"on the node whose replica may be overwritten: "
             f"replctl volume adopt {mine.volume} --discard",
         )
     return None
@@ -155,27 +155,27 @@ def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
             return Decision(
                 Action.WAIT,
                 "both-fresh",
-                "Neither copy is known to be the right one.",
-                f"on the node with the good copy: replctl volume adopt {mine.volume}",
+                "Neither replica is known to be the right one.",
+                f"on the node with the good replica: replctl volume adopt {mine.volume}",
             )
         action = (
             Action.FIRST_CONTACT_SOURCE
             if mine.node_id < theirs.node_id
             else Action.FIRST_CONTACT_TARGET
         )
-        return Decision(action, "both-zero", "Both copies are new and all zeroes.")
+        return Decision(action, "both-zero", "Both replicas are new and all zeroes.")
     if not (mine.fresh or theirs.fresh):
         return None
     holder = theirs if mine.fresh else mine
     if holder.inconsistent:
         return _refuse(
             "fresh-meets-inconsistent",
-            f"The only copy that holds data, on {holder.node}, is inconsistent.",
-            f"if no complete copy is left, take it as it is, on {holder.node}: replctl promote "
-            f"{mine.volume} --lose-data {mine.volume} --accept-half-copied",
+            f"The only replica that holds data, on {holder.node}, is inconsistent.",
+            f"if no consistent replica is left, take it as it is, on {holder.node}: replctl "
+            f"promote {mine.volume} --lose-data {mine.volume} --accept-half-copied",
         )
     action = Action.FULL_TARGET if mine.fresh else Action.FULL_SOURCE
-    return Decision(action, "one-fresh", f"One copy is new; {holder.node} has the data.")
+    return Decision(action, "one-fresh", f"One replica is new; {holder.node} has the data.")
 
 
 def _contact(mine: Hello, theirs: Hello) -> Decision | None:
@@ -202,8 +202,8 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.inconsistent and theirs.inconsistent:
         return _refuse(
             "both-inconsistent",
-            "Both copies are inconsistent.",
-            f"if no complete copy is left, choose one as it is: replctl promote {mine.volume} "
+            "Both replicas are inconsistent.",
+            f"if no consistent replica is left, choose one as it is: replctl promote {mine.volume} "
             f"--lose-data {mine.volume} --accept-half-copied",
         )
     broken, whole_copy = (mine, theirs) if mine.inconsistent else (theirs, mine)
@@ -216,12 +216,12 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
             return Decision(
                 Action.YIELD if mine is broken else Action.AWAIT_YIELD,
                 "newer-answered-nothing",
-                f"The copy on {broken.node} is inconsistent and acknowledged no write under its "
-                "own generation, which it gives up.",
+                f"The replica on {broken.node} is inconsistent and acknowledged no write under its "
+                "own generation, which it rolls back.",
             )
         return _refuse(
             "newer-is-inconsistent",
-            f"The copy on {broken.node} has newer writes but is inconsistent.",
+            f"The replica on {broken.node} has newer writes but is inconsistent.",
             f"on {broken.node}, to keep the newer one: replctl promote {mine.volume} --lose-data "
             f"{mine.volume} --accept-half-copied; to go back to the older one: "
             f"replctl volume adopt {mine.volume} --discard",
@@ -234,7 +234,7 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
             mine is broken,
             whole,
             "inconsistent-equal",
-            f"The copy on {broken.node} is incomplete; the other one is complete.",
+            f"The replica on {broken.node} is inconsistent; the other one is consistent.",
         )
     return None
 
@@ -251,22 +251,22 @@ def _history(mine: Hello, theirs: Hello) -> Decision:
             return Decision(
                 Action.PART if mine is primary else Action.AWAIT_PART,
                 "forced-beside-a-primary",
-                f"{other.node} was promoted as it was while {primary.node} was primary, which goes "
-                "on without it.",
+                f"{other.node} was promoted as it was while {primary.node} was primary, which "
+                "continues without it.",
             )
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT):
         behind, ahead = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
         if base_is_valid(ahead, behind):
             sentence = f"{behind.node} missed writes; {ahead.node} knows which blocks they changed."
             return _copy(mine is behind, False, "ancestor", sentence)
-        sentence = f"{behind.node} missed writes and nobody knows where: every block is compared."
+        sentence = f"{behind.node} missed writes at unknown offsets: every block is compared."
         return _copy(mine is behind, True, "ancestor-without-base", sentence)
     if relation is Relation.FORKED:
         return _fork(mine, theirs)
     return _refuse(
         "unrelated",
-        "The two copies of the volume have no common history, as after the promotion of one whose "
-        "disk had failed.",
+        "The two replicas of the volume have no common history, as after the promotion of one "
+        "whose disk had failed.",
         _comparison(mine, theirs),
     )
 
@@ -307,7 +307,7 @@ def _settle(mine: Hello, theirs: Hello) -> Decision:
     if mine.node_id not in members or theirs.node_id not in members:
         return _refuse(
             "not-a-member",
-            "Both copies show the same generation, but one of them was never in its in-sync set.",
+            "Both replicas show the same generation, but one of them was never in its in-sync set.",
             _comparison(mine, theirs),
         )
     if mine.is_primary and theirs.is_primary:
@@ -321,9 +321,9 @@ def _settle(mine: Hello, theirs: Hello) -> Decision:
         return Decision(
             action,
             "equal-unsettled",
-            "Both copies have the same writes but for some in flight: those blocks are compared.",
+            "Both replicas have the same writes but for some in flight: those blocks are compared.",
         )
-    return Decision(action, "equal", "Both copies have the same writes.")
+    return Decision(action, "equal", "Both replicas have the same writes.")
 
 
 def _is_recovery_source(mine: Hello, theirs: Hello) -> bool:
@@ -367,7 +367,7 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
         return Decision(
             Action.SPLIT_BRAIN,
             "split-brain",
-            f"Both copies acknowledged writes that the other lacks, since generation "
+            f"Both replicas acknowledged writes that the other lacks, since generation "
             f"{ancestor.counter}.",
             f"replctl splitbrain show {mine.volume}",
         )

@@ -64,7 +64,7 @@ class Liveness:
     def ponged(self) -> int:
         """Count a PONG and return the number of its ping. Raises `PeerError` if none is due."""
         if self._pongs == self._pings:
-            raise PeerError("PONG: nobody pinged")
+            raise PeerError("PONG: no PING is outstanding")
         self._pongs += 1
         return self._pongs
 
@@ -128,7 +128,7 @@ class Liveness:
             Outstanding(generations, unconfirmed_s, sync_limit_s, unconfirmed_s / sync_limit_s),
             Outstanding(agreements, unagreed_s, sync_limit_s, unagreed_s / sync_limit_s),
             Outstanding(
-                "it has said nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)
+                "it has sent nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)
             ),
             key=lambda outstanding: outstanding.part,
         )

@@ -233,7 +233,7 @@ class Receiver:
         if not peer.receiving:
             raise PeerError(f"{kind.name}: this node is not a receiver ({peer.phase.value})")
         if kind in _RESYNC and peer.phase is not Phase.TARGET:
-            raise PeerError(f"{kind.name}: no resync is going on")
+            raise PeerError(f"{kind.name}: no resync is running")
         if seq != self._last_seq + 1:
             raise PeerError(f"{kind.name}: number {seq} does not follow {self._last_seq}")
         if generation != self._generation():

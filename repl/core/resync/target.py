@@ -86,7 +86,7 @@ class Target:
     def on_settled(self) -> None:
         """Handle SETTLED: store the end of a crash-recovery resync."""
         if self._peer.phase is not Phase.TARGET or not self._settling:
-            raise PeerError("SETTLED: no settle is going on")
+            raise PeerError("SETTLED: no crash-recovery resync is running")
         volume, name = self._volume, self._peer.name
         volume.record = volume.record.finish_crash_recovery()
         volume.intents.clear_suspects()
@@ -138,7 +138,7 @@ class Target:
             if len(entries) < 2 or entries[1].id != mine[0].id:
                 raise PeerError("GENERATION: it does not follow the current one")
         elif lineage.relate(mine, entries) not in (Relation.ANCESTOR, Relation.EQUAL):
-            raise PeerError("GENERATION: its lineage does not hold this copy's generation")
+            raise PeerError("GENERATION: its lineage does not hold this replica's generation")
 
     def _generation_stored(self, generation_id: int) -> None:
         if not self._receiver.is_alive:

@@ -13,7 +13,7 @@ def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSe
     name, who = volume.name, operator(throttle_settings.by)
     if throttle_settings.paused != before.paused:
         code = "RESYNC_PAUSED" if throttle_settings.paused else "RESYNC_RESUMED"
-        text = f"{who} {'paused' if throttle_settings.paused else 'resumed'} the copies of {name}"
+        text = f"{who} {'paused' if throttle_settings.paused else 'resumed'} the resyncs of {name}"
         volume.emit(code, text, by=throttle_settings.by)
     elif throttle_settings.rate_bytes_per_s != before.rate_bytes_per_s:
         limit = (
@@ -21,7 +21,7 @@ def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSe
             if throttle_settings.rate_bytes_per_s
             else "no limit"
         )
-        text = f"{who} set the rate limit of the copies of {name}: {limit}"
+        text = f"{who} set the rate limit of the resyncs of {name}: {limit}"
         volume.emit(
             "RESYNC_LIMITED",
             text,

@@ -18,12 +18,12 @@ from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
 
 _ORIGINS: dict[Origin, str] = {
-    Origin.FIRST_CONTACT: "first contact of two new copies",
-    Origin.ADOPTED: "an operator declared this copy the one",
+    Origin.FIRST_CONTACT: "first handshake of two new replicas",
+    Origin.ADOPTED: "an operator adopted this replica as the data source",
     Origin.PROMOTED: "promotion",
-    Origin.ALONE: "a member was left behind",
-    Origin.JOINED: "a copy became equal",
-    Origin.PEER_DEAD: "promotion on an operator's word",
+    Origin.ALONE: "continued degraded without a member",
+    Origin.JOINED: "a replica came into sync",
+    Origin.PEER_DEAD: "promotion after manual fencing",
     Origin.DATA_LOST: "promotion that accepts the loss of data",
 }
 
@@ -38,12 +38,12 @@ def stored(volume: VolumeState, old: VolumeRecord, new: VolumeRecord) -> None:
         if before is None or before.id != new.generation.id:
             _set_changed(volume, before, new)
     if new.outdated and not old.outdated:
-        volume.emit("MARKED_OUTDATED", f"the copy on {volume.node} is outdated from now on")
+        volume.emit("MARKED_OUTDATED", f"the replica on {volume.node} is outdated from now on")
     if new.cache_lost and not old.cache_lost:
         volume.emit(
             "CACHE_LOST",
-            f"{volume.node} lost power, or its boot cannot be told: what was not synced may be "
-            "gone from its copy",
+            f"{volume.node} lost power, or its boot id is unknown: unsynced writes may be "
+            "gone from its replica",
         )
 
 
@@ -51,7 +51,7 @@ def _set_changed(volume: VolumeState, before: Generation | None, new: VolumeReco
     names = {known.node_id: known.name for known in new.peers} | {new.node_id: volume.node}
 
     def named(members: set[int]) -> list[str]:
-        return sorted(names.get(member, "a former copy") for member in members)
+        return sorted(names.get(member, "a former replica") for member in members)
 
     now = new.generation
     was = set(before.members) if before is not None else set()
@@ -126,8 +126,8 @@ def connection_ended(
         left = volume.maps.remaining if was is Phase.TARGET else volume.maps.dirty[name]
         volume.emit(
             "RESYNC_INTERRUPTED",
-            f"the copy between {volume.node} and {name} was interrupted with {left.set_bytes} "
-            "bytes left; it goes on when they are connected again",
+            f"the resync between {volume.node} and {name} was interrupted with {left.set_bytes} "
+            "bytes left; it resumes when they are connected again",
             peer=name,
             done_bytes=progress.done_bytes,
             remaining_bytes=left.set_bytes,
@@ -144,7 +144,7 @@ def in_sync(peer: Peer) -> None:
         done_bytes = peer.progress.done_bytes
         volume.emit(
             "RESYNC_FINISHED",
-            f"the copy between {volume.node} and {name} is complete: {done_bytes} bytes in "
+            f"the resync between {volume.node} and {name} is complete: {done_bytes} bytes in "
             f"{took_s:g} s",
             peer=name,
             done_bytes=done_bytes,
@@ -198,8 +198,8 @@ def check_resync_stall(peer: Peer, why: str) -> None:
     reported.stalled = stalled
     volume, name = peer.volume, peer.name
     if stalled:
-        text = f"the copy between {volume.node} and {name} is stalled: {why}"
+        text = f"the resync between {volume.node} and {name} is stalled: {why}"
         volume.emit("RESYNC_STALLED", text, peer=name, why=why)
     else:
-        text = f"the copy between {volume.node} and {name} moves again"
+        text = f"the resync between {volume.node} and {name} moves again"
         volume.emit("RESYNC_MOVING", text, peer=name)

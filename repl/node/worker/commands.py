@@ -147,7 +147,7 @@ def check_discard(data_path: DataPath) -> None:
     """Raise Refused unless the core allows the local replica to be discarded."""
     verdict = data_path.volume.judge_discard()
     primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
-    require_granted(f"Cannot discard the copy of {here(data_path)}{primary}", verdict)
+    require_granted(f"Cannot discard the replica of {here(data_path)}{primary}", verdict)
 
 
 VOLUME_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict]]]] = {

@@ -74,12 +74,12 @@ async def compare(data_path: DataPath, args: Args) -> FullResyncMethod | Verdict
     Returns `FullResyncMethod.RESET` if the caller must first reopen the replica as a new one.
     """
     volume, source = data_path.volume, str(args.get("source") or "")
-    what = f"Cannot compare the whole copy of {here(data_path)}"
+    what = f"Cannot start a full resync of {here(data_path)}"
     if source == volume.node:
         raise Refused(
             f"{what} with itself.",
-            f"--from names the node whose copy is kept, and {source} is this one",
-            "run it on the node whose copy is to be compared and mended",
+            f"--from names the node whose replica is kept, and {source} is this one",
+            "run it on the node whose replica is to be compared and fixed",
             code="RESYNC_SOURCE",
         )
 
@@ -115,7 +115,7 @@ async def hand_over_to_peer(data_path: DataPath, by: str) -> None:
     verdict = await ask_with_retries(lambda answer: data_path.ask(command, answer))
     if not verdict.ok:
         verdict = replace(verdict, next_step=f"replctl wait {volume.name} --for in-sync")
-    require_granted(f"Cannot discard the copy of {here(data_path)}", verdict)
+    require_granted(f"Cannot discard the replica of {here(data_path)}", verdict)
 
 
 RESYNC_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict]]]] = {
@@ -132,4 +132,4 @@ async def _set_throttle(data_path: DataPath, throttle_settings: ThrottleSettings
         volume.set_throttle(number, throttle_settings)
 
     verdict = await ask(lambda answer: data_path.ask(command, answer))
-    return require_granted(f"Cannot hold back the copies of {here(data_path)}", verdict)
+    return require_granted(f"Cannot throttle the resyncs of {here(data_path)}", verdict)

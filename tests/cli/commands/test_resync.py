@@ -73,6 +73,6 @@ def test_copies_that_do_not_know_each_other_need_the_volumes_name(
 
 
 def test_continue_is_passed_on(daemon: FakeDaemon, replctl: Operator) -> None:
-    daemon.on("POST", "/v1/volumes/r0/continue", (200, {"reason": "it goes on without beta"}))
+    daemon.on("POST", "/v1/volumes/r0/continue", (200, {"reason": "it continues without beta"}))
     result = replctl("continue", "r0")
-    assert (result.exit_status, result.err) == (0, "it goes on without beta\n")
+    assert (result.exit_status, result.err) == (0, "it continues without beta\n")

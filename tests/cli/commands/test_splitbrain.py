@@ -74,7 +74,7 @@ def test_show_of_a_volume_that_is_well_is_no_failure(daemon: FakeDaemon, replctl
     result = replctl("splitbrain", "show", "r0")
     assert (result.exit_status, result.err) == (0, "")
     assert result.out == (
-        "r0 is not in a split-brain: both copies hold the same writes (beta).\n"
+        "r0 is not in a split-brain: both replicas hold the same writes (beta).\n"
         "Next    replctl status r0\n"
     )
     assert json.loads(replctl("--json", "splitbrain", "show", "r0").out) == (
@@ -109,9 +109,12 @@ def test_a_hostile_answer_is_shown_without_harm(daemon: FakeDaemon, replctl: Ope
 
 def test_a_choice_by_name_needs_no_terminal(daemon: FakeDaemon, replctl: Operator) -> None:
     serve(daemon, recorded.split_brain_shown())
-    daemon.on("POST", RESOLVE, (200, {"reason": "alpha is kept; beta has given up"}))
+    daemon.on("POST", RESOLVE, (200, {"reason": "alpha is kept; beta has discarded its changes"}))
     result = replctl(*KEEP_ALPHA, "--confirm", "r0")
-    assert (result.exit_status, result.err) == (0, "alpha is kept; beta has given up\n")
+    assert (result.exit_status, result.err) == (
+        0,
+        "alpha is kept; beta has discarded its changes\n",
+    )
     assert posted(daemon) == [{"keep": "alpha"}]
 
 
@@ -158,7 +161,7 @@ def test_nobody_is_asked_to_confirm_what_cannot_be_done(
     assert result.exit_status == 5
     assert result.err.splitlines() == [
         "r0 is not in a split-brain.  [NOT_SPLIT]",
-        "Why   both copies hold the same writes (beta)",
+        "Why   both replicas hold the same writes (beta)",
         "Next  replctl status r0",
     ]
 

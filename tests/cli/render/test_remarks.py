@@ -124,23 +124,23 @@ def test_picture_of_a_frozen_volume(daemon: FakeDaemon, replctl: Operator) -> No
     fields |= {
         "frozen": True,
         "alone": {"peer": "beta", "generation": 3, "since_s": 1.0, "for_s": 12.0},
-        "why": "beta did not answer, and alpha may not go on without it",
-        "next": "bring beta back; or go on without it:  replctl continue r0",
+        "why": "beta did not answer, and alpha may not continue without it",
+        "next": "bring beta back; or continue without it:  replctl continue r0",
     }
     daemon.serve_status({**recorded.status(fields), "uptime_s": 3 * 86_400.0})
     lines = replctl("status").out.splitlines()
     assert lines[0].startswith(" CRITICAL  r0: frozen for 12 s: beta ")
     assert lines[0].endswith("node alpha, up 3 d")
     assert "  frozen  " in lines[2]
-    assert lines[-1] == " Next  bring beta back; or go on without it:  replctl continue r0"
+    assert lines[-1] == " Next  bring beta back; or continue without it:  replctl continue r0"
     assert replctl("status", "--check").exit_status == 11
 
 
 def test_picture_of_a_slow_peer(daemon: FakeDaemon, replctl: Operator) -> None:
-    slow = recorded.peer(slow_s=2.0, slow_why="it has said nothing", dropped_after_s=5.0)
+    slow = recorded.peer(slow_s=2.0, slow_why="it has sent nothing", dropped_after_s=5.0)
     daemon.serve_status(recorded.status(recorded.volume(peers=[slow])))
     lines = replctl("status").out.splitlines()
-    assert lines[0].startswith(" DEGRADED  r0: beta is slow: it has said nothing for 2s; it is")
+    assert lines[0].startswith(" DEGRADED  r0: beta is slow: it has sent nothing for 2s; it is")
     assert "  slow 2.0 s  " in lines[2] and "2 of 2 replicas" in lines[2]
     assert replctl("status", "--check").exit_status == 10
 

@@ -65,7 +65,7 @@ def test_the_fork_and_each_sides_generations_are_named() -> None:
     [vouched] = side(found, "beta")["generations"]
     assert (alone["origin"], alone["members"], alone["answered"]) == ("alone", ["alpha"], True)
     assert (vouched["origin"], vouched["primary"]) == ("peer-dead", "beta")
-    assert "vouched that alpha is stopped" in vouched["permit"]
+    assert "confirmed that alpha is stopped" in vouched["permit"]
     assert found["fork"]["counter"] == alone["counter"] - 1 == vouched["counter"] - 1
     assert alone["made_at_s"] > 1000
 

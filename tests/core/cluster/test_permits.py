@@ -69,7 +69,7 @@ def test_nothing_is_acknowledged_until_an_operator_continues() -> None:
     assert pair.alpha.volume.record.generation.origin is not Origin.ALONE
     number = go_on(pair.alpha)
     assert pair.alpha.answers[number].ok
-    assert pair.alpha.answers[number].reason == "it goes on without beta"
+    assert pair.alpha.answers[number].reason == "it continues without beta"
     pair.run()
     assert {op, later, flush} <= set(pair.alpha.replies)
     assert read in pair.alpha.reads
@@ -110,7 +110,7 @@ def test_status_says_that_it_is_frozen_why_and_what_to_run() -> None:
     assert shown["serving"] and shown["frozen"]
     assert shown["alone"]["peer"] == "beta"
     assert shown["alone"]["for_s"] > 0
-    assert "beta did not answer, and alpha may not go on without it" in shown["why"]
+    assert "beta did not answer, and alpha may not continue without it" in shown["why"]
     assert shown["next"].endswith("replctl continue r0")
     assert shown["frozen_s_total"] == shown["alone"]["for_s"]
     go_on(pair.alpha)

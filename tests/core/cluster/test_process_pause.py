@@ -458,8 +458,8 @@ def test_status_says_whom_clients_wait_for() -> None:
     pair.beta.hold_incoming = True
     after_absence(pair)
     pair.run()
-    assert "clients wait for word of beta" in pair.alpha.volume.status()["why"]
-    assert any("clients wait for word of beta" in note for note in pair.alpha.notes)
+    assert "clients wait to hear from beta" in pair.alpha.volume.status()["why"]
+    assert any("clients wait to hear from beta" in note for note in pair.alpha.notes)
 
 
 def test_pong_that_nobody_asked_for_breaks_the_protocol() -> None:

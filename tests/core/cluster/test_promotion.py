@@ -130,7 +130,7 @@ def test_a_release_by_the_last_primary_is_evidence() -> None:
 def test_an_operators_vouching_is_evidence_and_is_recorded() -> None:
     pair = established_pair_cut()
     assert promote(pair.beta, VOUCH_ALPHA) == ""
-    assert "vouched" in pair.beta.metadata.record.generation.permit
+    assert "confirmed" in pair.beta.metadata.record.generation.permit
 
 
 def test_accepted_loss_of_data_needs_no_evidence_and_voids_the_bases() -> None:

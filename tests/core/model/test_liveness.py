@@ -72,7 +72,7 @@ def test_what_used_up_most_of_its_time_is_named() -> None:
     live.unsynced_since_s, live.unconfirmed_since_s = None, 125.0
     assert live.worst(131.0, TIMEOUTS).what == "it has not stored a new generation"
     live.unconfirmed_since_s = None
-    assert live.worst(135.0, TIMEOUTS).what == "it has said nothing"
+    assert live.worst(135.0, TIMEOUTS).what == "it has sent nothing"
 
 
 def changed(live: Liveness, now_s: float) -> bool:
@@ -154,7 +154,7 @@ def test_no_phase_outlasts_a_peer_that_falls_silent(stage: str) -> None:
     node.pair.nodes = (node,)
     node.pair.advance(TIMEOUTS.peer_timeout_s + 1)
     assert node.peer_state.phase is Phase.DOWN
-    assert "it has said nothing" in node.drops[-1]
+    assert "it has sent nothing" in node.drops[-1]
 
 
 def test_a_dropped_peer_is_told_with_what_it_owed() -> None:

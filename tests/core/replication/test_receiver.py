@@ -231,7 +231,7 @@ def test_a_write_longer_than_a_frame_is_the_peers_error() -> None:
 @pytest.mark.parametrize("kind", [Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST])
 def test_resync_frames_outside_a_resync_are_the_peers_error(kind: Type) -> None:
     node = secondary()
-    with pytest.raises(PeerError, match="no resync is going on"):
+    with pytest.raises(PeerError, match="no resync is running"):
         node.feed(kind, 1, 0, BLOCK, generation_of(node), 0, bytes(BLOCK))
 
 

@@ -30,7 +30,7 @@ def test_a_source_that_waits_for_its_own_disk_says_so() -> None:
 
 def test_a_target_says_that_the_source_sends_nothing() -> None:
     node = at("target")
-    assert stalled(node).startswith("alpha, the source, has sent nothing of the copy for ")
+    assert stalled(node).startswith("alpha, the source, has sent no resync data for ")
 
 
 def test_a_source_that_waits_for_the_peers_disk_says_so() -> None:

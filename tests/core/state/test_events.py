@@ -48,7 +48,7 @@ def test_a_promotion_is_told_with_its_evidence_and_who_gave_it() -> None:
     pair.beta.promote(PromoteRequest(peer_dead="alpha", by="uid 0"))
     pair.run()
     told = pair.beta.event("PROMOTED").fields
-    assert told["evidence"] == "an operator vouched that alpha is stopped (uid 0)"
+    assert told["evidence"] == "an operator confirmed that alpha is stopped (uid 0)"
     assert (told["peer_dead"], told["by"]) == ("alpha", "uid 0")
     assert told["contact_lost_s"] == pair.beta.volume.record.peer("alpha").contact_lost_s > 0
     assert changes(pair.beta)[-1] | {"generation_id": ""} == {
@@ -58,7 +58,7 @@ def test_a_promotion_is_told_with_its_evidence_and_who_gave_it() -> None:
         "joined": [],
         "left": ["alpha"],
         "origin": "peer-dead",
-        "why": "an operator vouched that alpha is stopped (uid 0)",
+        "why": "an operator confirmed that alpha is stopped (uid 0)",
     }
     assert pair.beta.codes[-1] == "ROLE_PRIMARY"
 
@@ -69,7 +69,7 @@ def test_a_promotion_that_loses_data_is_told_as_such() -> None:
     node.pair.run()
     told = node.event("PROMOTED").fields
     assert told["lose_data"] and told["accept_half_copied"] and told["by"] == "uid 5"
-    assert "half copied" in told["evidence"]
+    assert "inconsistent" in told["evidence"]
 
 
 def test_a_loss_and_a_join_are_told_with_who_left_and_who_joined() -> None:

@@ -228,8 +228,8 @@ class Applier:
             self._unreadable.mark(offset, len(buffer))
             if not self._logged_unreadable:
                 self._logged_unreadable = True
-                text = f"the local copy cannot be read at {offset}: {error}"
-                self._volume.note("warning", f"{text}; all such places are copied anew")
+                text = f"the local replica cannot be read at {offset}: {error}"
+                self._volume.note("warning", f"{text}; all such places are resynced")
             return False
         return True
 
