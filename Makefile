@@ -21,6 +21,8 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 # What an event loop can make a difference to: `make test-all` runs it again on the standard library's.
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
+# The emulated machine needs both cores: beside other tests, its commands time out.
+INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -65,7 +67,7 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted'"
 
-test-all: setup ## everything: about an hour on two quiet cores
+test-all: setup ## everything: about an hour and a half on two quiet cores
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
@@ -75,7 +77,8 @@ test-all: setup ## everything: about an hour on two quiet cores
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted'" \
+	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' --ignore $(INIT_SYSTEM_TESTS)" \
+	  "init system" "$(PYTHON) -m pytest -q $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 

@@ -12,7 +12,7 @@ import pytest
 from repl.api.client import Client
 from repl.attach.attachments import Attachments
 from repl.attach.client.connect import dial
-from repl.attach.drivers.kernel import KernelWay
+from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.host.host import Host
 from repl.attach.monitor.process import Monitor, MonitorSettings
 from repl.attach.registry import FORCE_SIGNAL, Folder
@@ -56,7 +56,7 @@ def test_device_of_the_kernels_driver_is_no_other_client(pair: Pair, tmp_path: P
 async def clients_of_kernel_device(node: Node, folder: Path) -> tuple[list[str], list[str]]:
     """Attach by a fake of the kernel; return all clients, and those that count as others."""
     kernel, volumes = OwnedKernel(folder), DaemonVolumes(Client(str(node.control)))
-    driver, files = KernelWay("", kernel.control, folder), Folder(folder, "r0")
+    driver, files = KernelDriver("", kernel.control, folder), Folder(folder, "r0")
     files.make()
     order = MonitorSettings("r0", str(node.nbd_socket), "mount", 5.0)
     announced = asyncio.Event()

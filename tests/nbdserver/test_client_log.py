@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from nbdserver import client_log as module
+from nbdserver import logs as module
 from nbdserver.logs import BURST_LINES, LINES_PER_S, ClientLog
 
 LOG = logging.getLogger("tests.client_log")
