@@ -95,7 +95,7 @@ class ProcessPause:
         names = ", ".join(volume.unconfirmed_peers)
         if pause_s > LONG_PAUSE_S:
             text = f"this node did not run for {pause_s:.1f} s: clients wait to hear from {names}"
-            volume.emit("NODE_WAS_ABSENT", text, pause_s=round(pause_s, 1))
+            volume.emit("NODE_WAS_ABSENT", text, away_s=round(pause_s, 1))
 
     def on_pong(self, peer: Peer, number: int) -> None:
         """Handle the peer's reply to ping `number` of the current connection."""
