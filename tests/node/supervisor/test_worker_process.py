@@ -72,7 +72,7 @@ def test_worker_that_needs_longer_than_the_start_limit_comes_up(tmp_path):
         worker = worker_that_runs(tmp_path, command, times)
         worker.start()
         try:
-            await until(worker, lambda: worker.answers)
+            await until(worker, lambda: worker.is_responsive)
             assert worker.starts > 1
         finally:
             await worker.stop()
