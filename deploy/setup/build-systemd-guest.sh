@@ -33,6 +33,8 @@ root=$folder/root
 mapfile -t dependencies < <("$python" -c '
 import sys, tomllib
 print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' <"$project/pyproject.toml")
+# The upgrade test also runs the last release, which needs this.
+dependencies+=(pydantic)
 stamp=$({ cat "$0"; echo "$suite ${dependencies[*]}"; } | sha256sum | cut -d' ' -f1)
 
 mkdir -p "$folder"
