@@ -1,6 +1,7 @@
 """Each form of TCP address works for listening and for peers, also when it appears late."""
 
 import re
+import shlex
 from contextlib import contextmanager
 
 import pytest
@@ -57,7 +58,9 @@ def wait_answers(pair, machine, host):
         printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&4
         timeout 5 cat <&4 | grep '^repl_build_info'
     """
-    wait_for(lambda: run(pair, machine, script), what=f"{host} answers")
+    # A connection that is begun while an IPv6 address is still tentative can hang for minutes.
+    bounded = f"timeout 15 bash -euo pipefail -c {shlex.quote(script)}"
+    wait_for(lambda: run(pair, machine, bounded), what=f"{host} answers")
 
 
 def waiting(node):

@@ -208,10 +208,10 @@ def test_clean_restart_of_the_daemon_and_a_promotion_are_a_pause() -> None:
         here = mounted_on_alpha(pair, "--dead-after", "30s")
         with FileWriter(here, 7, 100_000) as writer:
             writer.read(5)
-            # A daemon that stops cleanly gives its role up: nothing resumes by itself.
             alpha.stop()
             alpha.start()
-            wait_for(lambda: "secondary" in frozen(alpha), what="the device waits")
+            alpha.wait_primary()
+            # Scripts for the last release promote after a restart.
             alpha.ctl_ok("wait", "r0", "--for", "promotable", "--timeout", "30")
             alpha.promote()
             writer.read(len(writer.promises) + 10)
