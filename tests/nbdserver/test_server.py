@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import resource
@@ -356,6 +357,7 @@ def test_want_of_descriptors_is_said_once_and_ridden_over(
         await asyncio.sleep(0)
         early = await front.client()
         await early.receive(GREETING_BYTES)
+        gc.collect()  # garbage of earlier tests may hold descriptors, and free one at any time
         used = len(os.listdir("/proc/self/fd"))
         kept = resource.getrlimit(resource.RLIMIT_NOFILE)
         client = socket.socket(socket.AF_UNIX)

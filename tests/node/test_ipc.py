@@ -6,6 +6,7 @@ Every test runs on stock asyncio and on uvloop.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import resource
@@ -173,6 +174,7 @@ def test_of_several_descriptors_all_or_none_arrive(loop_factory: Loop) -> None:
         async with ends() as (left, _, inbox):
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             left.send({"kind": "client"}, 0, 1)
+            gc.collect()  # garbage of earlier tests may hold descriptors, and free one at any time
             free = os.dup(0)
             os.close(free)
             resource.setrlimit(resource.RLIMIT_NOFILE, (free + 1, hard))
