@@ -128,8 +128,9 @@ def test_crash_of_the_daemon_unmounts_nothing() -> None:
 
 
 def test_daemon_has_the_volumes_detached_before_it_stops() -> None:
-    program, verb, *arguments = commands(DAEMON)["ExecStop"]
-    assert program == "replctl"
+    command = commands(DAEMON)["ExecStop"]
+    entering, (verb, *arguments) = command[:6], command[6:]
+    assert entering == ["nsenter", "--target", "1", "--mount", "--", "replctl"]
     assert cli.commands[verb].make_context(verb, arguments).params == {"unit": "%n"}
 
 
