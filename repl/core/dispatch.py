@@ -95,6 +95,9 @@ def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
     elif kind is Type.PONG:
         peer.live.on_pong(parts.state.now)
         parts.process_pause.on_pong(peer, peer.live.ponged())
+        parts.lease.update()
+        if parts.failover is not None:
+            parts.failover.arbiter.on_pong(peer)
     elif kind is Type.GENERATION_STORED:
         parts.generations.confirmed(peer, seq)
     elif kind is Type.LEAVE_STORED:
@@ -133,5 +136,7 @@ def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) ->
         parts.roles.on_answer(session.peer, fields)
     elif kind is Type.STATUS:
         session.on_status(fields)
+        if parts.readiness is not None:
+            parts.readiness.on_status(session.peer, fields)
     elif kind is Type.GOODBYE:
         session.on_goodbye(fields)

@@ -8,10 +8,14 @@ from __future__ import annotations
 
 from repl.core.cluster.connect import Session
 from repl.core.cluster.generations import Generations
-from repl.core.cluster.permits import Permits, Provider
+from repl.core.cluster.permits import AskOperator, Permits, Provider
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.splitbrain import SplitBrain
+from repl.core.failover.controller import Failover
+from repl.core.failover.lease import Lease
+from repl.core.failover.readiness import Readiness
+from repl.core.model.failover import Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
@@ -23,7 +27,9 @@ from repl.core.wire import Fields, Frame, PeerError, Type
 class Parts:
     """The state of one volume and the parts that work on it, from the lowest layer up."""
 
-    def __init__(self, state: VolumeState, provider: Provider) -> None:
+    def __init__(
+        self, state: VolumeState, provider: Provider, policy: FailoverPolicy, arming: Arming | None
+    ) -> None:
         self.state = state
         self.writes = ClientWrites(state)
         self.checkpoints = Checkpoints(state, self.writes)
@@ -37,6 +43,22 @@ class Parts:
             name: Session(peer, self.writes, self.process_pause, self.generations, self.roles)
             for name, peer in state.peers.items()
         }
+        self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
+        #: Both are None for manual failover.
+        self.failover: Failover | None = None
+        self.readiness: Readiness | None = None
+        if policy.arbiter_id:
+            self.failover = Failover(
+                state,
+                policy,
+                arming,
+                self.lease,
+                self.process_pause,
+                self.permits,
+                self.generations,
+                self.roles,
+            )
+            self.readiness = Readiness(state, self.failover)
         state.hooks = self
 
     @property
@@ -48,6 +70,16 @@ class Parts:
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
+        self.lease.update()
+        if self.failover is not None and new.released:
+            # LEAVE follows this commit. The peer then continues without asking the arbiter.
+            self.failover.arbiter.disarm("it has handed the volume over to its peer")
+
+    def on_handshake_agreed(self, peer: Peer) -> None:
+        self.lease.ping(peer)
+        self.lease.update()
+        if self.failover is not None and not peer.shares_arbiter:
+            self.failover.arbiter.disarm(f"{peer.name} does not use the same arbiter")
 
     def on_control_frame(self, peer: Peer, frame: Frame) -> None:
         kind, target = frame[0], self.sessions[peer.name].target

@@ -20,6 +20,7 @@ from repl.core.cluster.promotion import (
     peer_dead_would_help,
 )
 from repl.core.cluster.splitbrain import not_split
+from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.liveness import SLOW_PART, Outstanding
@@ -56,7 +57,7 @@ def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),
         "serving": serving,
-        "frozen": serving and (volume.frozen or bool(volume.full)),
+        "frozen": serving and (volume.frozen or volume.reads_wait or bool(volume.full)),
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,
         "pending_requests": parts.writes.pending,
@@ -74,7 +75,8 @@ def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "cut_by": cut_by,
         "alone": _alone(parts),
         "released": volume.record.released,
-        "frozen_s_total": round(parts.permits.frozen_s_total, 1),
+        "frozen_s_total": round(_frozen_s_total(parts), 1),
+        "failover": None if parts.readiness is None else parts.readiness.status(),
         "permits": permits.standing(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
@@ -261,6 +263,13 @@ def _alone(parts: Parts) -> dict[str, Any] | None:
     """Return the pending request for a permit to continue degraded, or None."""
     volume = parts.state
     question = parts.permits.question
+    if (wait := _reported_claim_wait(parts)) is not None:
+        return {
+            "peer": wait.peer,
+            "generation": volume.record.generation.counter,
+            "since_s": wait.since_wall_s,
+            "for_s": round(volume.now - wait.since_s, 1),
+        }
     if question is None:
         return None
     return {
@@ -269,6 +278,27 @@ def _alone(parts: Parts) -> dict[str, Any] | None:
         "since_s": parts.permits.since_wall_s,
         "for_s": round(volume.now - parts.permits.since_s, 1),
     }
+
+
+def _reported_claim_wait(parts: Parts) -> ClaimWait | None:
+    wait = parts.failover.wait if parts.failover is not None else None
+    return wait if wait is not None and wait.is_reported else None
+
+
+def _frozen_s_total(parts: Parts) -> float:
+    total_s, failover = parts.permits.frozen_s_total, parts.failover
+    if failover is None:
+        return total_s
+    waited_s = parts.state.now - failover.wait.since_s if failover.wait is not None else 0.0
+    return total_s + failover.frozen_s_total + waited_s
+
+
+def _claim_why_and_next(volume: VolumeState, failover: Failover, peer: str) -> tuple[str, str]:
+    engine, blockers = failover.policy.engine, failover.arbiter.blockers()
+    why = f"{peer} did not answer, and {volume.node} may not continue without a grant from {engine}"
+    why += "".join(f"; {blocker.why}" for blocker in blockers)
+    returns = f"{peer} or {engine}" if failover.arbiter.is_armed else peer
+    return why, f"bring {returns} back; or, {peer_dead_advice(volume, peer)}"
 
 
 def _resync_order(volume: VolumeState) -> dict[str, Any]:
@@ -375,6 +405,8 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     """Return the most important fact about the volume's state, and the next command to run."""
     volume = parts.state
     name = volume.name
+    if parts.failover is not None and (wait := _reported_claim_wait(parts)) is not None:
+        return _claim_why_and_next(volume, parts.failover, wait.peer)
     if volume.unconfirmed_peers:
         unconfirmed = ", ".join(volume.unconfirmed_peers)
         why = f"{volume.node} did not run for a while, and clients wait to hear from {unconfirmed}"

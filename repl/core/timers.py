@@ -32,9 +32,13 @@ class Timers:
         """Run everything that is due at `VolumeState.now`."""
         parts = self._parts
         parts.process_pause.tick()
+        parts.lease.tick()
         for session in parts.sessions.values():
             self._tick_peer(session)
         parts.generations.look_for_losses()
+        if parts.failover is not None and parts.readiness is not None:
+            parts.failover.tick()
+            parts.readiness.tick()
         parts.checkpoints.tick()
 
     def _tick_peer(self, session: Session) -> None:

@@ -16,15 +16,17 @@ from repl.core import dispatch
 from repl.core.cluster import adopt as adopting
 from repl.core.cluster import full_resync, identity, promotion, splitbrain
 from repl.core.cluster.full_resync import FullResyncMethod
-from repl.core.cluster.permits import Manual, Provider
+from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
+from repl.core.failover.arbiter import Claim
 from repl.core.model.bitmap import Bitmap, runs_of
+from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Arming, FailoverPolicy, RegisterResult
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import Phase
+from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
-from repl.core.model.verdict import Verdict
+from repl.core.model.verdict import Verdict, refused
 from repl.core.parts import Parts
 from repl.core.resync import throttling
 from repl.core.state import invariants
@@ -35,6 +37,11 @@ from repl.core.wire import Frame, PeerError, Type, encode_body
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
 _DOWN: Final = Phase.DOWN
+#: The time between two ticks, unless a short lease needs more of them.
+TICK_S: Final = 0.2
+TICKS_PER_LEASE: Final = 8
+#: The first version of the peer protocol that carries notices.
+_NOTICES_SINCE: Final = 3
 
 
 class Volume:
@@ -55,7 +62,11 @@ class Volume:
         throttle_settings: ThrottleSettings | None = None,
         provider: Provider | None = None,
         discarded_id: int = 0,
+        failover: FailoverPolicy | None = None,
+        arming: Arming | None = None,
     ) -> None:
+        policy = failover or FailoverPolicy()
+        uses_lease = bool(policy.arbiter_id) or isinstance(provider, AskOperator)
         self.state = VolumeState(
             name,
             node,
@@ -67,8 +78,10 @@ class Volume:
             timeouts=timeouts or Timeouts(),
             throttle_settings=throttle_settings or ThrottleSettings(),
             discarded_id=discarded_id,
+            arbiter_id=policy.arbiter_id,
+            lease_s=policy.lease_s if uses_lease else 0.0,
         )
-        self.parts = Parts(self.state, provider or Manual())
+        self.parts = Parts(self.state, provider or Manual(), policy, arming)
         self._timers = Timers(self.parts)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
@@ -102,12 +115,14 @@ class Volume:
     # A turn.
 
     def turn(self, now_s: float, wall_clock_s: int) -> None:
-        """Begin a turn at the given monotonic and wall-clock times, and detect a process pause."""
+        """Begin a turn at the given monotonic and wall-clock times, and act on the time passed."""
         state = self.state
         assert now_s >= state.now, "time never goes back"
         pause_s = now_s - state.now
         self.now = state.now = now_s
         state.wall_clock_s = wall_clock_s
+        if now_s > state.lease_ends_s:
+            self.parts.lease.update()
         if pause_s > PAUSE_S:
             self.parts.process_pause.on_pause_ended(pause_s)
 
@@ -150,6 +165,15 @@ class Volume:
     def tick(self) -> None:
         """Run the timers: timeouts, pings, peer loss, background syncs and intent checkpoints."""
         self._timers.tick()
+
+    @property
+    def tick_s(self) -> float:
+        """The time after which `tick` is due again."""
+        state = self.state
+        if not state.lease_s:
+            return TICK_S
+        leases = [peer.lease_s for peer in state.peers.values() if peer.lease_s]
+        return min(TICK_S, min([state.lease_s, *leases]) / TICKS_PER_LEASE)
 
     def note(self, level: str, text: str) -> None:
         """Queue a log message of the data path, in order with the core's own."""
@@ -363,14 +387,53 @@ class Volume:
         number, ping = probed.connection_number, probed.ping()
         return lambda: probed.connection_number != number or probed.live.has_answered(ping)
 
+    def send_notice(self, peer: str, text: str) -> Verdict | None:
+        """Send a text to the peer's supervisor, or return why that is impossible.
+
+        It arrives at most once, as a `Notice`. It is lost if the connection breaks.
+        """
+        assert len(text) <= NOTICE_CHARACTERS_MAX
+        to, status = self.state.peers[peer], f"replctl status {self.name}"
+        if to.phase not in AGREED or to.their_hello is None:
+            return refused("PEER_NOT_IN_SYNC", f"{peer} is not connected", status)
+        if to.their_hello.protocol < _NOTICES_SINCE:
+            why = f"{peer} speaks version {to.their_hello.protocol} of the peer protocol"
+            return refused("PEER_TOO_OLD", why, f"upgrade {peer}, or use demote and promote")
+        to.send_status({"notice": text})
+        return None
+
+    # The arbiter.
+
+    def register_done(self, result: RegisterResult) -> None:
+        """Report the end of a `RegisterRequest`. A result may be late, or never come."""
+        if self.parts.failover is not None:
+            self.parts.failover.arbiter.on_result(result)
+
     # Operators.
 
+    def pause_failover(self, number: int, paused: bool, by: str) -> None:
+        """Pause or resume takeovers and automatic promotions, on both nodes."""
+        if self.parts.failover is not None:
+            self.parts.failover.arbiter.set_paused(number, paused, by)
+        else:
+            why = 'its [failover] engine is "manual", so it never fails over by itself'
+            self.state.answer(number, refused("FAILOVER_MANUAL", why, "nothing to do"))
+
     def promote(self, number: int, request: PromoteRequest) -> None:
-        """Request promotion. The verdict appears in `Outbox.answers` under `number`."""
-        self.parts.roles.promote(number, request)
+        """Request promotion. The verdict appears in `Outbox.answers` under `number`.
+
+        On a primary that waits for its arbiter, `peer_dead` takes the place of the grant.
+        """
+        failover = self.parts.failover
+        if failover is not None and request.peer_dead and failover.wanted_claim() is Claim.CONTINUE:
+            failover.confirm_dead(number, request)
+        else:
+            self.parts.roles.promote(number, request)
 
     def demote(self, number: int, *, drop_clients: bool) -> None:
         """Request demotion. The caller must first check for clients that hold the export."""
+        if self.parts.failover is not None:
+            self.parts.failover.stands_back = True
         self.parts.roles.demote(number, drop_clients=drop_clients)
 
     def adopt(self, number: int) -> None:
@@ -443,6 +506,11 @@ class Volume:
     def timeouts(self) -> Timeouts:
         """The configured timeouts."""
         return self.state.timeouts
+
+    @property
+    def lease_s(self) -> float:
+        """The longest read lease that this node gives to a peer; 0 if it gives none."""
+        return self.state.lease_s or max((p.lease_s for p in self.state.peers.values()), default=0)
 
     @property
     def wall_clock_s(self) -> int:

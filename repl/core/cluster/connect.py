@@ -20,6 +20,7 @@ from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import AWAITED, MIRROR, SOURCE_ACTIONS, Action, Decision, decide
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
+from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
@@ -158,6 +159,9 @@ class Session:
         }
         self.peer.their_throttle = throttle.settings_from(fields)
         self.token_renewal.on_status(fields)
+        if fields.has("notice"):
+            text = fields.text("notice", NOTICE_CHARACTERS_MAX)
+            self._volume.outbox.add_message(Notice(self.peer.name, text))
         self._volume.outbox.changed = True
 
     def on_goodbye(self, fields: Fields) -> None:
@@ -183,6 +187,8 @@ class Session:
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect),
             discarded_id=volume.discarded_id,
+            arbiter=volume.arbiter_id,
+            lease_s=volume.lease_s,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:
@@ -292,6 +298,7 @@ class Session:
         elif action in SOURCE_ACTIONS:
             identity.on_handshake_agreed(peer, action)
             peer.move(Phase.SOURCE_STARTING)
+            self._take_terms()
             self.source = Source(peer, action, self._writes)
             peer.source = self.source
             self.source.start()
@@ -302,6 +309,16 @@ class Session:
         else:
             identity.on_handshake_agreed(peer, action)
             peer.move(Phase.TARGET_STARTING)
+            self._take_terms()
         # This can release client replies, so it comes last: a step-down must happen before it.
         if peer.connected and action not in AWAITED:
             self._process_pause.on_handshake_done(peer)
+
+    def _take_terms(self) -> None:
+        """Take the peer's arbiter and lease from its hello, now that the handshake is agreed."""
+        peer, volume, theirs = self.peer, self._volume, self.peer.their_hello
+        assert theirs is not None
+        peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
+        peer.lease_s = theirs.lease_ms / 1000
+        peer.will_resume = False
+        volume.hooks.on_handshake_agreed(peer)

@@ -55,14 +55,15 @@ class Generations:
         if volume.unconfirmed_peers:
             return
         for peer in volume.members():
-            if not peer.is_established and peer.needed_since_s is not None and self._given_up(peer):
+            if self.is_overdue(peer):
                 self._lose_unresponsive(peer)
                 return
 
-    def _given_up(self, peer: Peer) -> bool:
-        """Return whether a member that an acknowledgement waits for has run out of time."""
+    def is_overdue(self, peer: Peer) -> bool:
+        """Return whether a request waits for this member, and the member has run out of time."""
         timeouts, now = self._volume.timeouts, self._volume.now
-        assert peer.needed_since_s is not None
+        if peer.is_established or peer.needed_since_s is None:
+            return False
         if identity.has_newer_generation(peer):
             return False
         if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
@@ -102,7 +103,7 @@ class Generations:
         """Create a generation without the `lost` members, then release the requests they held up.
 
         The generation starts with its `answered` mark set if write acknowledgements are waiting for
-        it, or if the peer `agreed` to be dropped. This node must be primary, with no other change
+        it, or if the peer or the arbiter `agreed`. This node must be primary, with no other change
         in progress.
         """
         assert self._volume.is_primary and not self._volume.is_changing_generation
@@ -317,7 +318,9 @@ class Generations:
         if origin is not Origin.PROMOTED or not unchanged:
             # Only a change of the set or the primary needs a new generation (the constant-set
             # rule). Plain promotions of a lone node therefore do not grow its lineage.
-            self._extend(members, me, origin, permit, False)
+            # A takeover (`Origin.ALONE`) is `answered` from the start. The old primary can no
+            # longer claim, so this node must be able to resume even if nothing was written.
+            self._extend(members, me, origin, permit, origin is Origin.ALONE)
         volume.record = volume.record.become_primary()
         if origin is Origin.DATA_LOST:
             self._accept_data_loss()

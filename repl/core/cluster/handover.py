@@ -35,6 +35,8 @@ class Handover:
         compares = fields.has("compares") and fields.flag("compares")
         if peer.phase is not Phase.ESTABLISHED:
             raise PeerError("LEAVE: the replicas are not established")
+        peer.is_leaving = True
+        peer.will_resume = fields.has("resumes") and fields.flag("resumes")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
         if self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,

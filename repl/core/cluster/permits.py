@@ -7,6 +7,8 @@ which also records the time, and `status` shows it until the peer is in sync aga
 No provider is asked if the peer itself supplies the evidence: it left cleanly, its replica was
 replaced, or it has stored that its replica is inconsistent. Nor is one asked if no client request
 is waiting for the peer.
+
+If both nodes use one arbiter, its grant takes the place of the provider's permit (see `Failover`).
 """
 
 from __future__ import annotations
@@ -15,12 +17,13 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from repl.core.model.lineage import Origin
+from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 
-FREEZE = "no leave to go on alone"
+_FREEZE = "no permit"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.
 SHOWN_MAX = 8
 #: Origins of the generations whose permits `status` shows.
@@ -113,10 +116,9 @@ class Permits:
 
     def permit(self, peer: Peer) -> str:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
-        if not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
-            return f"{peer.name} did not answer, and no write is acknowledged by this"
-        if peer.source is not None and peer.source.target_is_inconsistent:
-            return f"{peer.name} has stored that its replica is inconsistent"
+        permit = self._without_asking(peer)
+        if permit or peer.shares_arbiter:
+            return permit
         volume = self._volume
         generation = volume.record.generation
         question = PermitRequest(peer.name, generation.id, generation.counter)
@@ -127,11 +129,26 @@ class Permits:
             self.question = question
         return permit
 
+    def needs_claim(self, peer: Peer) -> bool:
+        """Return whether only the arbiter's grant allows dropping this member."""
+        return bool(peer.shares_arbiter) and not self._without_asking(peer)
+
+    def _without_asking(self, peer: Peer) -> str:
+        """Return the permit if dropping the member cannot lead to two primaries, else ""."""
+        demotes = self._volume.role_task in (Task.DEMOTING, Task.LEAVING)
+        # Without the member, reads need no lease. So a primary that goes on serving them must ask.
+        serves_reads = not demotes and (peer.shares_arbiter or self._writes.has_waiting_reads)
+        if not serves_reads and not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+            return f"{peer.name} did not answer, and no write is acknowledged by this"
+        if peer.source is not None and peer.source.target_is_inconsistent:
+            return f"{peer.name} has stored that its replica is inconsistent"
+        return ""
+
     def _begin(self, question: PermitRequest) -> None:
         volume = self._volume
         self.question = question
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
-        volume.freeze(FREEZE)
+        volume.freeze(_FREEZE)
         volume.emit(
             "FROZEN",
             f"{volume.name} is frozen: {question.peer} did not answer, and no operator has "
@@ -169,7 +186,7 @@ class Permits:
         if number:
             verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
             volume.answer(number, verdict)
-        self._writes.thaw(FREEZE)
+        self._writes.thaw(_FREEZE)
         volume.outbox.changed = True
 
     def give(self, number: int, by: str) -> bool:
@@ -198,6 +215,9 @@ class Permits:
         volume = self._volume
         if self.question is None:
             asks = isinstance(self.provider, AskOperator)
+            if any(peer.shares_arbiter for peer in volume.peers.values()):
+                why = "its arbiter decides whether it continues without its peer"
+                return refused("CONTINUE_NOT_NEEDED", why, f"replctl status {volume.name}")
             why = (
                 "it does not wait for a permit: nothing that was written waits for a peer"
                 if asks or not volume.is_primary

@@ -75,6 +75,17 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
     return granted("no connected peer is an up-to-date primary")
 
 
+def takeover_refusal(volume: VolumeState) -> Verdict | None:
+    """Return why this node may not be promoted even if the arbiter rules out its peer, or None."""
+    refusal = _busy_or_unusable(volume) or join_refusal(volume)
+    if refusal is None and volume.full:
+        why = f"no space is left for the local replica: {volume.full}"
+        return refused("VOLUME_BUSY", why, "free space under the backing")
+    if refusal is None and volume.record.released:
+        return _released_refusal(volume)
+    return refusal
+
+
 def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     refusal = _busy_or_unusable(volume)
     if refusal is None:
@@ -317,6 +328,9 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
             f"{peer_name} is connected: it is not dead",
             f"replctl promote {volume.name}",
         )
+    if peer is not None and volume.now <= peer.promise_ends_s:
+        why = f"if {peer_name} is not dead, it may still serve reads under its lease"
+        return refused("PROMOTE_HANDSHAKE", why, "try again in a moment")
     return granted(f"an operator confirmed that {peer_name} is stopped{_caller(request)}")
 
 
@@ -327,6 +341,15 @@ def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
         f"{names} had every write when this node was last in contact with it, is no peer of "
         f"{volume.name} in the configuration any more, and may be primary or hold newer writes",
         f"put {names} back into the configuration; or {peer_dead_advice(volume, removed[0])}",
+    )
+
+
+def _released_refusal(volume: VolumeState) -> Verdict:
+    peers = ", ".join(volume.peers)
+    return refused(
+        "PROMOTE_RELEASED",
+        f"this node gave its right to be promoted to {peers} when it was stopped",
+        f"start {peers}, or promote there; {peer_dead_advice(volume, peers)}",
     )
 
 
@@ -373,13 +396,7 @@ def _evidence(volume: VolumeState) -> Evidence:
     if record.holds_release:
         return Evidence(granted("the last primary released the volume to this node"))
     if record.released:
-        return Evidence(
-            refused(
-                "PROMOTE_RELEASED",
-                f"this node gave its right to be promoted to {peers} when it was stopped",
-                f"start {peers}, or promote there; {peer_dead_advice(volume, peers)}",
-            )
-        )
+        return Evidence(_released_refusal(volume))
     return Evidence(
         refused(
             "PROMOTE_NO_EVIDENCE",

@@ -16,7 +16,7 @@ from repl.core.cluster import revalidation
 from repl.core.cluster.generations import Generations
 from repl.core.cluster.handover import Handover
 from repl.core.cluster.process_pause import ProcessPause
-from repl.core.cluster.promotion import PromoteRequest, judge, next_after_refusal
+from repl.core.cluster.promotion import PromoteRequest, judge, next_after_refusal, takeover_refusal
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase, Role, Task
 from repl.core.model.verdict import granted, refused
@@ -100,6 +100,13 @@ class Roles:
             self._ask(evidence.ask, resume=False)
         else:
             self._granted()
+
+    def take_over(self, permit: str) -> None:
+        """Become primary without the peer, which the arbiter has just ruled out."""
+        volume = self._volume
+        assert takeover_refusal(volume) is None, "bar rule: a claim lifts no bar"
+        self._reason, self._request = permit, PromoteRequest()
+        self._start_promotion(Origin.ALONE, permit, None)
 
     def _ask(self, peer: Peer, *, resume: bool) -> None:
         self._volume.begin_role_task(Task.ASKING)
@@ -391,6 +398,8 @@ class Roles:
         behind_primary = peer.peer_status.get("role") == "primary"
         volume.record = volume.record.give_grant(outdated=behind_primary)
         body = {"outdated": behind_primary, "compares": compares}
+        if volume.resume_pending and volume.arbiter_id:
+            body["resumes"] = True
         leave = peer.on_this_connection(lambda: peer.send_control(Type.LEAVE, body))
         volume.commits.request(leave)
 

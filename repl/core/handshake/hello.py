@@ -16,10 +16,12 @@ from repl.core.wire import Fields, PeerError
 
 #: Version of the hello and of the frames that may follow it. docs/internals/peer-protocol.md lists
 #: what each version added. A node refuses a peer whose version differs by more than one.
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 #: A lineage on the wire has at most this many entries; `lineage.extend` keeps far fewer.
 LINEAGE_MAX = 256
 COUNTER_MAX = 1 << 48
+#: The range of a lease that a peer may announce.
+LEASE_MS_MIN, LEASE_MS_MAX = 100, 600_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,10 @@ class Hello:
     #: The node id of the replica that this fresh one replaces, if an operator discarded it in
     #: favour of the connected peer's; otherwise 0.
     discarded_id: int = 0
+    #: The id of the sender's arbiter; empty for manual failover.
+    arbiter: str = ""
+    #: The read lease that the sender gives, and expects in return; 0 if it uses none.
+    lease_ms: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -70,6 +76,8 @@ def build(
     primary: bool,
     has_dirt: bool,
     discarded_id: int = 0,
+    arbiter: str = "",
+    lease_s: float = 0.0,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -95,6 +103,8 @@ def build(
         base_from=known.base_from,
         base_to=known.base_to,
         discarded_id=discarded_id if record.fresh else 0,
+        arbiter=arbiter,
+        lease_ms=int(lease_s * 1000),
     )
 
 
@@ -171,6 +181,10 @@ def to_json(hello: Hello) -> dict[str, Any]:
     }
     if hello.discarded_id:
         body["discarded_id"] = hello.discarded_id
+    if hello.arbiter:
+        body["arbiter"] = hello.arbiter
+    if hello.lease_ms:
+        body["lease_ms"] = hello.lease_ms
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -199,7 +213,11 @@ def from_json(body: dict[str, Any]) -> Hello:
         base_from=fields.number("base_from"),
         base_to=fields.number("base_to"),
         discarded_id=fields.number("discarded_id") if fields.has("discarded_id") else 0,
+        arbiter=fields.text("arbiter", 100) if fields.has("arbiter") else "",
+        lease_ms=fields.number("lease_ms") if fields.has("lease_ms") else 0,
     )
+    if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
+        raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")
     if not hello.node_id:
         raise PeerError("HELLO: a node id is never 0")
     if bool(hello.volume_id) != bool(hello.lineage):

@@ -17,6 +17,7 @@ import enum
 from collections.abc import Hashable, MutableSequence
 from dataclasses import dataclass, field
 
+from repl.core.model.failover import FailoverMessage
 from repl.core.model.record import VolumeRecord
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
@@ -105,6 +106,7 @@ class Outbox:
         "disk",
         "drop",
         "forget",
+        "messages",
         "notes",
         "reads",
         "replies",
@@ -113,6 +115,8 @@ class Outbox:
     )
 
     def __init__(self) -> None:
+        #: Messages for the supervisor. None while there is none, which saves a list in each turn.
+        self.messages: list[FailoverMessage] | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail. The type is wider than
@@ -137,6 +141,10 @@ class Outbox:
         #: Whether the volume's status has changed.
         self.changed = False
 
+    def add_message(self, message: FailoverMessage) -> None:
+        """Queue a message for the supervisor."""
+        self.messages = [*(self.messages or ()), message]
+
     @property
     def empty(self) -> bool:
         """Whether the outbox requests nothing."""
@@ -155,4 +163,5 @@ class Outbox:
             or self.answers
             or self.notes
             or self.changed
+            or self.messages
         )

@@ -113,6 +113,8 @@ PHASE_TRANSITIONS: dict[Phase, frozenset[Phase]] = {
 MIRRORING = frozenset({Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED})
 #: Phases in which frames of the ordered stream may arrive from the peer.
 RECEIVING = frozenset({Phase.TARGET, Phase.ESTABLISHED})
+#: Phases after a handshake in which both nodes agreed on whose replica is current.
+AGREED = MIRRORING | RECEIVING | {Phase.SOURCE_STARTING, Phase.TARGET_STARTING}
 
 
 def check_transition(old: Phase, new: Phase) -> None:

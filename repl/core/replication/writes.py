@@ -115,6 +115,8 @@ class ClientWrites:
         self.ranges = Ranges()
         #: Requests that arrived during a freeze, in arrival order: (method, arguments).
         self._held: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
+        #: Reads that wait for the read lease.
+        self._waiting_reads: list[Op] = []
         #: Writes and reservations that overlap one in flight, or an earlier entry of this list.
         self._blocked: list[Write | Reservation] = []
         self.slots = IntentSlots(volume.intents)
@@ -175,7 +177,7 @@ class ClientWrites:
     @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
-        held = len(self._held) + len(self.slots.waiting)
+        held = len(self._held) + len(self._waiting_reads) + len(self.slots.waiting)
         return len(self.in_flight) + len(self._blocked) + len(self._unacknowledged) + held
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
@@ -190,11 +192,26 @@ class ClientWrites:
             self._blocked.append(write)
 
     def read(self, op: Op) -> None:
-        """Accept a read. It is performed now, or when the volume thaws."""
-        if self._volume.frozen:
+        """Accept a read. It is performed once the volume is thawed and has its read lease."""
+        volume = self._volume
+        if volume.frozen:
             self._held.append((self.read, (op,)))
+        elif volume.reads_wait:
+            self._waiting_reads.append(op)
         else:
-            self._volume.outbox.reads.append(op)
+            assert volume.now <= volume.lease_ends_s, "lease rule: a read without a lease"
+            volume.outbox.reads.append(op)
+
+    @property
+    def has_waiting_reads(self) -> bool:
+        """Whether a read waits for the read lease."""
+        return bool(self._waiting_reads)
+
+    def release_reads(self) -> None:
+        """Resubmit the reads that waited for the read lease."""
+        waiting, self._waiting_reads = self._waiting_reads, []
+        for op in waiting:
+            self.read(op)
 
     def flush(self, op: Op) -> None:
         """Accept a flush. Its reply waits until all writes acknowledged before it are durable."""
@@ -245,9 +262,11 @@ class ClientWrites:
         self.remove_mark()
 
     def drop_held(self) -> None:
-        """Drop the requests held by a freeze, whose clients were closed. They had no effect."""
+        """Drop the requests that have not begun, because their clients were closed."""
         self._volume.outbox.forget += [arguments[0] for _, arguments in self._held]
+        self._volume.outbox.forget += self._waiting_reads
         self._held.clear()
+        self._waiting_reads.clear()
 
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""

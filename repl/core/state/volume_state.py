@@ -10,6 +10,7 @@ node in the in-sync set. The rules that comments name are in `docs/internals/rep
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -52,6 +53,9 @@ class Hooks(Protocol):
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """A commit has made a new volume record durable."""
+
+    def on_handshake_agreed(self, peer: Peer) -> None:
+        """A handshake has ended, and a resync of some kind begins."""
 
     def on_control_frame(self, peer: Peer, frame: Frame) -> None:
         """The peer's ordered stream has reached a frame that concerns a resync or the roles."""
@@ -112,6 +116,8 @@ class VolumeState:
         timeouts: Timeouts,
         throttle_settings: ThrottleSettings,
         discarded_id: int,
+        arbiter_id: str,
+        lease_s: float,
     ) -> None:
         self.name = name
         self.node = node
@@ -176,6 +182,15 @@ class VolumeState:
         self.generation_at_start = self.commits.generation_id
         #: Whether this node has had contact with a peer (`Peer.in_contact`) since that time.
         self.had_contact = False
+
+        #: The id of this node's arbiter; empty for manual failover.
+        self.arbiter_id = arbiter_id
+        #: The read lease that this node gives and expects; 0 if it uses none.
+        self.lease_s = lease_s
+        #: When `Lease` must look again. Infinite while reads need no lease, or wait already.
+        self.lease_ends_s = math.inf
+        #: The read lease has lapsed.
+        self.reads_wait = False
 
         self.peers: dict[str, Peer] = {}
         for peer_name in maps.dirty:
@@ -272,6 +287,13 @@ class VolumeState:
     def lift_freeze(self, reason: str) -> None:
         """Lift the freeze for `reason`. Use `ClientWrites.thaw`, which releases held requests."""
         self._freezes.discard(reason)
+
+    def set_lease(self, ends_s: float) -> None:
+        """Allow reads until `ends_s`. Use `Lease.update`, which also releases waiting reads."""
+        reads_wait = self.now > ends_s
+        self.outbox.changed |= reads_wait != self.reads_wait
+        self.reads_wait = reads_wait
+        self.lease_ends_s = math.inf if reads_wait else ends_s
 
     def suppress_replies(self) -> None:
         """Stop replying to the requests in flight, because their clients were closed."""
@@ -456,6 +478,15 @@ class Peer:
         self.refusal = self.refusal_code = ""
         #: This node refused the peer's last hello, which showed a replica without history.
         self.shows_replacement = False
+        #: Whether the peer named this node's arbiter in the last agreed handshake; None before one.
+        self.shares_arbiter: bool | None = None
+        #: The read lease that the peer announced in that handshake, or 0.
+        self.lease_s = 0.0
+        #: The peer was stopped as a primary with clients, and will ask for that role again.
+        self.will_resume = False
+        #: `heard_s` for connections that have ended. An earlier process may have heard the peer
+        #: until this one started.
+        self._heard_before_s = volume.now
         #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
         self.waiting_writes: list[Write] = []
         self._waiting_barriers: list[Barrier] = []
@@ -486,6 +517,8 @@ class Peer:
         self._barriers: deque[tuple[int, Barrier]] = deque()
         #: The peer has stored the current generation: it showed it in HELLO, or confirmed it.
         self.confirmed = False
+        #: The peer has sent LEAVE on this connection.
+        self.is_leaving = False
         self.peer_status: dict[str, str] = {}
         #: The peer's resync settings: pause and rate limit.
         self.their_throttle = ThrottleSettings()
@@ -541,9 +574,22 @@ class Peer:
         """Whether the peer is established, so that its durable watermark covers all our data."""
         return self.phase is Phase.ESTABLISHED
 
+    @property
+    def heard_s(self) -> float:
+        """When a frame last arrived outside a handshake, or a later time."""
+        is_past_handshake = self.phase not in (Phase.DOWN, Phase.HANDSHAKE)
+        return self.live.received_s if is_past_handshake else self._heard_before_s
+
+    @property
+    def promise_ends_s(self) -> float:
+        """The time until which the peer may serve reads under a lease from this node."""
+        lease_s = self.volume.lease_s or self.lease_s
+        return self.heard_s + lease_s if lease_s else -math.inf
+
     def move(self, phase: Phase) -> None:
         """Enter `phase`. The transition must be in `PHASE_TRANSITIONS`."""
         check_transition(self.phase, phase)
+        self._heard_before_s = self.heard_s
         self.phase = phase
         self._in_mirroring_phase = phase in MIRRORING
         self._in_receiving_phase = phase in RECEIVING

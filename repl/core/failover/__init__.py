@@ -1,0 +1,1 @@
+"""Failover without an operator: the read lease, the arbiter, and the decisions that use them."""

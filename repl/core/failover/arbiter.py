@@ -1,0 +1,72 @@
+"""The interface between the failover decisions and an arbiter.
+
+An arbiter breaks the tie when two nodes cannot reach each other. It grants at most one of them the
+right to continue without the other. It is asked only at that moment, so replication does not depend
+on it otherwise. Like the rest of the core, an arbiter does no I/O: it uses the outbox.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Protocol
+
+from repl.core.model.failover import Blocker, RegisterResult
+from repl.core.state.volume_state import Peer
+
+
+class Claim(enum.Enum):
+    """The purpose for which a node asks to leave a member behind."""
+
+    CONTINUE = "continues without"
+    TAKE_OVER = "takes over from"
+
+
+class Claimant(Protocol):
+    """The node on whose behalf an arbiter claims the volume. `Failover` implements it."""
+
+    def wanted_claim(self) -> Claim | None:
+        """Return the claim that this node needs now and could use, if any."""
+
+    def on_claim_started(self) -> None:
+        """Close the connections to the members. The arbiter sends the claim only after that."""
+
+    def on_claim_granted(self, claim: Claim, arbiter: str) -> None:
+        """Use the grant within this call. It is not valid later."""
+
+    def on_peer_claimed(self, *, has_moved_on: bool) -> None:
+        """The peer holds the claim. With `has_moved_on`, it has also stored a newer generation."""
+
+    def on_checked(self) -> None:
+        """An attempt to ask the arbiter has ended, with or without success."""
+
+
+class Arbiter(Protocol):
+    """A source of grants. It makes a claim by itself whenever its `Claimant` wants one."""
+
+    #: Whether this node may claim. See `disarm`.
+    is_armed: bool
+    #: Whether an operator has paused takeovers and automatic promotions, as last seen.
+    is_paused: bool
+    #: When the last finished attempt to ask the arbiter began.
+    checked_s: float
+
+    def tick(self) -> None:
+        """Run the timers."""
+
+    def refresh(self) -> None:
+        """Ask the arbiter now, instead of at the next regular time."""
+
+    def on_result(self, result: RegisterResult) -> None:
+        """Handle the end of a request from the outbox."""
+
+    def on_pong(self, peer: Peer) -> None:
+        """Handle the peer's reply to a ping."""
+
+    def disarm(self, reason: str) -> None:
+        """Forbid claims until the next contact: the peer may continue without asking for one."""
+
+    def set_paused(self, number: int, paused: bool, by: str) -> None:
+        """Pause or resume failover on both nodes. The result is a verdict under `number`."""
+
+    def blockers(self) -> list[Blocker]:
+        """Return the reasons why the arbiter would not grant this node a takeover now."""

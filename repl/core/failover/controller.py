@@ -1,0 +1,291 @@
+"""The decisions of automatic failover: when to claim, take over, step down or promote.
+
+`Failover` exists only for a volume with an arbiter. It decides when a claim is needed, and what
+follows from a grant. The `Arbiter` decides whether there is one. The rules are in
+`docs/internals/failover.md`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from repl.core.cluster import identity, promotion
+from repl.core.cluster.generations import Generations
+from repl.core.cluster.permits import Permits
+from repl.core.cluster.process_pause import ProcessPause
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.cluster.roles import Roles
+from repl.core.failover.arbiter import Arbiter, Claim
+from repl.core.failover.lease import Lease
+from repl.core.failover.register import RegisterArbiter
+from repl.core.model.failover import Arming, FailoverPolicy
+from repl.core.model.states import Phase
+from repl.core.model.verdict import granted, operator, refused
+from repl.core.state.volume_state import Peer, VolumeState
+
+#: A member waits this much longer than the lease, so that a living primary claims first. With a
+#: shorter lease, it waits twice the lease.
+HEAD_START_S: Final = 1.0
+#: A claim that takes longer is reported as a freeze.
+SLOW_CLAIM_S: Final = 1.0
+#: How long a pair in sync has no primary before the chosen node is promoted, and before the other
+#: one is. The first wait lets a restarted primary resume. It is also the pause between attempts.
+VACANCY_S: Final = 0.5
+LONG_VACANCY_S: Final = 4.0
+
+
+@dataclass(slots=True)
+class ClaimWait:
+    """A primary's wait for the claim that lets it continue without `peer`."""
+
+    peer: str
+    since_s: float
+    since_wall_s: int
+    is_reported: bool = False
+
+
+class Failover:
+    """One volume's automatic failover. It is the arbiter's `Claimant`."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        policy: FailoverPolicy,
+        inherited: Arming | None,
+        lease: Lease,
+        process_pause: ProcessPause,
+        permits: Permits,
+        generations: Generations,
+        roles: Roles,
+    ) -> None:
+        self._volume = volume
+        self._lease = lease
+        self._process_pause = process_pause
+        self._permits = permits
+        self._generations = generations
+        self._roles = roles
+        self.policy = policy
+        self.arbiter: Arbiter = RegisterArbiter(volume, self, policy.engine, inherited)
+        #: An operator demoted this node. It is not promoted automatically until the peer has been.
+        self.stands_back = False
+        #: The peers that report the same of themselves.
+        self.peers_standing_back: set[str] = set()
+        self.wait: ClaimWait | None = None
+        self.frozen_s_total = 0.0
+        self._wanted: Claim | None = None
+        self._lapsed_since_s: float | None = None
+        self._vacant_since_s: float | None = None
+        self._promote_at_s = 0.0
+
+    def tick(self) -> None:
+        """Run everything that is due."""
+        volume = self._volume
+        if not volume.reads_wait:
+            self._lapsed_since_s = None
+        elif self._lapsed_since_s is None:
+            self._lapsed_since_s = volume.now
+        if (volume.is_primary and not volume.is_changing_role) or self._has_other_primary():
+            self.stands_back = False
+        wanted, self._wanted = self._wanted, self.wanted_claim()
+        if self._wanted is not None and wanted is None:
+            self.arbiter.refresh()
+        self.arbiter.tick()
+        self._report_wait()
+        self._promote_if_vacant()
+
+    # Whether a claim is needed.
+
+    def wanted_claim(self) -> Claim | None:
+        volume = self._volume
+        if volume.failed or volume.is_changing_generation:
+            return None
+        if volume.is_primary:
+            return Claim.CONTINUE if self._lost_members() else None
+        return Claim.TAKE_OVER if self._may_take_over() else None
+
+    def _lost_members(self) -> list[Peer]:
+        """Return the members that this primary must leave behind, and may not without a claim."""
+        return [
+            peer
+            for peer in self._volume.members()
+            if self._permits.needs_claim(peer)
+            and not identity.has_newer_generation(peer)
+            and (self._has_lost_lease(peer) or self._generations.is_overdue(peer))
+        ]
+
+    def _has_lost_lease(self, peer: Peer) -> bool:
+        if not self._lease.has_lapsed(peer):
+            return False
+        # The lease also lapses when this node was too busy to ping. A peer that was heard lately
+        # gets a moment to renew it, within this node's head start.
+        now, lease_s = self._volume.now, self._lease.length_s(peer)
+        if not peer.connected or now - peer.live.received_s >= lease_s / 2:
+            return True
+        since_s = self._lapsed_since_s
+        return since_s is not None and now - since_s >= min(HEAD_START_S, lease_s) / 2
+
+    @property
+    def takeover_wait_s(self) -> float:
+        """How long the primary must have been silent before this node claims."""
+        return self.policy.lease_s + min(HEAD_START_S, self.policy.lease_s)
+
+    def _may_take_over(self) -> bool:
+        volume, peers = self._volume, self._volume.peers.values()
+        if self.stands_back or volume.superseded or promotion.takeover_refusal(volume) is not None:
+            return False
+        if volume.is_sole_survivor or volume.record.holds_release or not peers:
+            return False  # a plain promotion needs no claim
+        return all(peer.shares_arbiter is not False and self._is_silent(peer) for peer in peers)
+
+    def _is_silent(self, peer: Peer) -> bool:
+        volume, wait_s = self._volume, self.takeover_wait_s
+        silent_s = volume.now - peer.heard_s
+        if peer.phase is Phase.HANDSHAKE and peer.their_hello is not None:
+            # A restarted primary is on its way back. A hung one accepts connections too, but it
+            # sends no HELLO.
+            is_alive = volume.now - peer.live.received_s < wait_s
+            if is_alive and silent_s < wait_s + volume.timeouts.peer_timeout_s:
+                return False
+        return silent_s >= wait_s
+
+    # What the arbiter reports.
+
+    def on_claim_started(self) -> None:
+        for peer in self._volume.peers.values():
+            peer.drop("it does not answer, and this node claims the volume")
+
+    def on_claim_granted(self, claim: Claim, arbiter: str) -> None:
+        volume = self._volume
+        peers = ", ".join(volume.peers)
+        permit = f"{arbiter} granted the claim of {volume.node}, which {claim.value} {peers}"
+        volume.emit("CLAIM_GRANTED", permit, takeover=claim is Claim.TAKE_OVER)
+        if claim is Claim.CONTINUE:
+            self._continue_without(self._lost_members(), permit)
+            return
+        for peer in volume.peers.values():
+            assert volume.now > peer.promise_ends_s, "lease rule: the old primary may serve reads"
+            peer.drop("this node takes over")
+        self._roles.take_over(permit)
+
+    def _continue_without(self, lost: list[Peer], permit: str) -> None:
+        for peer in lost:
+            peer.rejoin_backoff.dropped(self._volume.now)
+        # The generation is `answered` from the start. The peer can no longer take over, so this
+        # node must be able to resume alone after a restart, whether or not it was written to.
+        self._generations.lose(lost, permit, agreed=True)
+        self._process_pause.end_revalidation()
+
+    def on_peer_claimed(self, *, has_moved_on: bool) -> None:
+        volume = self._volume
+        if volume.is_primary:
+            if self.wanted_claim() is None:
+                return  # the peer is back, and the rewrite rule clears its claim
+            self._roles.step_down(f"{', '.join(volume.peers)} has claimed the volume")
+        record = volume.record
+        is_cut_off = all(peer.their_hello is None for peer in volume.peers.values())
+        is_steady = not (volume.is_changing_role or volume.is_changing_generation)
+        # A node that is alone got there with a grant, consent or an operator's command.
+        is_member_left_behind = not (record.alone or record.outdated or record.inconsistent)
+        if has_moved_on and is_cut_off and is_steady and is_member_left_behind:
+            volume.cancel_resume()
+            volume.record = record.mark_outdated()
+            volume.commits.request()
+
+    def on_checked(self) -> None:
+        self._promote_if_vacant()
+
+    # A primary that gets no grant.
+
+    def _report_wait(self) -> None:
+        volume, wait = self._volume, self.wait
+        if self._wanted is Claim.CONTINUE and wait is None:
+            self.wait = ClaimWait(self._lost_members()[0].name, volume.now, volume.wall_clock_s)
+            volume.outbox.changed = True
+        if wait is None:
+            return
+        waited_s = volume.now - wait.since_s
+        if self._wanted is not Claim.CONTINUE:
+            self.wait = None
+            self.frozen_s_total += waited_s
+            volume.outbox.changed = True
+            if wait.is_reported:
+                text = f"{volume.name} was frozen for {waited_s:.1f} s"
+                volume.emit("THAWED", text, frozen_s=round(waited_s, 1))
+        elif waited_s >= SLOW_CLAIM_S and not wait.is_reported:
+            wait.is_reported = volume.outbox.changed = True
+            volume.emit(
+                "FROZEN",
+                f"{volume.name} is frozen: {wait.peer} did not answer, and {self.policy.engine} "
+                f"has not granted {volume.node} the claim to continue without it",
+                peer=wait.peer,
+                generation=volume.record.generation.counter,
+            )
+
+    def confirm_dead(self, number: int, request: PromoteRequest) -> None:
+        """Let a primary that waits for a claim continue, on an operator's `--peer-dead`."""
+        volume, lost = self._volume, self._lost_members()
+        assert self.wanted_claim() is Claim.CONTINUE
+        if [peer.name for peer in lost] != [request.peer_dead]:
+            why = f"{volume.name} does not wait for {request.peer_dead}"
+            volume.answer(number, refused("NO_SUCH_PEER", why, f"replctl status {volume.name}"))
+        elif lost[0].their_hello is not None and not self._is_silent(lost[0]):
+            why = f"{request.peer_dead} is connected: it is not dead"
+            volume.answer(number, refused("PEER_IS_CONNECTED", why, "try again in a moment"))
+        else:
+            permit = f"{operator(request.by)} confirmed that {request.peer_dead} is stopped"
+            volume.emit(
+                "ALONE_PERMITTED",
+                permit,
+                by=request.by,
+                peer=request.peer_dead,
+                generation=volume.record.generation.counter,
+            )
+            self._continue_without(lost, permit)
+            volume.answer(number, granted(permit))
+
+    # Promotion without a claim. It is a plain `promote`, so it has the same evidence.
+
+    def _promote_if_vacant(self) -> None:
+        volume, arbiter = self._volume, self.arbiter
+        if not self._is_vacant():
+            self._vacant_since_s = None
+            return
+        if self._vacant_since_s is None:
+            # An operator may have paused failover on the other node a moment ago.
+            self._vacant_since_s = volume.now
+            arbiter.refresh()
+        if arbiter.checked_s < self._vacant_since_s or arbiter.is_paused:
+            return
+        if volume.now >= max(self._vacant_since_s + self._turn_s(), self._promote_at_s):
+            self._promote_at_s = volume.now + VACANCY_S
+            self._roles.promote(0, PromoteRequest(by=self.policy.engine))
+
+    def _is_vacant(self) -> bool:
+        """Whether no node is known to be primary, and a plain promotion of this one may work."""
+        volume = self._volume
+        if volume.is_primary or self.stands_back or self._has_other_primary():
+            return False
+        for peer in volume.peers.values():
+            if peer.shares_arbiter is False or peer.is_leaving:
+                return False
+            if peer.is_established and not peer.peer_status:
+                return False
+            if peer.will_resume and not self._is_silent(peer):
+                return False
+        return promotion.judge(volume, PromoteRequest()).verdict.ok
+
+    def _has_other_primary(self) -> bool:
+        peers = self._volume.peers.values()
+        return any(peer.peer_status.get("role") == "primary" for peer in peers)
+
+    def _turn_s(self) -> float:
+        """Return how long this node leaves the vacancy to its peer."""
+        volume = self._volume
+        rivals = [p for p in volume.established_members() if p.name not in self.peers_standing_back]
+        if not rivals:
+            return 0.0
+        last_primary = volume.record.generation.primary
+        names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}
+        chosen = self.policy.prefer or names.get(last_primary) or min(names.values())
+        return VACANCY_S if chosen == volume.node else LONG_VACANCY_S

@@ -1,0 +1,99 @@
+"""The read lease: a primary serves reads only while no member can have replaced it.
+
+A write needs no lease, because it waits for every member. A read is local. Without a lease, a
+primary that is cut off would return old data after its peer has been promoted.
+
+The lease comes from the member. A member is not promoted until its `lease_s` have passed since it
+last received a frame (`Peer.promise_ends_s`). So when a member has received a frame that was sent
+at time t, the primary may serve reads until t + `lease_s`. The proof is the reply to a ping, or the
+ACK of a write, because a ping can queue behind data on a slow link.
+
+Only frames sent after the handshake count. A node that was promoted answers pings too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final, NamedTuple
+
+from repl.core.model.states import AGREED
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.volume_state import Peer, VolumeState
+
+PINGS_PER_LEASE: Final = 4
+
+
+class _Ping(NamedTuple):
+    connection_number: int
+    number: int
+    #: The last numbered frame before the ping. Any later one was sent after `sent_s`.
+    sent_seq: int
+    sent_s: float
+
+
+class Lease:
+    """The leases from all members. `always` asks for one even from a peer without an arbiter.
+
+    A secondary keeps its leases too, so that they are valid at once after a promotion.
+    """
+
+    def __init__(self, volume: VolumeState, writes: ClientWrites, *, always: bool) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._always = always
+        self._pings: dict[str, deque[_Ping]] = {name: deque() for name in volume.peers}
+        self._pinged_s = dict.fromkeys(volume.peers, -math.inf)
+        self._ends_s = dict.fromkeys(volume.peers, -math.inf)
+
+    def length_s(self, peer: Peer) -> float:
+        """Return the length of the lease that this peer gives."""
+        return peer.lease_s or self._volume.lease_s
+
+    def has_lapsed(self, peer: Peer) -> bool:
+        """Return whether reads need a lease from this peer, and have none."""
+        return peer.is_member and self._needs(peer) and self._volume.now > self._ends_s[peer.name]
+
+    def tick(self) -> None:
+        """Send the pings that are due, and start the peer-loss rule for reads that wait."""
+        volume = self._volume
+        for peer in volume.peers.values():
+            if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
+                self.ping(peer)
+        self.update()
+        if volume.is_primary and self._writes.has_waiting_reads:
+            for peer in volume.members():
+                if self.has_lapsed(peer) and not peer.is_established:
+                    peer.note_needed()
+
+    def ping(self, peer: Peer) -> None:
+        """Ask the peer for a renewal, if its handshake has ended in an agreement."""
+        if peer.phase in AGREED and self._needs(peer):
+            now = self._pinged_s[peer.name] = self._volume.now
+            ping = _Ping(peer.connection_number, peer.ping(), peer.sent_seq, now)
+            self._pings[peer.name].append(ping)
+
+    def update(self) -> None:
+        """Hold or release reads. Call it when a lease may have ended, or the members changed."""
+        volume = self._volume
+        for peer in volume.peers.values():
+            self._renew(peer)
+        givers = [peer for peer in volume.members() if self._needs(peer)]
+        ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)
+        waited = volume.reads_wait
+        volume.set_lease(ends_s)
+        if waited and not volume.reads_wait:
+            self._writes.release_reads()
+
+    def _renew(self, peer: Peer) -> None:
+        pings = self._pings[peer.name]
+        while pings:
+            ping = pings[0]
+            if ping.connection_number == peer.connection_number:
+                if not (peer.live.has_answered(ping.number) or peer.acked_seq > ping.sent_seq):
+                    return
+                self._ends_s[peer.name] = ping.sent_s + self.length_s(peer)
+            pings.popleft()
+
+    def _needs(self, peer: Peer) -> bool:
+        return self._always or bool(peer.shares_arbiter)

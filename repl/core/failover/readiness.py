@@ -1,0 +1,118 @@
+"""The reasons why a failover would not work now, and their exchange with the peer.
+
+A failover depends on both nodes: the secondary must be able to take over, and the primary must be
+able to continue alone. So each node sends its own reasons in STATUS frames, and shows both lists.
+Nothing here affects a decision, except that the peer learns whether this node stands back.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from repl.core.cluster import promotion
+from repl.core.failover.controller import Failover
+from repl.core.model.failover import Blocker
+from repl.core.model.states import AGREED
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields
+
+BLOCKERS_MAX: Final = 16
+TEXT_CHARACTERS_MAX: Final = 500
+
+
+class Readiness:
+    """The failover blockers of both nodes."""
+
+    def __init__(self, volume: VolumeState, failover: Failover) -> None:
+        self._volume = volume
+        self._failover = failover
+        #: By peer: the number of a connection, and what was last sent or received on it.
+        self._sent: dict[str, tuple[int, dict[str, Any]]] = {}
+        self._received: dict[str, tuple[int, list[Blocker]]] = {}
+
+    def tick(self) -> None:
+        """Tell the peers if this node's report has changed."""
+        failover = self._failover
+        report = {
+            "stands_back": failover.stands_back,
+            "paused": failover.arbiter.is_paused,
+            "blockers": [
+                {key: text[:TEXT_CHARACTERS_MAX] for key, text in _to_json(blocker).items()}
+                for blocker in self._own()
+            ],
+        }
+        for peer in self._volume.peers.values():
+            news = (peer.connection_number, report)
+            if peer.phase in AGREED and peer.shares_arbiter and self._sent.get(peer.name) != news:
+                self._sent[peer.name] = news
+                peer.send_status(report)
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
+        if not fields.has("blockers"):
+            return
+        failover = self._failover
+        blockers = [
+            Blocker(each.text("code", 40), each.text("why"), each.text("next"))
+            for each in fields.objects("blockers", BLOCKERS_MAX)
+        ]
+        self._received[peer.name] = (peer.connection_number, blockers)
+        failover.peers_standing_back.discard(peer.name)
+        if fields.flag("stands_back"):
+            failover.peers_standing_back.add(peer.name)
+        if fields.flag("paused") != failover.arbiter.is_paused:
+            failover.arbiter.refresh()
+
+    def status(self) -> dict[str, Any]:
+        """Return the `failover` object of the volume's status."""
+        volume, failover = self._volume, self._failover
+        found = [(volume.node, each) for each in (*self._of_the_pair(), *self._own())]
+        for peer in volume.peers.values():
+            number, blockers = self._received.get(peer.name, (0, []))
+            if number == peer.connection_number:
+                found += [(peer.name, each) for each in blockers]
+        return {
+            "engine": failover.policy.engine,
+            "lease_s": failover.policy.lease_s,
+            "prefer": failover.policy.prefer or None,
+            "paused": failover.arbiter.is_paused,
+            "armed": failover.arbiter.is_armed,
+            "has_lease": not volume.reads_wait,
+            "blockers": [{"node": node, **_to_json(blocker)} for node, blocker in found],
+        }
+
+    def _of_the_pair(self) -> list[Blocker]:
+        """Return the reasons that both nodes see for themselves."""
+        volume, failover = self._volume, self._failover
+        name, engine, found = volume.name, failover.policy.engine, []
+        if failover.arbiter.is_paused:
+            why = f"an operator has paused the failover of {name}"
+            found.append(Blocker("PAUSED", why, f"replctl failover resume {name}"))
+        if not volume.peers:
+            why = f"{name} has no peer"
+            found.append(Blocker("NO_PEER", why, f"add one to [volumes.{name}] peers"))
+        for peer in volume.peers.values():
+            if not peer.is_established:
+                why = f"{peer.name} is not {'in sync' if peer.phase in AGREED else 'connected'}"
+                found.append(Blocker("PEER_NOT_IN_SYNC", why, f"replctl status {name}"))
+            if peer.shares_arbiter is False:
+                why = f"{peer.name} does not use the same {engine}, so failover is manual"
+                fix = f"give both nodes the same [failover] table, and restart repld on {peer.name}"
+                found.append(Blocker("PEER_WITHOUT_ARBITER", why, fix))
+        return found
+
+    def _own(self) -> list[Blocker]:
+        """Return the reasons why this node could not continue without its peer."""
+        volume, failover = self._volume, self._failover
+        found = failover.arbiter.blockers()
+        if not volume.is_primary and (bar := promotion.takeover_refusal(volume)) is not None:
+            why = f"{volume.node} may not be promoted: {bar.reason}"
+            found.append(Blocker("NOT_PROMOTABLE", why, bar.next_step))
+        if failover.stands_back and not volume.is_primary:
+            why = f"an operator demoted {volume.node}, and no other node has been primary since"
+            found.append(Blocker("DEMOTED", why, f"replctl promote {volume.name}"))
+        return found
+
+
+def _to_json(blocker: Blocker) -> dict[str, str]:
+    return {"code": blocker.code, "why": blocker.why, "next": blocker.next_step}

@@ -1,0 +1,444 @@
+"""An arbiter that needs only one compare-and-swap register for each volume, such as a key in etcd.
+
+The register holds an `ArbiterRecord`. This module reads it regularly, and writes it in three cases:
+a claim, a rewrite by the primary, and an operator's pause. Every write follows a read of its own
+and compares the whole value that was read. Only one request is awaited at a time.
+
+The register may be unreachable, answer late, lose its data or be restored from a backup. The claim,
+grant, rewrite and arming rules in `docs/internals/failover.md` keep the nodes safe in those cases.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from repl.core.failover.arbiter import Claim, Claimant
+from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
+from repl.core.model.failover import Arming, Blocker, RegisterRequest, RegisterResult
+from repl.core.model.lineage import sole_and_answered
+from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.state.volume_state import Peer, VolumeState
+
+READ_INTERVAL_S: Final = 2.0
+#: The interval while the pair is in sync but the record or the arming is not yet as it should be.
+EAGER_INTERVAL_S: Final = 0.25
+#: The primary rewrites an unchanged record this often. A backup that is older has a lower serial.
+REWRITE_INTERVAL_S: Final = 10.0
+#: After this time without a result, the outcome of a request is unknown.
+REQUEST_TIMEOUT_S: Final = 5.0
+PAUSE_TIMEOUT_S: Final = 8.0
+#: Each claim closes the connection. If claims fail, the wait before the next doubles up to this,
+#: so that a peer that has returned can finish its resync.
+CLAIM_BACKOFF_MAX_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Awaited:
+    number: int
+    began_s: float
+    is_swap: bool
+    then: Callable[[RegisterResult], None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """Pings sent after `value` was read: (connection number, ping number) for each member."""
+
+    value: str | None
+    pings: dict[str, tuple[int, int]]
+
+
+@dataclass(frozen=True, slots=True)
+class _PauseCommand:
+    number: int
+    paused: bool
+    by: str
+    deadline_s: float
+
+
+class RegisterArbiter:
+    """The `Arbiter` for a register. `inherited` is the last `Arming` of the previous worker."""
+
+    def __init__(
+        self, volume: VolumeState, claimant: Claimant, name: str, inherited: Arming | None
+    ) -> None:
+        self._volume = volume
+        self._claimant = claimant
+        self._name = name
+        self.is_armed = self.is_paused = False
+        self.checked_s = -math.inf
+        self._serial = 0
+        self._unarmed_why = f"it has not been in sync with its peer since it could read {name}"
+        #: The value last read or written, and the record in it.
+        self._value: str | None = None
+        self._record: ArbiterRecord | None = None
+        self._error = ""
+        self._has_read = False
+        self._number = 0
+        self._awaited: _Awaited | None = None
+        self._read_at_s = -math.inf
+        self._rewritten_s = -math.inf
+        self._probe: _Probe | None = None
+        self._pause: _PauseCommand | None = None
+        self._claim_backoff_s = 0.0
+        self._claim_at_s = -math.inf
+        #: The `writer` of this primary's last rewrite, and the connections on which it was made.
+        self._writer = 0
+        self._writer_connections: list[int] = []
+        #: Another pair of nodes writes the record, as after cloning both machines.
+        self._is_shared = False
+        if inherited is not None and inherited.node_id == volume.record.node_id:
+            self.is_armed, self._serial = inherited.is_armed, inherited.serial
+        self._remember()
+
+    # Requests.
+
+    def tick(self) -> None:
+        volume, awaited, pause = self._volume, self._awaited, self._pause
+        if awaited is not None and volume.now - awaited.began_s > REQUEST_TIMEOUT_S:
+            self.on_result(RegisterResult(awaited.number, error="no answer in time"))
+        if pause is not None and volume.now > pause.deadline_s:
+            self._pause = None
+            volume.answer(pause.number, self._pause_refusal())
+        if self._awaited is None and volume.now - self._read_at_s >= self._interval_s():
+            self._read()
+
+    def refresh(self) -> None:
+        if self._awaited is not None and self._awaited.is_swap:
+            self._read_at_s = -math.inf
+        else:
+            self._read()
+
+    def _interval_s(self) -> float:
+        if self._claimant.wanted_claim() is not None and (self._error or self._may_claim()):
+            return 0.0
+        record = self._record
+        is_settled = self.is_armed and record is not None and not record.claimed_by
+        is_eager = self._members_are_in_sync() and not (is_settled or self._is_shared)
+        if self._pause is not None or (not self._error and (is_eager or self._is_record_behind())):
+            return EAGER_INTERVAL_S
+        return READ_INTERVAL_S
+
+    def _read(self) -> None:
+        if self._volume.record.volume_id:
+            self._read_at_s = began_s = self._volume.now
+            self._request(None, None, lambda result: self._on_read(result, began_s))
+
+    def _request(
+        self, expected: str | None, value: str | None, then: Callable[[RegisterResult], None]
+    ) -> None:
+        """Send a request. The result of an earlier one is ignored from now on."""
+        volume = self._volume
+        self._number += 1
+        self._awaited = _Awaited(self._number, volume.now, value is not None, then)
+        key = f"{volume.record.volume_id:016x}"
+        volume.outbox.add_message(RegisterRequest(self._number, key, expected, value))
+
+    def on_result(self, result: RegisterResult) -> None:
+        awaited = self._awaited
+        if awaited is None or awaited.number != result.number:
+            return
+        self._awaited = None
+        self._note_error(result.error)
+        awaited.then(result)
+
+    def _note_error(self, error: str) -> None:
+        if error and not self._error:
+            text = f"{self._name} cannot be used: {error}"
+            self._volume.emit("ARBITER_UNREACHABLE", text, error=error)
+        elif self._error and not error:
+            self._volume.emit("ARBITER_REACHABLE", f"{self._name} answers again")
+        self._error = error
+
+    def _swap(self, record: ArbiterRecord, then: Callable[[RegisterResult], None]) -> None:
+        """Replace the value last read with `record`, under the next serial and a new nonce."""
+        serial = self._record.serial + 1 if self._record is not None else 1
+        value = encode(replace(record, serial=serial, nonce=self._volume.random_id()))
+        self._probe = None
+
+        def done(result: RegisterResult) -> None:
+            if result.swapped:
+                self._observe(value)
+            then(result)
+
+        self._request(self._value, value, done)
+
+    def _on_read(self, result: RegisterResult, began_s: float) -> None:
+        self.checked_s = began_s
+        if not result.error:
+            self._observe(result.value)
+            self._look_for_peers_claim()
+            self._act()
+        self._claimant.on_checked()
+
+    def _observe(self, value: str | None) -> None:
+        """Take in the register's value, and disarm if the register has lost data."""
+        before, record = self._record, decode(value)
+        self._value, self._record, self._has_read = value, record, True
+        if record is None:
+            self.disarm(f"{self._name} has lost the volume's record")
+        elif record.serial < self._serial or (
+            before is not None and before.serial == record.serial and before != record
+        ):
+            self.disarm(f"the volume's record in {self._name} has gone back in time")
+        elif self._has_other_writer(record):
+            self._is_shared = True
+            self.disarm(f"another cluster writes the volume's record in {self._name}")
+        if record is not None:
+            self.is_paused = record.paused
+        serial = record.serial if record is not None else 0
+        if serial != self._serial:
+            self._serial = serial
+            self._remember()
+
+    def _has_other_writer(self, record: ArbiterRecord) -> bool:
+        """Whether a primary rewrote the record while this one stayed primary and connected."""
+        if not self._volume.is_primary or self._writer_connections != self._connections():
+            self._writer, self._is_shared = 0, False
+        return bool(self._writer) and record.writer not in (0, self._writer)
+
+    def _connections(self) -> list[int]:
+        return [peer.connection_number for peer in self._volume.peers.values()]
+
+    def _act(self) -> None:
+        """Make the write that is due after a read, if any."""
+        record, claim = self._record, self._claimant.wanted_claim()
+        if self._pause is not None and record is not None and self._is_current(record):
+            self._write_pause(record, self._pause)
+        elif claim is not None:
+            self._claim(claim)
+        elif self._is_lone_survivor():
+            if record is not None and self._is_current(record) and not record.claimed_by:
+                self._arm()
+            if self._is_rewrite_due() and (record is None or self._is_in_lineage(record)):
+                self._rewrite()
+        elif self._members_are_in_sync() and (self._is_rewrite_due() or not self.is_armed):
+            self._send_probe()
+
+    # The claim rule and the grant rule.
+
+    def _may_claim(self) -> bool:
+        record, me = self._record, self._volume.record.node_id
+        if record is None or not self.is_armed or not self._is_in_lineage(record):
+            return False
+        if record.paused and not self._volume.is_primary:
+            return False
+        return record.claimed_by in (0, me)
+
+    def _claim(self, claim: Claim) -> None:
+        volume, record = self._volume, self._record
+        is_back = any(peer.their_hello is not None for peer in volume.members())
+        if not self._may_claim() or (is_back and volume.now < self._claim_at_s):
+            return
+        assert record is not None
+        self._claimant.on_claim_started()
+        assert not any(peer.connected for peer in volume.members()), "claim rule: still connected"
+        # A claim of this node that is in the record already grants nothing. It may be older than a
+        # handshake, and the peer may be about to clear it. So it is written again.
+        handshakes = volume.handshakes_decided
+        claimed = replace(record, claimed_by=volume.record.node_id)
+        self._swap(claimed, lambda result: self._on_claimed(result, claim, handshakes))
+
+    def _on_claimed(self, result: RegisterResult, claim: Claim, handshakes: int) -> None:
+        volume = self._volume
+        if not result.swapped:
+            self._claim_backoff_s = min(CLAIM_BACKOFF_MAX_S, max(1.0, 2 * self._claim_backoff_s))
+            self._claim_at_s = volume.now + self._claim_backoff_s
+            return
+        self._claim_backoff_s = 0.0
+        # After a handshake the primary may clear the claim, and the peer may then get one.
+        is_void = volume.handshakes_decided != handshakes
+        if not is_void and self.is_armed and self._claimant.wanted_claim() is claim:
+            self._claimant.on_claim_granted(claim, self._name)
+
+    def _look_for_peers_claim(self) -> None:
+        record, mine = self._record, self._volume.record
+        if record is None:
+            return
+        is_foreign = not self._is_in_lineage(record) and record.generation_id not in mine.discarded
+        has_moved_on = is_foreign and record.counter >= mine.generation.counter
+        if has_moved_on or record.claimed_by not in (0, mine.node_id):
+            self._claimant.on_peer_claimed(has_moved_on=has_moved_on)
+
+    # The arming rule.
+
+    def _send_probe(self) -> None:
+        """Ping the members. Their replies show that they had not moved on at the last read."""
+        probe, members = self._probe, self._volume.members()
+        if probe is None or probe.value != self._value or not self._is_alive(probe):
+            pings = {peer.name: (peer.connection_number, peer.ping()) for peer in members}
+            self._probe = _Probe(self._value, pings)
+
+    def _is_alive(self, probe: _Probe) -> bool:
+        sent = {name: connection for name, (connection, _ping) in probe.pings.items()}
+        return sent == {peer.name: peer.connection_number for peer in self._volume.members()}
+
+    def on_pong(self, peer: Peer) -> None:
+        probe, peers = self._probe, self._volume.peers
+        if probe is None or probe.value != self._value or not self._is_alive(probe):
+            return
+        if not all(peers[name].live.has_answered(ping) for name, (_, ping) in probe.pings.items()):
+            return
+        self._probe = None
+        if not self._members_are_in_sync():
+            return
+        if self._record is not None and self._is_in_lineage(self._record):
+            self._arm()
+        if self._is_rewrite_due():
+            self._rewrite()
+
+    def _arm(self) -> None:
+        volume = self._volume
+        if self.is_armed or self._is_shared or volume.failed:
+            return
+        if volume.record.released or volume.is_handing_over:
+            return  # the peer got a LEAVE, or is about to get one
+        if any(peer.shares_arbiter is False for peer in volume.peers.values()):
+            return
+        self.is_armed = True
+        self._remember()
+        volume.emit("FAILOVER_ARMED", f"{volume.node} may claim {volume.name} from {self._name}")
+
+    def disarm(self, reason: str) -> None:
+        if self.is_armed:
+            self.is_armed, self._unarmed_why, self._probe = False, reason, None
+            self._remember()
+            text = f"{self._volume.node} may not claim {self._volume.name}: {reason}"
+            self._volume.emit("FAILOVER_DISARMED", text, reason=reason)
+
+    def _remember(self) -> None:
+        arming = Arming(self._volume.record.node_id, self.is_armed, self._serial)
+        self._volume.outbox.add_message(arming)
+
+    # The rewrite rule.
+
+    def _is_rewrite_due(self) -> bool:
+        volume, record = self._volume, self._record
+        if self._is_shared:
+            return False
+        if self._pause is not None:
+            return True
+        is_old = volume.now - self._rewritten_s >= REWRITE_INTERVAL_S
+        is_right = record is not None and self._is_current(record) and not record.claimed_by
+        return volume.is_primary and (is_old or not is_right)
+
+    def _is_record_behind(self) -> bool:
+        """Whether this primary could store its current generation in the record, and has not."""
+        record = self._record
+        if record is None or self._is_current(record) or not self._is_in_lineage(record):
+            return False
+        is_confirmed = self._is_lone_survivor() or self._members_are_in_sync()
+        return self._volume.is_primary and is_confirmed and not self._is_shared
+
+    def _rewrite(self) -> None:
+        volume, pause = self._volume, self._pause
+        assert self._is_lone_survivor() or self._members_are_in_sync(), "rewrite rule: no evidence"
+        generation, connections = volume.commits.stored.generation, self._connections()
+        writer = self._record.writer if self._record is not None else 0
+        if volume.is_primary:
+            writer = self._writer or volume.random_id()
+        # `is_paused` outlives a lost record, so that a rebuilt one is still paused.
+        paused = self.is_paused if pause is None else pause.paused
+        record = ArbiterRecord(generation.counter, generation.id, 0, paused, 0, 0, writer)
+
+        def done(result: RegisterResult) -> None:
+            if result.swapped:
+                self._rewritten_s = volume.now
+                if volume.is_primary and volume.members():
+                    self._writer, self._writer_connections = writer, connections
+                self._end_pause(pause)
+                if not self.is_armed:
+                    self._read()
+
+        self._swap(record, done)
+
+    def _is_lone_survivor(self) -> bool:
+        volume, stored = self._volume, self._volume.commits.stored
+        is_steady = volume.is_primary and not (volume.is_changing_role or volume.members())
+        return is_steady and sole_and_answered(stored.lineage, stored.node_id)
+
+    def _members_are_in_sync(self) -> bool:
+        """Whether there are members, and all have stored this generation and share the arbiter."""
+        volume, members = self._volume, self._volume.members()
+        if not members or volume.is_changing_generation:
+            return False
+        return all(
+            peer.is_established and peer.confirmed and peer.shares_arbiter for peer in members
+        )
+
+    def _is_in_lineage(self, record: ArbiterRecord) -> bool:
+        lineage = self._volume.commits.stored.lineage
+        return any(entry.id == record.generation_id for entry in lineage)
+
+    def _is_current(self, record: ArbiterRecord) -> bool:
+        return record.generation_id == self._volume.commits.generation_id
+
+    # An operator's pause.
+
+    def set_paused(self, number: int, paused: bool, by: str) -> None:
+        volume = self._volume
+        if self._pause is not None:
+            busy = refused("VOLUME_BUSY", "another pause or resume is in progress", "try again")
+            volume.answer(number, busy)
+            return
+        self._pause = _PauseCommand(number, paused, by, volume.now + PAUSE_TIMEOUT_S)
+        self.refresh()
+
+    def _write_pause(self, record: ArbiterRecord, pause: _PauseCommand) -> None:
+        def done(result: RegisterResult) -> None:
+            if result.swapped:
+                self._end_pause(pause)
+
+        if record.paused == pause.paused:
+            self._end_pause(pause)
+        else:
+            self._swap(replace(record, paused=pause.paused), done)
+
+    def _end_pause(self, pause: _PauseCommand | None) -> None:
+        if pause is None or pause is not self._pause:
+            return
+        self._pause = None
+        volume = self._volume
+        code, did = (
+            ("FAILOVER_PAUSED", "paused") if pause.paused else ("FAILOVER_RESUMED", "resumed")
+        )
+        text = f"{operator(pause.by)} {did} the failover of {volume.name}"
+        volume.emit(code, text, by=pause.by)
+        volume.answer(pause.number, granted(text))
+
+    def _pause_refusal(self) -> Verdict:
+        status = "replctl failover status"
+        if self._error:
+            return refused("ARBITER_UNREACHABLE", f"{self._name}: {self._error}", status)
+        why = (
+            f"{self._name} has no record of this node's generation, and this node cannot write one"
+        )
+        return refused("FAILOVER_NO_RECORD", why, f"run it on the primary, or see:  {status}")
+
+    # Status.
+
+    def blockers(self) -> list[Blocker]:
+        volume, record, name = self._volume, self._record, self._name
+        node, found = volume.node, []
+        meets = "nothing to do once both nodes are in sync and one is primary"
+        if self._error:
+            why = f"{node} cannot use {name}: {self._error}"
+            found.append(Blocker("ARBITER_UNREACHABLE", why, f"bring up a majority of {name}"))
+        elif self._is_shared:
+            why = f"another cluster writes the record of {volume.name} in {name}"
+            found.append(Blocker("RECORD_SHARED", why, "give a clone its own [failover] prefix"))
+        elif record is None and self._has_read:
+            holds = "no record" if self._value is None else "something that is not a record"
+            found.append(Blocker("RECORD_MISSING", f"{name} has {holds} of {volume.name}", meets))
+        elif record is not None and not self._is_in_lineage(record):
+            why = f"{name} names generation {record.counter}, which {node} does not have"
+            found.append(Blocker("RECORD_FOREIGN", why, meets))
+        elif record is not None and record.claimed_by not in (0, volume.record.node_id):
+            why = f"the peer of {node} has claimed {volume.name}, and may serve it"
+            found.append(Blocker("PEER_HAS_CLAIM", why, meets))
+        if not self.is_armed:
+            found.append(Blocker("NOT_ARMED", f"{node} is not armed: {self._unarmed_why}", meets))
+        return found
