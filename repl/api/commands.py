@@ -105,6 +105,8 @@ VERBS: Final[Mapping[str, Verb]] = {
         "adopt", 60.0, {"discard": Field(bool, False, "true or false")}, needs_caller=True
     ),
     "continue": Verb("continue", 30.0, needs_caller=True),
+    "failover-pause": Verb("failover-pause", 15.0),
+    "failover-resume": Verb("failover-resume", 15.0),
     "resync-pause": Verb("resync-pause", 10.0),
     "resync-resume": Verb("resync-resume", 10.0),
     "resync-limit": Verb(

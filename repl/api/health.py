@@ -2,8 +2,8 @@
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
 frozen or does not serve, or clients that wait for a volume without a primary. DEGRADED is lost
-redundancy, a silent worker, a slow peer, any other waiting client, or a listener that waits for its
-address.
+redundancy, a silent worker, a slow peer, any other waiting client, an automatic failover that would
+not work, or a listener that waits for its address.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -110,6 +110,8 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(
             Level.DEGRADED, f"little space under its backing: {free} free, and it may need more"
         )
+    if volume.peers and volume.failover is not None and volume.failover.blockers:
+        return Finding(Level.DEGRADED, f"no failover now: {volume.failover.blockers[0].why}")
     return None
 
 

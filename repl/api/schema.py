@@ -223,6 +223,27 @@ class WaitingClientsStatus(TypedDict):
     why: Annotated[str, "One sentence that names the clients and the cause."]
 
 
+class BlockerStatus(TypedDict):
+    """A reason why a failover would not work now."""
+
+    code: Annotated[str, "The stable code of the reason."]
+    node: Annotated[str, "The node that reports it."]
+    why: Annotated[str, "The reason in words."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class FailoverStatus(TypedDict):
+    """A volume's automatic failover."""
+
+    engine: Annotated[str, "`[failover] engine`."]
+    lease_s: Annotated[float, "`[failover] lease_s`."]
+    prefer: Annotated[str | None, "The volume's `prefer`."]
+    paused: Annotated[bool, "True while an operator has paused it."]
+    armed: Annotated[bool, "True while this node may claim the volume."]
+    has_lease: Annotated[bool, "False while the read lease from a member has lapsed."]
+    blockers: Annotated[list[BlockerStatus], "Empty if a failover would work now."]
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
@@ -266,6 +287,7 @@ class VolumeStatus(TypedDict):
     removed_members: NotRequired[
         Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]
     ]
+    failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]

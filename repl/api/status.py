@@ -124,6 +124,23 @@ class WaitingClients:
 
 
 @dataclass(frozen=True, slots=True)
+class Blocker:
+    """A reason why a failover would not work now."""
+
+    code: str
+    why: str
+    next_step: str
+
+
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """A volume's automatic failover."""
+
+    engine: str
+    blockers: tuple[Blocker, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Volume:
     name: str
     size_bytes: int | None
@@ -151,6 +168,8 @@ class Volume:
     why: str
     next_step: str
     waiting_clients: WaitingClients | None = None
+    #: None if failover is manual.
+    failover: Failover | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -223,7 +242,18 @@ def _volume(volume: VolumeStatus) -> Volume:
         why=volume.get("why", ""),
         next_step=volume.get("next", ""),
         waiting_clients=_waiting_clients(volume),
+        failover=_failover(volume),
     )
+
+
+def _failover(volume: VolumeStatus) -> Failover | None:
+    if (found := volume.get("failover")) is None:
+        return None
+    blockers = tuple(
+        Blocker(each.get("code") or UNKNOWN, each.get("why", ""), each.get("next", ""))
+        for each in found.get("blockers", ())
+    )
+    return Failover(found.get("engine") or UNKNOWN, blockers)
 
 
 def _problem(volume: VolumeStatus) -> Problem | None:

@@ -20,6 +20,7 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
+from repl.config.failover import FailoverSettings, check_failover
 from repl.config.files import FileContents, KeyPath, read_files
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
 from repl.errors import ConfigInvalid
@@ -250,6 +251,16 @@ class VolumeSettings:
         ),
         default="many",
     )
+    prefer: str = setting(
+        Key(
+            "prefer",
+            kinds.NAME,
+            "With a failover engine: the node to promote when both are in sync and neither is "
+            "primary. A running primary is never moved back to it.",
+            default_text="the last primary",
+        ),
+        default="",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,6 +356,10 @@ class Config:
         ),
         default=None,
     )
+    failover: FailoverSettings = setting(
+        Key("failover", Table.of(FailoverSettings), "Automatic failover, for all volumes."),
+        default=FailoverSettings(),
+    )
 
 
 SCHEMA = Table.of(Config)
@@ -361,6 +376,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     config: Config = SCHEMA.parse(contents.values, Place(contents), file=file)
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
+    _check_failover(config, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         raise ConfigInvalid(
@@ -481,3 +497,15 @@ def _check_tls(config: Config, contents: FileContents) -> None:
             )
         if not all(volume.clients):
             contents.report(path, "a client's name must not be empty")
+
+
+def _check_failover(config: Config, contents: FileContents) -> None:
+    check_failover(config.failover, config.node.name, contents)
+    for volume in config.volumes.values():
+        path, nodes = ("volumes", volume.name), (config.node.name, *volume.peers)
+        if volume.prefer and volume.prefer not in nodes:
+            contents.report((*path, "prefer"), f"must be one of its nodes: {', '.join(nodes)}")
+        if volume.alone == "ask" and config.failover.engine != "manual":
+            contents.report(
+                (*path, "alone"), '"ask" needs an operator, but [failover] lets etcd decide'
+            )

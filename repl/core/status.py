@@ -405,8 +405,8 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     """Return the most important fact about the volume's state, and the next command to run."""
     volume = parts.state
     name = volume.name
-    if parts.failover is not None and (wait := _reported_claim_wait(parts)) is not None:
-        return _claim_why_and_next(volume, parts.failover, wait.peer)
+    if parts.failover is not None and (claim := _reported_claim_wait(parts)) is not None:
+        return _claim_why_and_next(volume, parts.failover, claim.peer)
     if volume.unconfirmed_peers:
         unconfirmed = ", ".join(volume.unconfirmed_peers)
         why = f"{volume.node} did not run for a while, and clients wait to hear from {unconfirmed}"

@@ -16,6 +16,7 @@ from nbdserver.limits import Limits
 from repl.api.schema import ThrottleStatus
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, VolumeSettings
+from repl.core.model.failover import FailoverPolicy
 from repl.node.ipc import Message
 from repl.tls.files import TlsFiles
 
@@ -81,6 +82,7 @@ class WorkerSettings:
     when_secondary: str = "refuse"
     nbd_limits: Limits = dataclasses.field(default_factory=Limits)
     nbd_writers: Writers = "many"
+    failover: FailoverPolicy = dataclasses.field(default_factory=FailoverPolicy)
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -110,6 +112,12 @@ class WorkerSettings:
             when_secondary=config.nbd.when_secondary,
             nbd_limits=config.nbd.limits,
             nbd_writers=cast(Writers, volume.writers),
+            failover=FailoverPolicy(
+                config.failover.engine,
+                config.failover.arbiter_id,
+                config.failover.lease_s,
+                volume.prefer,
+            ),
         )
 
     def to_message(self) -> Message:
@@ -133,6 +141,7 @@ class WorkerSettings:
             tls=None if tls is None else _build(TlsFiles, tls),
             timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
             nbd_limits=_build(Limits, message.get("nbd_limits", {})),
+            failover=_build(FailoverPolicy, message.get("failover", {})),
         )
 
 

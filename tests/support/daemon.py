@@ -150,6 +150,8 @@ class Node:
     timeouts: dict[str, float] = field(default_factory=dict)
     #: Lines for the `[nbd]` table.
     nbd_options: tuple[str, ...] = ()
+    #: Lines for the `[failover]` table.
+    failover: tuple[str, ...] = ()
     #: A folder with NAME.crt, NAME.key and ca.crt: the peers speak TLS then.
     tls_folder: Path | None = None
     #: Where the backing files are, if not in `folder`.
@@ -211,6 +213,8 @@ class Node:
         if self.timeouts:
             lines += ["[timeouts]", *(f"{key} = {value}" for key, value in self.timeouts.items())]
             lines.append("")
+        if self.failover:
+            lines += ["[failover]", *self.failover, ""]
         if self.tls_folder is not None:
             place, name = self.tls_folder, self.name
             files = {"certificate": f"{name}.crt", "key": f"{name}.key", "authority": "ca.crt"}

@@ -38,6 +38,7 @@ from repl.errors import NoSuchThing
 from repl.events import ERROR, INFO, WARNING, event
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
+from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.peer_listener import PeerListener
@@ -76,6 +77,7 @@ class Supervisor:
             )
             for name, volume in config.volumes.items()
         }
+        self._arbiter: EtcdArbiter | None = None
         self._nbd_listener: NbdListener | None = None
         self._peer_listener: PeerListener | None = None
         self._streams: EventStreams | None = None
@@ -128,6 +130,11 @@ class Supervisor:
         await control_server.start()
         if metrics is not None:
             await self._serve_metrics(metrics)
+        if self._config.failover.engine == "etcd":
+            self._arbiter = arbiter = EtcdArbiter(self._config.failover, node.name)
+            self._stack.push_async_callback(arbiter.close)
+            for worker in self.workers.values():
+                worker.serve_register = arbiter.serve
         self._nbd_listener = self._make_nbd_listener()
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
@@ -302,6 +309,8 @@ class Supervisor:
         """Add what the worker does not see, refused peers and waiting clients, then the health."""
         if self._peer_listener is not None:
             volume = self._peer_listener.with_mismatch(volume)
+        if self._arbiter is not None:
+            volume = self._arbiter.with_blockers(volume)
         if (nbd := self._nbd_listener) is not None:
             run = Path(self._config.node.control).parent
             held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)

@@ -31,9 +31,10 @@ from repl import errors
 from repl.api.placeholders import error_status, unanswered_volume, unknown_volume
 from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.background import in_thread, spawn
+from repl.core.model.failover import RegisterRequest, RegisterResult
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
-from repl.node import signals
+from repl.node import arming_memory, signals
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.logs import log_event, logger
@@ -55,6 +56,9 @@ READY_WAIT_S: Final = 10.0
 CHANNEL_GRACE_S: Final = 2.0
 START_S_MAX: Final = 600.0
 WORKER_COMMAND: Final = own_program("repl.node.worker")
+
+#: Starts a request to the arbiter, and calls back with its result.
+ServeRegister = Callable[[RegisterRequest, Callable[[RegisterResult], object]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +155,11 @@ class WorkerProcess:
         #: promotion must not run after the demotion that was meant to undo it.
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._writeback_watch = WritebackWatch()
+        self._arming_fds: tuple[int, ...] = ()
+        #: Set by the supervisor if the node has an arbiter.
+        self.serve_register: ServeRegister | None = None
+        #: Called with the peer's name and the text of each notice from its supervisor.
+        self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
         self._log = logger("worker").bind(volume=self.name)
 
     # State that a restarted worker inherits.
@@ -176,6 +185,8 @@ class WorkerProcess:
     def start(self) -> None:
         """Start the worker and keep one running until `stop`."""
         assert self._task is None, "a worker is started once"
+        if self._settings.failover.arbiter_id:
+            self._arming_fds = (arming_memory.create(),)
         loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
         self._task = spawn(loop, self._keep_running(), name, essential=True)
 
@@ -329,6 +340,11 @@ class WorkerProcess:
                 self._on_reply(number, message)
             case {"kind": "event", "event": dict(said)}:
                 self._on_event(said)
+            case {"kind": "register", "core": int(core), "request": dict(request)}:
+                assert self.serve_register is not None, "only a worker with an arbiter asks"
+                self.serve_register(RegisterRequest(**request), partial(_send_result, run, core))
+            case {"kind": "notice", "peer": str(peer), "text": str(text)}:
+                self.on_notice(peer, text)
             case {"kind": "witness"}:
                 if fds:  # none came if this process is out of descriptors
                     self._writeback_watch.take(fds.pop(0))
@@ -377,6 +393,8 @@ class WorkerProcess:
             await _set_within(self._stop_asked, delay_s)
             delay_s = min(2 * delay_s, self._times.backoff_max_s)
         self._writeback_watch.close()
+        for fd in self._arming_fds:
+            os.close(fd)
         if self.state is not WorkerState.STOPPING:
             self._enter(WorkerState.STOPPING)
         self._problem = self._silent_error("the daemon is stopping")
@@ -401,7 +419,7 @@ class WorkerProcess:
         self._run = run
         self.starts += 1
         try:
-            run.channel.send(self._settings.to_message())
+            run.channel.send(self._settings.to_message(), *self._arming_fds)
             return await self._watch(run)
         finally:
             self._run = None
@@ -522,6 +540,10 @@ class WorkerProcess:
             f"replctl status {self.name}",
             code="WORKER_SILENT",
         )
+
+
+def _send_result(run: _Run, core: int, result: RegisterResult) -> None:
+    run.channel.send({"kind": "register", "core": core, "result": result._asdict()})
 
 
 async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:

@@ -1,4 +1,4 @@
-"""Operator commands for a volume: promote, demote, continue, adopt and split-brain resolution.
+"""Operator commands for a volume: role changes, permits, failover, adopt and split-brain.
 
 These functions pass a command to the core, retry it while the refusal is transient, and turn a
 final refusal into an error. The decision and its reason come from the core. Each command returns a
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from repl.core.cluster.promotion import PromoteRequest
@@ -43,7 +44,7 @@ async def promote(data_path: DataPath, args: Args) -> Verdict:
     # respond, so wait at least that long.
     timeouts = data_path.volume.timeouts
     timeout_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, REVALIDATION_S_MAX))
-    timeout_s += HANDSHAKE_MARGIN_S
+    timeout_s = max(timeout_s, data_path.volume.lease_s) + HANDSHAKE_MARGIN_S
     before = data_path.demotions_requested, data_path.volume.handshakes_decided
 
     def is_current() -> bool:
@@ -124,6 +125,23 @@ async def continue_degraded(data_path: DataPath, args: Args) -> Verdict:
     return require_granted(f"Cannot continue {here(data_path)}", verdict)
 
 
+async def pause_failover(paused: bool, data_path: DataPath, args: Args) -> Verdict:
+    """Pause or resume automatic failover of the volume, on both nodes."""
+    volume, by = data_path.volume, giver(args)
+    verdict = await ask(
+        lambda answer: data_path.ask(lambda n: volume.pause_failover(n, paused, by), answer)
+    )
+    verb = "pause" if paused else "resume"
+    return require_granted(f"Cannot {verb} the failover of {volume.name}", verdict)
+
+
+def send_notice(data_path: DataPath, args: Args) -> None:
+    """Send `text` to the supervisor of `peer`. Raises Refused."""
+    refusal = data_path.send_notice(args["peer"], args["text"])
+    if refusal is not None:
+        require_granted(f"Cannot reach {args['peer']} about {data_path.volume.name}", refusal)
+
+
 async def resolve(data_path: DataPath, args: Args) -> Verdict:
     """Resolve a split-brain in favour of the replica on the node `keep`."""
     keep = str(args.get("keep"))
@@ -154,6 +172,8 @@ VOLUME_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict
     "promote": promote,
     "demote": demote,
     "continue": continue_degraded,
+    "failover-pause": partial(pause_failover, True),
+    "failover-resume": partial(pause_failover, False),
     "splitbrain-resolve": resolve,
 }
 

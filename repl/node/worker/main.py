@@ -37,6 +37,7 @@ from repl.node.clock import volume_now_s
 from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, MessageTooBig
 from repl.node.worker.clients import NegotiatedClient
+from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 from repl.sanitize import escaped, printable
@@ -93,7 +94,7 @@ class Worker:
     def _on_message(self, message: dict[str, Any], fds: list[int]) -> None:
         kind = message["kind"]
         if kind == "settings":
-            self._open(WorkerSettings.from_message(message))
+            self._open(WorkerSettings.from_message(message), fds.pop() if fds else None)
             return
         volume = self._volume
         assert volume is not None, "settings come first"
@@ -111,12 +112,14 @@ class Worker:
             volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, message["peer_name"]))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
+        elif kind == "register":
+            volume.take_register_result(message)
         elif kind == "stop":
             self._spawn(self._stop(volume))
         else:
             raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
 
-    def _open(self, settings: WorkerSettings) -> None:
+    def _open(self, settings: WorkerSettings, arming_fd: int | None) -> None:
         self._volume = ServedVolume(
             self._loop,
             settings,
@@ -124,6 +127,7 @@ class Worker:
             on_event=self._event,
             on_watch_fd=self._send_watch_fd,
             on_fatal=self._fatal,
+            failover_link=FailoverLink(self._channel.send, arming_fd),
         )
         self._volume.open()
         self._heartbeat()

@@ -34,6 +34,7 @@ from repl.node.worker import commands, resync_commands
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker.resync_commands import RESYNC_COMMANDS
 from repl.node.worker_settings import WorkerSettings
@@ -59,7 +60,9 @@ class ServedVolume:
         on_event: Callable[[Note], None],
         on_watch_fd: Callable[[int], None],
         on_fatal: Callable[[str], None],
+        failover_link: FailoverLink | None = None,
     ) -> None:
+        self._failover_link = failover_link or FailoverLink(lambda _message: None, None)
         self._loop = loop
         self._settings = settings
         self._on_change = on_change
@@ -144,6 +147,8 @@ class ServedVolume:
             throttle_settings=resync_commands.throttle_settings_of(self._settings.volume.to_json()),
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             discarded_id=discarded_id,
+            failover=self._settings.failover,
+            arming=self._failover_link.inherited_arming(),
         )
         self._engine = DataPath(
             self._loop,
@@ -153,6 +158,7 @@ class ServedVolume:
             on_change=self._changed,
             on_lost=self._peer_lost,
             on_fatal=self._on_fatal,
+            on_message=self._failover_link.for_new_core(),
             limits=self._clients.limits,
             spin=self._settings.volume.spin,
         )
@@ -304,6 +310,10 @@ class ServedVolume:
             self._dialer.lost()
         self._on_change()
 
+    def take_register_result(self, message: dict[str, Any]) -> None:
+        """Take the supervisor's answer to a request for the arbiter."""
+        self._failover_link.on_result(self._engine, message)
+
     # Clients.
 
     def take_client(self, client: NegotiatedClient) -> None:
@@ -341,6 +351,9 @@ class ServedVolume:
                 text = f"{operator(by)} chose to keep the replica on {keep}"
                 self._emit("RESOLVE_ORDERED", text, keep=keep, by=by)
             return {"reason": verdict.reason, "volume": self.status()}
+        if verb == "notice":
+            commands.send_notice(engine, args)
+            return {}
         if verb == "resync-full":
             return await self._compare(engine, args)
         if verb == "splitbrain":

@@ -34,6 +34,7 @@ from nbdserver.protocol import (
 from nbdserver.requests import Request, Responder
 from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.failover import FailoverMessage, RegisterResult
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
@@ -50,7 +51,6 @@ from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.open import Store
 
-TICK_S = 0.2
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
 #: How long one turn may spend applying a peer's frames. The rest waits for the next turn.
@@ -77,6 +77,7 @@ class DataPath:
         on_change: Callable[[], None],
         on_lost: Callable[[str, str], None],
         on_fatal: Callable[[str], None],
+        on_message: Callable[[FailoverMessage], None] = lambda _message: None,
         limits: Limits | None = None,
         spin: bool = False,
     ) -> None:
@@ -88,6 +89,7 @@ class DataPath:
         self._on_change = on_change
         self._on_lost = on_lost
         self._on_fatal = on_fatal
+        self._on_message = on_message
         self._commit_threads = IoThreads(loop, "commit", 1)
         self._disk_threads = IoThreads(loop, "disk", 4)
         #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
@@ -146,7 +148,7 @@ class DataPath:
         self._commit_threads.run(self._backing.forget_cached, done=_succeeded)
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self._timer = self._loop.call_later(self.volume.tick_s, self._tick)
         self._now()
         self.volume.set_clients(self.client_names)
         self.volume.tick()
@@ -329,6 +331,17 @@ class DataPath:
         self.run()
         self._on_lost(name, reason)
 
+    def send_notice(self, name: str, text: str) -> Verdict | None:
+        """Send a text to the peer's supervisor, or return why that is impossible."""
+        self._now()
+        refusal = self.volume.send_notice(name, text)
+        self.run()
+        return refusal
+
+    def register_done(self, result: RegisterResult) -> None:
+        """Run a turn for the arbiter's answer."""
+        self._run_again(lambda: self.volume.register_done(result))
+
     # Operator commands.
 
     def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
@@ -385,6 +398,9 @@ class DataPath:
             self._loop.call_soon(self._resume_stalled)
 
     def _carry_out(self, box: Outbox) -> None:
+        if box.messages is not None:
+            for message in box.messages:
+                self._on_message(message)
         if box.commit is not None:
             self._commit(box.commit)
         for name, jobs in box.send.items():

@@ -1,0 +1,146 @@
+"""The `[failover]` table: the engine that decides on a failover, and how to reach it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+from repl.config import kinds
+from repl.config.addresses import Address, parse_address
+from repl.config.files import FileContents
+from repl.config.schema import Key, Kind, Place, expect, setting
+from repl.tls.files import TlsFiles, problem_of
+
+VOTERS_MIN, VOTERS_MAX = 3, 7
+_PREFIX = re.compile(r"[A-Za-z0-9/._-]{1,100}", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """The client address of one etcd voter."""
+
+    address: Address
+    is_encrypted: bool
+
+    def __str__(self) -> str:
+        return f"{'https' if self.is_encrypted else 'http'}://{self.address}"
+
+
+def _endpoints(value: Any, place: Place) -> tuple[Endpoint, ...]:
+    found = []
+    for text in kinds.NAMES.parse(value, place):
+        scheme, _, rest = text.removesuffix("/").partition("://")
+        if scheme not in ("http", "https"):
+            raise ValueError(f'{text!r} is not an endpoint; write it like "https://10.0.0.1:7791"')
+        found.append(Endpoint(parse_address(rest.lower()), scheme == "https"))
+    return tuple(found)
+
+
+def _prefix(value: Any, _place: Place) -> str:
+    expect(value, str, "text in quotes")
+    if not _PREFIX.fullmatch(value):
+        raise ValueError("must be 1 to 100 letters, digits, '/', '.', '_' or '-'")
+    return str(value).rstrip("/")
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverSettings:
+    engine: str = setting(
+        Key(
+            "engine",
+            kinds.choice("manual", "etcd"),
+            "Who decides that a node continues without its peer: an operator, or etcd. The other "
+            "keys are for etcd.",
+        ),
+        default="manual",
+    )
+    endpoints: tuple[Endpoint, ...] = setting(
+        Key(
+            "endpoints",
+            Kind(f'{VOTERS_MIN} to {VOTERS_MAX} URLs like `"https://10.0.0.1:7791"`', _endpoints),
+            "The etcd voters, each on a machine of its own. Both nodes must list the same ones. "
+            "`http` is for loopback only.",
+            default_text="none",
+        ),
+        default=(),
+    )
+    certificates: str | None = setting(
+        Key(
+            "certificates",
+            kinds.PATH,
+            "The directory with `ca.crt`, `NODE.crt` and `NODE.key` for `https` endpoints. Give "
+            "the voters a CA of their own: every certificate of that CA can write to etcd.",
+        ),
+        default=None,
+    )
+    lease_s: float = setting(
+        Key(
+            "lease_s",
+            kinds.seconds(0.5, 30),
+            "How long the peer may serve reads without hearing from this node. This node takes "
+            "over after that time plus 1 s, or after twice that time if that is sooner. It also "
+            'applies to volumes with `alone = "ask"`.',
+        ),
+        default=2.0,
+    )
+    prefix: str = setting(
+        Key(
+            "prefix",
+            Kind("a key prefix", _prefix),
+            "The start of the keys in etcd. Clusters may share it, because each key ends with a "
+            "volume's random id. Only a clone of a cluster needs its own.",
+        ),
+        default="/repl",
+    )
+
+    @property
+    def arbiter_id(self) -> str:
+        """A text that is equal on two nodes if they use the same records. Empty for "manual"."""
+        if self.engine == "manual":
+            return ""
+        named = " ".join([self.prefix, *sorted(str(each.address) for each in self.endpoints)])
+        return f"{self.engine}:{hashlib.sha256(named.encode()).hexdigest()[:32]}"
+
+    @property
+    def is_on_loopback(self) -> bool:
+        """Whether all voters run on this machine, which is good only for trying it out."""
+        return all(each.address.is_loopback for each in self.endpoints)
+
+    def tls_files(self, node: str) -> TlsFiles | None:
+        """Return the files with which `node` connects to the voters."""
+        if self.certificates is None:
+            return None
+        names = (f"{node}.crt", f"{node}.key", "ca.crt")
+        return TlsFiles(*(os.path.join(self.certificates, name) for name in names))
+
+
+def check_failover(failover: FailoverSettings, node: str, contents: FileContents) -> None:
+    """Report the mistakes between the keys of `[failover]`."""
+    if failover.engine == "manual":
+        return
+    path, endpoints = ("failover", "endpoints"), failover.endpoints
+    voters = len({each.address for each in endpoints})
+    if voters != len(endpoints) or not VOTERS_MIN <= voters <= VOTERS_MAX:
+        contents.report(
+            path,
+            f"must name {VOTERS_MIN} to {VOTERS_MAX} different voters, not {voters}: with fewer, "
+            "the loss of one machine leaves no majority",
+        )
+    elif not failover.is_on_loopback:
+        host, count = Counter(each.address.host for each in endpoints).most_common(1)[0]
+        if 2 * count >= voters:
+            contents.report(
+                path, f"{count} of {voters} voters are on {host}, and would fail with it"
+            )
+    for each in endpoints:
+        if not (each.is_encrypted or each.address.is_loopback):
+            contents.report(path, f"{each} is beyond loopback, and must be https")
+    files = failover.tls_files(node)
+    if files is None and any(each.is_encrypted for each in endpoints):
+        contents.report(("failover", "certificates"), "required by https endpoints")
+    elif files is not None and (found := problem_of(files)) is not None:
+        contents.report(("failover", "certificates"), found[1])

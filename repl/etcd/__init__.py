@@ -1,0 +1,1 @@
+"""The client for etcd, which is the arbiter of `[failover] engine = "etcd"`."""

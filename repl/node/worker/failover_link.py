@@ -1,0 +1,44 @@
+"""The worker's side of failover: the core's messages to the supervisor, and the results back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from repl.core.model.failover import Arming, FailoverMessage, Notice, RegisterResult
+from repl.node import arming_memory
+from repl.node.ipc import Message
+from repl.node.worker.datapath.loop import DataPath
+
+
+class FailoverLink:
+    """The link of one worker. `arming_fd` is None if the supervisor keeps no arming."""
+
+    def __init__(self, send: Callable[[Message], object], arming_fd: int | None) -> None:
+        self._send = send
+        self._arming_fd = arming_fd
+        #: Counts the cores of this worker. Each numbers its requests from 1.
+        self._core = 0
+
+    def inherited_arming(self) -> Arming | None:
+        """Return the arming that the previous core left."""
+        return None if self._arming_fd is None else arming_memory.load(self._arming_fd)
+
+    def for_new_core(self) -> Callable[[FailoverMessage], None]:
+        """Return the handler of a new core's messages. Results for earlier cores are dropped."""
+        self._core += 1
+        return partial(self._on_message, self._core)
+
+    def _on_message(self, core: int, message: FailoverMessage) -> None:
+        if isinstance(message, Arming):
+            if self._arming_fd is not None:
+                arming_memory.store(self._arming_fd, message)
+        elif isinstance(message, Notice):
+            self._send({"kind": "notice", "peer": message.peer, "text": message.text})
+        else:
+            self._send({"kind": "register", "core": core, "request": message._asdict()})
+
+    def on_result(self, data_path: DataPath | None, message: Message) -> None:
+        """Pass the supervisor's `register` message to the core that made the request."""
+        if data_path is not None and message["core"] == self._core:
+            data_path.register_done(RegisterResult(**message["result"]))

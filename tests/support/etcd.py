@@ -1,0 +1,78 @@
+"""Three real etcd voters on loopback, in clear text, for a `Pair` with automatic failover.
+
+with Voters.make() as voters, Pair.make() as pair:
+    voters.serve(pair)
+    pair.start()
+"""
+
+import contextlib
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from tests.support.daemon import PORTS, ROOT
+
+ETCD = ROOT / ".cache/etcd/etcd"
+
+
+class Voters:
+    """The voters 0, 1 and 2."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.endpoints = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
+        self._peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
+        self._processes = {}
+
+    @classmethod
+    @contextlib.contextmanager
+    def make(cls):
+        """Start the voters without waiting for them; kill them at the end."""
+        with tempfile.TemporaryDirectory(prefix="repl-etcd-") as folder:
+            voters = cls(Path(folder))
+            try:
+                voters.start()
+                yield voters
+            finally:
+                voters.kill()
+
+    def serve(self, pair, lease_s=0.5):
+        """Write the pair's configurations with these voters as the arbiter."""
+        for node in pair.nodes:
+            node.failover = self.options(lease_s)
+            node.write_config()
+
+    def options(self, lease_s=0.5):
+        """Return the lines of a `[failover]` table."""
+        return ('engine = "etcd"', f"endpoints = {self.endpoints}", f"lease_s = {lease_s}")
+
+    def start(self, *numbers):
+        cluster = ",".join(f"v{number}={url}" for number, url in enumerate(self._peer_urls))
+        for number in numbers or range(3):
+            client, peer = self.endpoints[number], self._peer_urls[number]
+            with open(self.folder / f"v{number}.log", "ab") as log:
+                self._processes[number] = subprocess.Popen(
+                    [
+                        *(ETCD, f"--name=v{number}", f"--data-dir={self.folder}/v{number}"),
+                        *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
+                        *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
+                        f"--initial-cluster={cluster}",
+                        *("--heartbeat-interval=50", "--election-timeout=500"),
+                    ],
+                    stdout=log,
+                    stderr=log,
+                )
+
+    def kill(self, *numbers):
+        for number in numbers or list(self._processes):
+            process = self._processes.pop(number)
+            process.kill()
+            process.wait()
+
+    def wipe(self):
+        """Start all voters again without their data."""
+        self.kill()
+        for number in range(3):
+            shutil.rmtree(self.folder / f"v{number}")
+        self.start()
