@@ -86,6 +86,7 @@ def test_misplaced_json_flag_is_put_where_it_belongs(capsys: pytest.CaptureFixtu
     assert error["next"] == "replctl --json status r0"
 
 
+@pytest.mark.covers("drbd/invalid-names")
 @pytest.mark.parametrize("name", BAD_NAMES)
 def test_names_that_no_volume_has_never_reach_the_daemon(
     daemon: FakeDaemon, replctl: Operator, name: str

@@ -32,6 +32,7 @@ def test_problem_in_a_fragment_names_the_fragment(tmp_path: Path) -> None:
     assert f'{fragment}: volumes.r1.size: required; add  size = "10GiB"' in lines
 
 
+@pytest.mark.covers("drbd/add-path-multiple-times")
 @pytest.mark.parametrize(
     ("fragment", "key"),
     [

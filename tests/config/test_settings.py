@@ -143,6 +143,7 @@ def test_settings_cannot_be_changed(tmp_path: Path) -> None:
         config.node.name = "beta"  # type: ignore[misc]
 
 
+@pytest.mark.covers("field/half-applied-configuration")
 def test_all_mistakes_are_reported_at_once(tmp_path: Path) -> None:
     found = problems(
         tmp_path,
@@ -206,6 +207,7 @@ def test_node_and_nbd_are_required(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.covers("drbd/invalid-names")
 @pytest.mark.parametrize(
     ("name", "usable"),
     [
@@ -263,6 +265,7 @@ def test_smallest_and_largest_sizes_are_accepted(tmp_path: Path, size_bytes: int
     assert load(tmp_path, text).volumes["r0"].size_bytes == size_bytes
 
 
+@pytest.mark.covers("drbd/max-peers-differ")
 def test_second_peer_of_a_volume_names_the_limit(tmp_path: Path) -> None:
     text = NODE + NBD + PEER + PEER.replace("beta", "gamma").replace(".2:", ".3:")
     assert problems(tmp_path, text + VOLUME.replace('["beta"]', '["beta", "gamma"]')) == [

@@ -60,6 +60,7 @@ def test_every_phase_is_shown_in_the_public_spelling(stage: str) -> None:
     assert 0 <= peer["out_of_sync_bytes"] <= SIZE
 
 
+@pytest.mark.covers("drbd/may-promote")
 @pytest.mark.parametrize("stage", STAGES)
 def test_whatever_is_not_promotable_says_why_and_what_next(stage: str) -> None:
     promotable = snapshot(at(stage))["promotable"]
@@ -81,6 +82,7 @@ def test_a_copy_is_shown_with_its_progress_only_while_it_goes_on(stage: str) -> 
         assert peer["resync"] is None
 
 
+@pytest.mark.covers("field/no-diagnosis")
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_volume_that_is_not_in_sync_says_why(stage: str) -> None:
     shown = snapshot(at(stage))
@@ -167,6 +169,7 @@ def test_what_a_crash_would_have_to_compare_is_shown_suspects_included() -> None
     assert (shown["hot_extents"], shown["intent_bytes"]) == (0, EXTENT)
 
 
+@pytest.mark.covers("drbd/may-promote")
 def test_promotable_is_what_a_plain_promotion_would_be_told() -> None:
     pair = established_pair(primary=False)
     assert snapshot(pair.alpha)["promotable"]["ok"] and snapshot(pair.beta)["promotable"]["ok"]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from tests.core.pair_of_cores import data, established_pair
 
 
+@pytest.mark.covers("field/handshake-blocks-writes")
 def test_a_peer_that_never_says_hello_holds_writes_no_longer_than_one_that_is_away() -> None:
     pair = established_pair()
     pair.cut()

@@ -67,6 +67,7 @@ def test_a_header_reads_back_as_it_was_written(
     verify(header, b"xyz" + frame, payload, 3)
 
 
+@pytest.mark.covers("field/striped-transport")
 @given(st.binary(min_size=1, max_size=80), st.data())
 def test_every_changed_bit_of_a_frame_is_noticed(payload: bytes, draw: st.DataObject) -> None:
     frame = bytearray(encode_header(Type.WRITE, payload, 5, 4096, len(payload), 7, 1) + payload)
@@ -257,6 +258,7 @@ def test_a_hello_reads_back_as_it_was_written(hello: Hello) -> None:
     assert hellos.from_json(decode_body(Type.HELLO, payload)) == hello
 
 
+@pytest.mark.covers("field/unchecked-sizes")
 @given(a_hello(), st.data())
 def test_a_hello_with_any_field_replaced_is_read_or_refused(
     hello: Hello, draw: st.DataObject
@@ -395,6 +397,7 @@ def test_no_control_frame_raises_anything_but_peer_error(
     assert node.peer_state.phase in Phase
 
 
+@pytest.mark.covers("field/unchecked-sizes")
 @pytest.mark.parametrize("stage", STAGES)
 @FUZZ
 @given(draw=st.data())

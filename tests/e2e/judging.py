@@ -16,6 +16,7 @@ def sent_in_resyncs(node: Node) -> int:
     return int(node.peer_of()["resync_sent_bytes_total"])
 
 
+# covers: field/quorum-errors
 def assert_no_error_reached(client: LedgerClient) -> None:
     """Freeze, don't fail: a client may lose its connection, but never get an error for a write."""
     assert client.error_replies == []

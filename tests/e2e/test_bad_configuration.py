@@ -59,6 +59,7 @@ def test_busy_nbd_port_is_refused_by_name(lone: Node) -> None:
     assert_nothing_was_made(lone)
 
 
+@pytest.mark.covers("field/port-taken")
 def test_busy_peer_port_is_refused_by_name(lone: Node) -> None:
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", lone.peer_port))
@@ -137,6 +138,7 @@ def test_second_daemon_on_one_state_directory_is_refused(lone: Node) -> None:
     assert second.clean_up() == []
 
 
+@pytest.mark.covers("field/half-applied-configuration")
 def test_unreadable_backing_closes_that_volume_alone(lone: Node) -> None:
     lone.volumes = (VolumeSpec("r0"), VolumeSpec("r1"))
     lone.write_config()
@@ -185,6 +187,7 @@ def test_absent_backing_is_not_made_anew_over_old_metadata(lone: Node) -> None:
     assert not lone.backing().exists()
 
 
+@pytest.mark.covers("drbd/connect-differing-sizes", "field/different-sizes")
 def test_peers_of_different_size_refuse_each_other() -> None:
     with Pair.make() as pair:
         pair.beta.volumes = (VolumeSpec("r0", 2 * pair.alpha.volumes[0].size_bytes),)

@@ -80,6 +80,7 @@ def test_one_way_loss_ends_in_a_timeout_and_a_resync(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/net-namespaces")
 def test_slow_link_slows_writes_down_and_drops_nobody(patient: Networked, ledger: Ledger) -> None:
     pair, machines = patient
     before = pair.alpha.volume()["generation"]
@@ -96,6 +97,7 @@ def test_slow_link_slows_writes_down_and_drops_nobody(patient: Networked, ledger
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/write-during-resync")
 @pytest.mark.slow
 def test_resync_over_a_slow_link_comes_to_its_end_under_load(
     patient: Networked, ledger: Ledger

@@ -51,6 +51,7 @@ def promote_plainly(node: Node) -> None:
     node.wait_primary()
 
 
+@pytest.mark.covers("drbd/concurrent-disconnect")
 @pytest.mark.parametrize(("stop_order", "start_order"), orders())
 @pytest.mark.parametrize("next_primary", ["alpha", pytest.param("beta", marks=pytest.mark.slow)])
 def test_stopping_both_costs_at_most_a_plain_promote(
@@ -86,6 +87,7 @@ def test_stopped_primary_hands_over_without_vouching(pair: Pair, ledger: Ledger)
     assert_promises_kept(pair, pair.beta, ledger)
 
 
+@pytest.mark.covers("drbd/uuid-disconnect-resync", "field/dirty-for-ever")
 @pytest.mark.slow
 def test_stopped_secondary_is_missed_for_what_changed_only(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -100,6 +102,7 @@ def test_stopped_secondary_is_missed_for_what_changed_only(pair: Pair, ledger: L
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("hazards/outdated-for-ever")
 @pytest.mark.slow
 def test_outdated_for_ever(pair: Pair, ledger: Ledger) -> None:
     """beta stores that it was left behind, alpha never that it went on: the mark does not last."""

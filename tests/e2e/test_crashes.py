@@ -22,6 +22,9 @@ def wait_copying(source: Node, sent_before: int) -> None:
     wait_for(lambda: sent_in_resyncs(source) > sent_before, what="some of it is copied")
 
 
+@pytest.mark.covers(
+    "drbd/busy-resync", "drbd/c-min-rate", "field/resync-starved", "hazards/chunk-before-write"
+)
 @pytest.mark.slow
 def test_resync_goes_on_while_a_client_writes(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -38,6 +41,7 @@ def test_resync_goes_on_while_a_client_writes(pair: Pair, ledger: Ledger) -> Non
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/resync-interrupt-variants")
 def test_secondary_killed_during_its_resync_continues_it(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     pair.beta.kill()
@@ -93,6 +97,7 @@ def test_primary_killed_and_back_resumes_by_itself(pair: Pair, ledger: Ledger) -
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/attach-concurrent")
 @pytest.mark.parametrize(
     ("first_dead", "first_back"),
     [
@@ -124,6 +129,7 @@ def test_both_killed_and_back_need_no_operator(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("hazards/lonely-restarts")
 @pytest.mark.slow
 def test_survivor_that_went_on_alone_resumes_alone_after_its_own_crash(
     pair: Pair, ledger: Ledger
@@ -141,6 +147,9 @@ def test_survivor_that_went_on_alone_resumes_alone_after_its_own_crash(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers(
+    "drbd/outdate-early", "field/generation-not-delivered", "hazards/fenced-but-stale"
+)
 @pytest.mark.slow
 def test_copy_left_behind_is_not_promoted_by_a_plain_command(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -157,6 +166,7 @@ def test_copy_left_behind_is_not_promoted_by_a_plain_command(pair: Pair, ledger:
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("hazards/intent-cleared-too-early")
 @pytest.mark.slow
 def test_intent_cleared_too_early(pair: Pair, ledger: Ledger) -> None:
     """The primary is killed with copies and writes on their way to a target: all are marked."""

@@ -43,6 +43,7 @@ def warnings_of_broken(node: Node) -> int:
     return sum("warning" in line and "broken frame" in line for line in lines)
 
 
+@pytest.mark.covers("drbd/suspend-resume-io", "hazards/old-frames-new-hello")
 @pytest.mark.parametrize("cuts", [6, pytest.param(100, marks=pytest.mark.slow)])
 def test_connection_cut_at_any_byte_costs_no_client_anything(
     wired: tuple[Pair, CountingProxy], ledger: Ledger, cuts: int
@@ -74,6 +75,7 @@ def damage_the_next_greeting(pair: Pair, wire: CountingProxy) -> None:
     assert "preamble" in pair.beta.log_text()
 
 
+@pytest.mark.covers("field/checksum-storm")
 @pytest.mark.parametrize("flips", [2, pytest.param(60, marks=pytest.mark.slow)])
 def test_flipped_bit_is_never_applied_but_counted_and_said_once(
     wired: tuple[Pair, CountingProxy], ledger: Ledger, flips: int
@@ -105,6 +107,7 @@ def test_flipped_bit_is_never_applied_but_counted_and_said_once(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/twopc-abort-connect2", "hazards/token-false-alarm")
 @pytest.mark.slow
 def test_token_false_alarm(wired: tuple[Pair, CountingProxy], ledger: Ledger) -> None:
     """Greetings that only one side has heard, again and again, are no sign of a restored backup."""

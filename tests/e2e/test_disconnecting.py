@@ -12,6 +12,9 @@ from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
 
 
+@pytest.mark.covers(
+    "drbd/add-connect-delete", "drbd/del-path-during-connect", "drbd/uuid-disconnect-resync"
+)
 @pytest.mark.slow
 def test_disconnecting_and_connecting_in_any_state_loses_nothing(
     pair: Pair, ledger: Ledger

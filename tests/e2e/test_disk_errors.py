@@ -63,6 +63,7 @@ def read_somewhere(node: Node) -> str:
     return "data"
 
 
+@pytest.mark.covers("drbd/io-errors")
 @pytest.mark.parametrize(
     "kind",
     ["write", *(pytest.param(other, marks=pytest.mark.slow) for other in ("sync", "read"))],
@@ -94,6 +95,7 @@ def test_primary_whose_disk_fails_hands_over_without_vouching(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.covers("drbd/io-errors")
 @pytest.mark.parametrize("kind", [pytest.param("write", marks=pytest.mark.slow), "sync"])
 def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
     faulty: Faulty, small_ledger: Ledger, kind: str
@@ -116,6 +118,7 @@ def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.covers("hazards/failed-sync-then-crash")
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["primary", "secondary"])
 def test_failed_copy_stays_marked_when_both_nodes_are_killed(
@@ -141,6 +144,7 @@ def test_failed_copy_stays_marked_when_both_nodes_are_killed(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.covers("drbd/disk-timeout")
 @pytest.mark.slow
 def test_hanging_disk_of_the_secondary_costs_the_primary_a_pause(
     faulty: Faulty, small_ledger: Ledger
@@ -160,6 +164,7 @@ def test_hanging_disk_of_the_secondary_costs_the_primary_a_pause(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.covers("drbd/disk-timeout")
 @pytest.mark.slow
 def test_hanging_disk_of_the_primary_is_taken_over_and_released(
     faulty: Faulty, small_ledger: Ledger
@@ -182,6 +187,9 @@ def test_hanging_disk_of_the_primary_is_taken_over_and_released(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.covers(
+    "drbd/interrupt-detach", "field/hung-teardown", "hazards/hung-predecessor-writes"
+)
 def test_hung_predecessor_writes(faulty: Faulty, small_ledger: Ledger) -> None:
     """No signal ends a process whose write the disk has taken: its successor waits for that."""
     pair, disk = faulty
@@ -285,6 +293,7 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
         yield pair
 
 
+@pytest.mark.covers("drbd/quorum-lost-uuid", "hazards/interrupted-announcement")
 @pytest.mark.slow
 def test_interrupted_announcement_costs_no_copy(
     announced_in_vain: Pair, small_ledger: Ledger
@@ -299,6 +308,7 @@ def test_interrupted_announcement_costs_no_copy(
     assert_promises_kept(pair, pair.alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/half-copy-becomes-member")
 @pytest.mark.slow
 def test_half_copy_becomes_member(announced_in_vain: Pair, small_ledger: Ledger) -> None:
     """alpha's stored set names beta, which never joined: a promotion does not take it along."""

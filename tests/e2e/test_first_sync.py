@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.judging import WIRE_OVERHEAD, assert_promises_kept, sent_in_resyncs
 from tests.support.daemon import DEFAULT_SIZE_BYTES, MIB, Node
 from tests.support.ledger import Ledger
@@ -31,6 +33,7 @@ def make_image_with_holes(path: Path, regions: list[tuple[int, int]]) -> None:
             image.write(generator.randbytes(length))
 
 
+@pytest.mark.covers("drbd/connect", "drbd/initial-uuid-uptodate")
 def test_two_fresh_volumes_are_in_sync_without_a_copy(pair: Pair) -> None:
     pair.start()
     pair.wait_in_sync()
@@ -55,6 +58,7 @@ def test_fresh_pair_mirrors_every_acknowledged_write(pair: Pair, ledger: Ledger)
     pair.assert_copies_equal()
 
 
+@pytest.mark.covers("drbd/unusual-bios")
 def test_writes_smaller_than_a_block_and_overlapping_leave_equal_copies(pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     ledger = Ledger(DEFAULT_SIZE_BYTES // 512, seed=21, block_bytes=512)
@@ -69,6 +73,7 @@ def test_writes_smaller_than_a_block_and_overlapping_leave_equal_copies(pair: Pa
     pair.assert_copies_equal()
 
 
+@pytest.mark.covers("drbd/pre-existing-data")
 def test_image_of_unknown_origin_is_refused_until_adopted(pair: Pair) -> None:
     make_image_with_holes(pair.alpha.backing(), [(0, MIB)])
     before = pair.alpha.backing().read_bytes()
@@ -82,6 +87,7 @@ def test_image_of_unknown_origin_is_refused_until_adopted(pair: Pair) -> None:
     assert pair.alpha.backing().read_bytes() == before
 
 
+@pytest.mark.covers("drbd/resync-discard")
 def test_adopted_image_is_copied_and_its_holes_stay_holes(pair: Pair) -> None:
     regions = [(0, MIB), (20 * MIB + 8192, 2 * MIB), (DEFAULT_SIZE_BYTES - 65536, 65536)]
     make_image_with_holes(pair.alpha.backing(), regions)
@@ -97,6 +103,7 @@ def test_adopted_image_is_copied_and_its_holes_stay_holes(pair: Pair) -> None:
     assert pair.alpha.wait_primary()["disk_state"] == "up-to-date"
 
 
+@pytest.mark.covers("drbd/force-resync", "drbd/invalidate")
 def test_discarded_copy_is_overwritten_by_the_adopted_one(pair: Pair) -> None:
     make_image_with_holes(pair.alpha.backing(), [(0, MIB)])
     make_image_with_holes(pair.beta.backing(), [(30 * MIB, 3 * MIB)])
@@ -116,6 +123,7 @@ def assert_holds_data_at(node: Node, offset: int) -> None:
         assert image.read(BLOCK_BYTES) != bytes(BLOCK_BYTES)
 
 
+@pytest.mark.covers("drbd/invalidate", "drbd/recreate-node-day0", "drbd/toggle-disk")
 def test_replaced_disk_gets_the_data_once(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     with LedgerClient(ledger, pair.alpha.uri(), region=range(2048)) as client:

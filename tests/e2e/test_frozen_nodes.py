@@ -36,6 +36,7 @@ def hasty() -> Iterator[Pair]:
         yield pair
 
 
+@pytest.mark.covers("drbd/quorum-suspend-timeout")
 def test_frozen_secondary_is_dropped_and_catches_up_when_it_runs_again(
     hasty: Pair, ledger: Ledger
 ) -> None:
@@ -88,6 +89,11 @@ def overwrite(node: Node, fill: int) -> None:
     handle.shutdown()
 
 
+@pytest.mark.covers(
+    "drbd/quorum-suspend-failover-busy",
+    "hazards/stale-read-at-deposed",
+    "hazards/primary-as-ancestor",
+)
 @pytest.mark.parametrize("rounds", [1, pytest.param(8, marks=pytest.mark.slow)])
 def test_frozen_primary_acknowledges_nothing_that_its_successor_lacks(
     hasty: Pair, ledger: Ledger, rounds: int

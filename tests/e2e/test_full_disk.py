@@ -45,6 +45,7 @@ def refuses(node: Node, code: str) -> bool:
     return bool(peer["connection_state"] == "refused" and peer["refusal_code"] == code)
 
 
+@pytest.mark.covers("drbd/process-wakeup", "field/quorum-errors")
 def test_full_primary_freezes_and_goes_on_when_there_is_room(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     fill(pair.alpha)
@@ -62,6 +63,7 @@ def test_full_primary_freezes_and_goes_on_when_there_is_room(pair: Pair, ledger:
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/quorum-suspended-cancel")
 def test_full_primary_is_demoted_and_the_peer_promoted_without_vouching(
     pair: Pair, ledger: Ledger
 ) -> None:

@@ -66,6 +66,7 @@ def discard(node: Node) -> None:
     assert all("[ADOPT_LAST_COPY]" in refusal for refusal in refusals[:-1]), refusals
 
 
+@pytest.mark.covers("drbd/recreate-node-day0", "drbd/resync-initial")
 @pytest.mark.slow
 def test_empty_node_under_a_known_name_is_filled_under_load(
     small_pair: Pair, small_ledger: Ledger
@@ -84,6 +85,7 @@ def test_empty_node_under_a_known_name_is_filled_under_load(
     assert_promises_kept(pair, pair.alpha, small_ledger)
 
 
+@pytest.mark.covers("drbd/resync-snapshot")
 @pytest.mark.slow
 def test_clone_of_the_peer_is_refused_until_it_is_discarded(
     small_pair: Pair, small_ledger: Ledger
@@ -128,6 +130,7 @@ def test_copied_state_directory_does_not_fit_another_disk(
     assert_promises_kept(pair, pair.alpha, small_ledger)
 
 
+@pytest.mark.covers("drbd/revert-older-data", "hazards/restored-backup")
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["state directory", "whole disk"])
 def test_backup_of_an_earlier_contact_is_refused_with_the_reason(
@@ -167,6 +170,7 @@ def test_backup_of_an_earlier_contact_is_refused_with_the_reason(
     assert_promises_kept(pair, pair.alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/metadata-lost")
 @pytest.mark.slow
 def test_metadata_lost_and_disk_kept(small_pair: Pair, small_ledger: Ledger) -> None:
     """The only current copy is not taken for a new one, which its peer's old copy would fill."""

@@ -167,6 +167,7 @@ def assert_late_write_is_dropped(target, case):
         assert target.block() == W2
 
 
+@pytest.mark.covers("nbd/late-write")
 @pytest.mark.parametrize(
     ("program", "case"),
     [
@@ -180,6 +181,7 @@ def test_late_write_of_an_abandoned_connection_is_dropped(program, case):
         assert_late_write_is_dropped(target, CASES[case])
 
 
+@pytest.mark.covers("nbd/live-client")
 @pytest.mark.parametrize("program", ["nbdserver", pytest.param("repld-tls", marks=slow)])
 def test_idle_client_outlives_new_writers_and_goes_on_writing(program):
     with serving(program) as target, target.connect() as idle, target.connect() as unused:
@@ -194,6 +196,7 @@ def test_idle_client_outlives_new_writers_and_goes_on_writing(program):
             assert client.ask_read(0, 4096) == W2
 
 
+@pytest.mark.covers("nbd/live-client")
 def test_connections_opened_together_do_not_wait_for_keepalives():
     """The first connection gets no keepalive, so that a wait for it would end in its reset."""
     with serving("nbdserver") as target, contextlib.ExitStack() as stack:
@@ -207,6 +210,7 @@ def test_connections_opened_together_do_not_wait_for_keepalives():
         assert first.ask(write(0, W2)) == 0
 
 
+@pytest.mark.covers("nbd/one-writer")
 @pytest.mark.parametrize("program", ["repld", pytest.param("nbdserver-tls", marks=slow)])
 def test_one_writer_evicts_the_last_and_readers_evict_nobody(program):
     with serving(program, "one") as target:

@@ -102,6 +102,7 @@ def undisturbed(_node: Node) -> None:
     """Do nothing."""
 
 
+@pytest.mark.covers("drbd/resync-write-during-pause")
 @pytest.mark.slow
 def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair: Pair) -> None:
     pair, alpha, beta = limited_pair, limited_pair.alpha, limited_pair.beta
@@ -139,6 +140,7 @@ def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair
 # resync --full --from
 
 
+@pytest.mark.covers("drbd/force-resync", "drbd/verify")
 @pytest.mark.slow
 def test_a_silent_difference_is_found_and_mended_by_name(pair: Pair) -> None:
     alpha, beta = pair.alpha, pair.beta

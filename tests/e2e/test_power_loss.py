@@ -100,6 +100,7 @@ def lost_by_the_primary(powered: Powered, ledger: Ledger) -> None:
     assert not pair.copies_equal(), "alpha lost nothing"
 
 
+@pytest.mark.covers("drbd/resync-based-on-disk-states", "hazards/wrong-crash-mark")
 def test_wrong_crash_mark(powered: Powered, small_ledger: Ledger) -> None:
     """Neither node was stopped in order; the one that lost its cache is not the source."""
     pair, alpha, _ = powered
@@ -109,6 +110,7 @@ def test_wrong_crash_mark(powered: Powered, small_ledger: Ledger) -> None:
     assert_promises_kept(pair, alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/mark-lost-by-clean-stop")
 @pytest.mark.slow
 def test_mark_lost_by_clean_stop(powered: Powered, small_ledger: Ledger) -> None:
     """However often it is stopped in order, the copy that lacks writes is not served."""
@@ -126,6 +128,7 @@ def test_mark_lost_by_clean_stop(powered: Powered, small_ledger: Ledger) -> None
     assert_promises_kept(pair, alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/promoted-mid-settle")
 @pytest.mark.slow
 def test_promoted_mid_settle(powered: Powered, small_ledger: Ledger) -> None:
     """The target of a settle lacks writes until that has ended, and is not promoted before."""
@@ -144,6 +147,7 @@ def test_promoted_mid_settle(powered: Powered, small_ledger: Ledger) -> None:
     assert_promises_kept(pair, alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/idle-double-power-cut")
 @pytest.mark.slow
 def test_idle_double_power_cut(powered: Powered, small_ledger: Ledger) -> None:
     """Two marks and nothing that differs: the two settle, and the primary resumes by itself."""
@@ -163,6 +167,7 @@ def test_idle_double_power_cut(powered: Powered, small_ledger: Ledger) -> None:
     assert_promises_kept(pair, alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/lone-power-cut")
 @pytest.mark.slow
 def test_lone_power_cut(powered: Powered, small_ledger: Ledger) -> None:
     """Nobody else has what a lone survivor lost: its mark bars nothing."""
@@ -178,6 +183,7 @@ def test_lone_power_cut(powered: Powered, small_ledger: Ledger) -> None:
     assert_promises_kept(pair, alpha, small_ledger)
 
 
+@pytest.mark.covers("hazards/descendant-loses-cache")
 @pytest.mark.slow
 def test_descendant_loses_cache(powered: Powered, small_ledger: Ledger) -> None:
     """beta's copy overwrites alpha's: what alpha acknowledged was durable on beta before that."""
@@ -194,6 +200,7 @@ def test_descendant_loses_cache(powered: Powered, small_ledger: Ledger) -> None:
     assert_promises_kept(pair, beta, small_ledger)
 
 
+@pytest.mark.covers("hazards/join-without-sync")
 @pytest.mark.slow
 def test_join_without_sync(powered: Powered, small_ledger: Ledger) -> None:
     """All that was copied to beta is durable there when beta is a member."""

@@ -234,6 +234,7 @@ def test_a_forced_stale_copy_is_kept_or_given_up_whole(
     assert_kept(pair, keep, books)
 
 
+@pytest.mark.covers("hazards/resolve-interrupted")
 @pytest.mark.slow
 @pytest.mark.parametrize("keep", ["alpha", "beta"])
 @pytest.mark.parametrize("victims", [("alpha",), ("beta",), ("alpha", "beta")])
@@ -282,6 +283,7 @@ def resolved(pair: Pair, keep: str) -> None:
     wait_for(over, what="the split-brain is over")
 
 
+@pytest.mark.covers("hazards/opposite-resolutions")
 @pytest.mark.slow
 def test_opposite_resolutions_keep_one_copy(
     parted: tuple[Pair, CountingProxy], ledger: Ledger

@@ -33,6 +33,7 @@ def switch(pair: Pair, old: Node) -> Node:
     return new
 
 
+@pytest.mark.covers("drbd/switch-primaries", "field/quick-switches", "hazards/fork-on-quick-switch")
 @pytest.mark.parametrize("moves", [4, pytest.param(50, marks=pytest.mark.slow)])
 def test_primary_moves_under_load_and_loses_nothing(pair: Pair, ledger: Ledger, moves: int) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -49,6 +50,7 @@ def test_primary_moves_under_load_and_loses_nothing(pair: Pair, ledger: Ledger, 
     assert_promises_kept(pair, primary, ledger)
 
 
+@pytest.mark.covers("field/quorum-errors")
 @pytest.mark.slow
 def test_client_between_two_primaries_is_closed_or_refused_never_answered_an_error(
     pair: Pair, ledger: Ledger
@@ -87,6 +89,7 @@ def assert_refused_beside(primary: Node, other: Node) -> None:
     assert other.volume()["role"] == "secondary"
 
 
+@pytest.mark.covers("drbd/twopc-conflict-one-initiator")
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [2, 25])
 def test_promotion_on_both_nodes_at_once_has_one_winner(

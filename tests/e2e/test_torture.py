@@ -24,6 +24,7 @@ def calm_round(*strikes: Strike) -> RoundPlan:
     return RoundPlan(1, (LOAD,), strikes, preferred=0)
 
 
+@pytest.mark.covers("drbd/stress-connect-and-2pc", "field/stuck-resync")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rounds", [4, pytest.param(10, marks=pytest.mark.slow)])
 def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: int) -> None:

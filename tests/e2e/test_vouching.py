@@ -102,6 +102,7 @@ def test_copy_left_behind_is_served_only_for_the_loss_of_data_by_name(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/split-brain")
 @pytest.mark.slow
 def test_wrong_word_is_found_out_at_the_next_contact_and_both_copies_are_kept(
     ledger: Ledger,
@@ -132,6 +133,7 @@ def test_wrong_word_is_found_out_at_the_next_contact_and_both_copies_are_kept(
         assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("hazards/resume-undoes-vouching")
 @pytest.mark.slow
 def test_resume_undoes_vouching(ledger: Ledger) -> None:
     """A killed primary that is back cannot know that it was replaced: it waits for contact."""
@@ -153,6 +155,7 @@ def test_resume_undoes_vouching(ledger: Ledger) -> None:
         assert pair.alpha.volume()["role"] == "secondary"
 
 
+@pytest.mark.covers("drbd/quorum-isolate-primary", "hazards/unanswered-generation-forks")
 @pytest.mark.slow
 def test_unanswered_generation_forks(pair: Pair, ledger: Ledger) -> None:
     """beta was promoted and answered nobody: it gives way to alpha without a person."""

@@ -6,6 +6,8 @@ import json
 import subprocess
 from concurrent.futures import Future, ThreadPoolExecutor
 
+import pytest
+
 from tests.support.daemon import Node
 from tests.support.pair import Pair
 
@@ -37,6 +39,7 @@ def assert_comes(waiting: Future[subprocess.CompletedProcess[str]]) -> None:
     assert done.returncode == 0, done
 
 
+@pytest.mark.covers("drbd/may-promote")
 def test_wait_tells_each_state_apart_on_either_node(pair: Pair) -> None:
     with ThreadPoolExecutor(2) as pool:
         pair.alpha.start()

@@ -56,6 +56,7 @@ def cut_and_back(wire: CountingProxy) -> None:
     wait_for(lambda: wire.connections > before, what="the two are connected again")
 
 
+@pytest.mark.covers("drbd/checksum-resync", "drbd/uuid-disconnect-resync")
 @pytest.mark.slow
 def test_secondary_killed_and_back_gets_only_what_changed(
     counted: tuple[Pair, CountingProxy], ledger: Ledger
@@ -94,6 +95,7 @@ def test_secondary_killed_and_back_gets_only_what_changed(
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("drbd/quorum-failover-reconnect")
 def test_returned_primary_gets_only_what_changed(
     counted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:
@@ -163,6 +165,7 @@ def test_idle_cut_starts_no_new_generation(
     assert pair.alpha.volume()["generation"] == before
 
 
+@pytest.mark.covers("drbd/quorum")
 def test_parted_nodes_go_on_on_one_side_only(
     counted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:

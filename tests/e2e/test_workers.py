@@ -30,6 +30,7 @@ def book(seed: int) -> Ledger:
     return Ledger(DEFAULT_SIZE_BYTES // 4096, seed=seed)
 
 
+@pytest.mark.covers("field/kernel-panic")
 def test_worker_killed_under_a_client_resumes_by_itself(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     with LedgerClient(ledger, pair.alpha.uri(), reconnect=True, flush_every=50) as client:
@@ -56,6 +57,7 @@ def test_secondary_worker_killed_costs_the_client_no_connection(pair: Pair, ledg
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("field/kernel-panic")
 @pytest.mark.slow
 def test_killed_worker_of_one_volume_leaves_the_other_undisturbed(two_volumes: Pair) -> None:
     pair = two_volumes

@@ -13,6 +13,7 @@ KEPT_BYTES_MAX = 500_000
 KEPT = [(name, path) for name, target in TARGETS.items() for path in target.kept()]
 
 
+@pytest.mark.covers("nbd/fuzz")
 @pytest.mark.parametrize("name", TARGETS)
 def test_kept_inputs_of_a_target_do_what_the_model_says(name: str) -> None:
     paths = TARGETS[name].kept()

@@ -18,6 +18,7 @@ SLOW = {"peer-session": 40}
 ENOUGH = 200
 
 
+@pytest.mark.covers("nbd/fuzz")
 @pytest.mark.parametrize("name", TARGETS)
 def test_almost_good_streams_do_what_the_model_says(name: str) -> None:
     target = TARGETS[name]

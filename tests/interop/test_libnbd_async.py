@@ -114,6 +114,7 @@ class Model:
         self.handle.aio_block_status(BLOCK, offset, seen, self._done(offset, "status"))
 
 
+@pytest.mark.covers("nbd/libnbd-async")
 @pytest.mark.parametrize(
     ("over", "seed"),
     [("unix", 1), pytest.param("tcp", 2, marks=pytest.mark.slow)],

@@ -55,6 +55,7 @@ def parts(handle: Any, length: int, offset: int, flags: int = 0) -> list[tuple[i
     return found
 
 
+@pytest.mark.covers("nbd/flags")
 def test_size_flags_and_block_sizes_are_announced(export: Target, connect: Connect) -> None:
     nbd = libnbd.load()
     handle = connect(export.uri())
@@ -79,6 +80,7 @@ def test_size_flags_and_block_sizes_are_announced(export: Target, connect: Conne
     assert handle.get_block_size(nbd.SIZE_MAXIMUM) == 32 * MIB
 
 
+@pytest.mark.covers("nbd/libnbd")
 @pytest.mark.parametrize("over", ["unix", "tcp"])
 @pytest.mark.parametrize("structured", [True, False])
 def test_what_was_written_is_read_back(
@@ -95,6 +97,7 @@ def test_what_was_written_is_read_back(
     handle.flush()
 
 
+@pytest.mark.covers("nbd/old-client")
 @pytest.mark.parametrize("handshake_flags", [0, 1, 3])
 def test_client_of_any_age_can_connect(
     export: Target, connect: Connect, handshake_flags: int
@@ -109,6 +112,7 @@ def test_client_of_any_age_can_connect(
     assert handle.pread(3, 100) == b"old"
 
 
+@pytest.mark.covers("drbd/multi-bio-peer-reqs")
 def test_largest_request_of_32_mebibytes_is_served(export: Target, connect: Connect) -> None:
     handle = connect(export.uri())
     data = random.Random(2).randbytes(32 * MIB)
@@ -133,6 +137,7 @@ def test_zeroed_range_reads_as_zeroes_with_edges_untouched(
     assert found == bytes(expected)
 
 
+@pytest.mark.covers("drbd/discard-granularity", "nbd/trim")
 def test_trimmed_range_keeps_its_edges(export: Target, connect: Connect) -> None:
     handle = connect(export.uri())
     handle.pwrite(b"\xbb" * (256 << 10), 2 * MIB)
@@ -155,6 +160,7 @@ def test_write_flushed_on_one_connection_is_read_on_another(
         assert found == b"".join(bytes([number + 1]) * 4096 for number in range(6))
 
 
+@pytest.mark.covers("nbd/structured-read")
 def test_structured_reads_tell_holes_from_data(blank: Target, connect: Connect) -> None:
     handle = connect(blank.uri())
     handle.pwrite(b"d" * 64 * KIB, 64 * KIB)
@@ -166,6 +172,7 @@ def test_structured_reads_tell_holes_from_data(blank: Target, connect: Connect) 
     assert parts(handle, 16 * KIB, 80 * KIB) == [(80 * KIB, 16 * KIB, "data")]
 
 
+@pytest.mark.covers("nbd/df")
 def test_unfragmented_read_comes_in_one_piece(blank: Target, connect: Connect) -> None:
     handle = connect(blank.uri())
     handle.pwrite(b"d" * 4096, 8192)
@@ -174,6 +181,7 @@ def test_unfragmented_read_comes_in_one_piece(blank: Target, connect: Connect) -
     assert parts(handle, 32 * MIB, 0, df) == [(0, 32 * MIB, "data")]
 
 
+@pytest.mark.covers("nbd/block-status")
 def test_block_status_answers_every_context_that_was_selected(
     blank: Target, connect: Connect
 ) -> None:
@@ -194,6 +202,7 @@ def test_block_status_answers_every_context_that_was_selected(
     handle.shutdown()
 
 
+@pytest.mark.covers("nbd/list-contexts")
 def test_contexts_are_listed_by_wildcards(export: Target) -> None:
     handle = handle_for(export)
     handle.set_opt_mode(True)
@@ -217,6 +226,7 @@ def test_contexts_are_listed_by_wildcards(export: Target) -> None:
     handle.opt_abort()
 
 
+@pytest.mark.covers("nbd/default-export")
 def test_exports_are_listed_with_their_descriptions(export: Target) -> None:
     handle = handle_for(export)
     handle.set_opt_mode(True)
@@ -233,12 +243,14 @@ def test_exports_are_listed_with_their_descriptions(export: Target) -> None:
     assert listed == ["r0"]
 
 
+@pytest.mark.covers("nbd/default-export")
 def test_default_export_tells_its_canonical_name(export: Target, connect: Connect) -> None:
     handle = connect(export.uri(""))
     assert handle.get_canonical_export_name() == "r0"
     assert "r0" in handle.get_export_description() or handle.get_export_description() == "a file"
 
 
+@pytest.mark.covers("nbd/error-numbers")
 @pytest.mark.parametrize(
     ("operation", "error"),
     [
@@ -263,6 +275,7 @@ def test_error_has_the_right_number_and_the_connection_lives(
     assert len(handle.pread(512, SIZE_BYTES - 512)) == 512
 
 
+@pytest.mark.covers("nbd/error-messages")
 def test_structured_read_error_names_the_byte(export: Target, connect: Connect) -> None:
     nbd = libnbd.load()
     handle = connect(export.uri())
@@ -277,6 +290,7 @@ def test_structured_read_error_names_the_byte(export: Target, connect: Connect) 
     assert seen == [(SIZE_BYTES, nbd.READ_ERROR, 22)]
 
 
+@pytest.mark.covers("nbd/cache")
 def test_hints_and_empty_requests_succeed(export: Target, connect: Connect) -> None:
     handle = connect(export.uri())
     handle.cache(SIZE_BYTES, 0)
@@ -286,6 +300,7 @@ def test_hints_and_empty_requests_succeed(export: Target, connect: Connect) -> N
     assert handle.pread(0, 0) == b""
 
 
+@pytest.mark.covers("nbd/read-only")
 def test_read_only_export_refuses_what_is_forced_through(connect: Connect, tmp_path: Path) -> None:
     nbd = libnbd.load()
     disk = tmp_path / "disk"

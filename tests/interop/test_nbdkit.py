@@ -45,6 +45,7 @@ def nbdkit(folder: Path, *arguments: str) -> Iterator[str]:
         process.communicate()
 
 
+@pytest.mark.covers("nbd/nbdkit")
 def test_nbdkit_passes_the_export_on(
     blank: Target, connect: Connect, run_tool: Tool, tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ def test_nbdkit_passes_the_export_on(
     assert blank.backing().read_bytes()[MIB + 1 : MIB + 1 + len(data)] == data
 
 
+@pytest.mark.covers("nbd/restart")
 @pytest.mark.slow
 def test_nbdkit_with_its_retry_filter_survives_a_crash(
     export: Target, connect: Connect, tmp_path: Path
@@ -79,6 +81,7 @@ def test_nbdkit_with_its_retry_filter_survives_a_crash(
         assert bytes(handle.pread(5, 4096)) == b"after"
 
 
+@pytest.mark.covers("nbd/nbdkit")
 def test_disk_of_nbdkit_is_copied_into_the_export(
     export: Target, run_tool: Tool, tmp_path: Path
 ) -> None:
@@ -89,6 +92,7 @@ def test_disk_of_nbdkit_is_copied_into_the_export(
         assert "identical" in compared
 
 
+@pytest.mark.covers("nbd/nbdkit")
 def test_file_system_without_tricks_is_served_all_the_same(
     connect: Connect, run_tool: Tool, tmp_path: Path
 ) -> None:

@@ -21,6 +21,7 @@ from tests.support.daemon import MIB
 __all__ = ["image"]
 
 
+@pytest.mark.covers("nbd/clients-tls")
 def test_libnbd_reads_what_it_wrote(tls_export: Target, connect: Connect) -> None:
     data = random.Random(31).randbytes(3 * MIB)
     for uri in (tls_export.uri(), tls_export.tcp_uri()):
@@ -33,6 +34,7 @@ def test_libnbd_reads_what_it_wrote(tls_export: Target, connect: Connect) -> Non
         data = data[::-1]
 
 
+@pytest.mark.covers("nbd/clients-tls")
 def test_nbdinfo_and_nbdcopy_work_over_tls(
     tls_export: Target, run_tool: Tool, image: Path, tmp_path: Path
 ) -> None:
@@ -46,6 +48,7 @@ def test_nbdinfo_and_nbdcopy_work_over_tls(
     assert back.read_bytes() == image.read_bytes()
 
 
+@pytest.mark.covers("nbd/clients-tls")
 def test_qemu_img_works_with_its_own_credentials(
     tls_export: Target, run_tool: Tool, image: Path
 ) -> None:
@@ -56,6 +59,7 @@ def test_qemu_img_works_with_its_own_credentials(
     assert "identical" in run_tool("qemu-img", "compare", *tls, *both)
 
 
+@pytest.mark.covers("nbd/clients-tls")
 def test_fio_verifies_what_it_wrote_over_tls(tls_export: Target, run_tool: Tool) -> None:
     options = ("--rw=randwrite", "--bs=4k", "--iodepth=32", "--size=4m", "--fsync=256")
     verify = ("--verify=crc32c", "--do_verify=1", "--verify_fatal=1")
@@ -67,6 +71,7 @@ def test_server_that_requires_tls_is_no_use_without(tls_export: Target, connect:
         connect(f"nbd://127.0.0.1:{tls_export.port}/r0")
 
 
+@pytest.mark.covers("nbd/clients-wrong-certificate")
 @pytest.mark.parametrize("who", ["stranger", "nobody"])
 def test_client_of_another_authority_or_of_none_is_refused(
     tls_export: Target, connect: Connect, certificates: Path, tmp_path: Path, who: str
@@ -85,6 +90,7 @@ def test_client_of_another_authority_or_of_none_is_refused(
     assert connect(tls_export.tcp_uri()).get_tls_negotiated()
 
 
+@pytest.mark.covers("nbd/clients-wrong-certificate")
 def test_client_verifies_the_server(
     tls_export: Target, connect: Connect, certificates: Path, tmp_path: Path
 ) -> None:

@@ -33,6 +33,7 @@ __all__ = ["image"]
 KIB = 1 << 10
 
 
+@pytest.mark.covers("nbd/qemu-img")
 def test_qemu_img_converts_into_the_export_and_compares_equal(
     export: Target, run_tool: Tool, image: Path
 ) -> None:
@@ -55,6 +56,7 @@ def test_qemu_img_reads_the_export_into_another_format(
     assert "identical" in compared
 
 
+@pytest.mark.covers("nbd/qemu-img")
 def test_qemu_img_creates_an_image_inside_the_export(
     blank: Target, run_tool: Tool, tmp_path: Path
 ) -> None:
@@ -74,6 +76,7 @@ def test_qemu_img_creates_an_image_inside_the_export(
     assert "identical" in compared
 
 
+@pytest.mark.covers("nbd/qemu-img")
 def test_qemu_img_maps_holes_and_data(blank: Target, connect: Connect, run_tool: Tool) -> None:
     handle = connect(blank.uri())
     handle.pwrite(b"d" * 128 * KIB, 3 * MIB)
@@ -87,6 +90,7 @@ def test_qemu_img_maps_holes_and_data(blank: Target, connect: Connect, run_tool:
     ]
 
 
+@pytest.mark.covers("nbd/qemu-io")
 def test_qemu_io_patterns_are_read_back(export: Target, run_tool: Tool) -> None:
     commands = (
         "write -P 5 0 8M",
@@ -161,6 +165,7 @@ def storage_daemon(export: Target, folder: Path) -> Iterator[str]:
         process.communicate()
 
 
+@pytest.mark.covers("nbd/restart", "nbd/qemu-reconnect")
 @pytest.mark.parametrize(
     "crashes",
     [1, pytest.param(4, marks=pytest.mark.slow)],
@@ -171,6 +176,7 @@ def test_storage_daemon_rides_over_a_crash_of_the_server(
     ride_over(export.crash_and_restart, crashes, export, connect, tmp_path)
 
 
+@pytest.mark.covers("nbd/proxy-reconnect")
 @pytest.mark.slow
 def test_storage_daemon_rides_over_the_death_of_tls_processes(
     served_tls_file: FileTarget, connect: Connect, tmp_path: Path
@@ -210,6 +216,7 @@ class Floating(PairTarget):
         self.pair.wait_in_sync()
 
 
+@pytest.mark.covers("nbd/qemu-reconnect")
 @pytest.mark.slow
 def test_storage_daemon_rides_over_failovers_to_the_other_node(
     connect: Connect, tmp_path: Path

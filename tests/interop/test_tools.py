@@ -36,6 +36,7 @@ def image(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.covers("nbd/nbdinfo")
 def test_nbdinfo_describes_the_export(export: Target, run_tool: Tool) -> None:
     info = json.loads(run_tool("nbdinfo", "--json", export.uri()))
     (described,) = info["exports"]
@@ -54,6 +55,7 @@ def test_nbdinfo_lists_exports_over_tcp(export: Target, run_tool: Tool) -> None:
     assert [entry["export-name"] for entry in listed["exports"]] == ["r0"]
 
 
+@pytest.mark.covers("nbd/nbdinfo")
 def test_nbdinfo_maps_holes_and_data(blank: Target, connect: Connect, run_tool: Tool) -> None:
     handle = connect(blank.uri())
     handle.pwrite(b"d" * 128 * KIB, 3 * MIB)
@@ -66,6 +68,7 @@ def test_nbdinfo_maps_holes_and_data(blank: Target, connect: Connect, run_tool: 
     ]
 
 
+@pytest.mark.covers("nbd/nbdcopy")
 def test_nbdcopy_brings_an_image_in_and_takes_it_out_sparse(
     blank: Target, run_tool: Tool, image: Path, tmp_path: Path
 ) -> None:
@@ -78,6 +81,7 @@ def test_nbdcopy_brings_an_image_in_and_takes_it_out_sparse(
     assert os.stat(back).st_blocks * 512 < SIZE_BYTES // 2
 
 
+@pytest.mark.covers("nbd/nbdcopy")
 @pytest.mark.parametrize("over", ["tcp", pytest.param("unix", marks=pytest.mark.slow)])
 def test_nbdcopy_over_many_connections_gives_the_same_image(
     export: Target, run_tool: Tool, image: Path, over: str
@@ -87,6 +91,7 @@ def test_nbdcopy_over_many_connections_gives_the_same_image(
     assert export.backing().read_bytes() == image.read_bytes()
 
 
+@pytest.mark.covers("nbd/nbddump-nbdfuse")
 def test_nbddump_prints_what_is_there(blank: Target, connect: Connect, run_tool: Tool) -> None:
     connect(blank.uri()).pwrite(b"dump me, please!", 4096)
     printed = run_tool("nbddump", "--length=8192", blank.uri())
@@ -108,6 +113,7 @@ def fuse_mounted(folder: Path, *source: str) -> Iterator[Path]:
         process.communicate()
 
 
+@pytest.mark.covers("nbd/nbddump-nbdfuse")
 def test_nbdfuse_shows_the_export_as_a_file(export: Target, tmp_path: Path) -> None:
     data = random.Random(4).randbytes(3 * MIB + 17)
     folder = tmp_path / "mnt"
@@ -160,6 +166,7 @@ def run_fio(run_tool: Tool, export: Target, *options: str) -> dict[str, Any]:
     return job
 
 
+@pytest.mark.covers("nbd/fio")
 def test_fio_verifies_what_it_wrote_at_random(export: Target, run_tool: Tool) -> None:
     options = ("--rw=randwrite", "--bs=4k", "--iodepth=32", "--size=16m", "--fsync=256")
     verify = ("--verify=crc32c", "--do_verify=1", "--verify_fatal=1")

@@ -27,6 +27,7 @@ def zero_as_repld_does(path, _folder):
         backing.sync()
 
 
+@pytest.mark.covers("nbd/zeroes-on-fuse")
 @pytest.mark.parametrize("zero", [zero_by_nbdserver, zero_as_repld_does])
 @pytest.mark.parametrize("backing", ["file", pytest.param("loop device", marks=needs_loop)])
 def test_zeroes_reach_a_disk_that_ignores_trims(tmp_path, backing, zero):

@@ -181,6 +181,7 @@ def test_more_than_the_buffer_of_largest_frames_arrives_intact() -> None:
     assert payloads_of(play(script)) == payloads
 
 
+@pytest.mark.covers("field/reused-buffer")
 def test_a_kept_payload_survives_everything_received_after_it() -> None:
     count = 2 * RECEIVE_BUFFER_BYTES // (64 << 10)
 
@@ -209,6 +210,7 @@ def test_a_partial_frame_behind_a_kept_one_is_not_lost() -> None:
     assert payloads_of(end) == [b"first", b"second" * 50]
 
 
+@pytest.mark.covers("field/checksum-storm")
 @pytest.mark.parametrize("place", [0, 3, 20, 44, HEADER_BYTES, HEADER_BYTES + 6])
 def test_a_changed_byte_ends_the_connection_with_a_reason_once(place: int) -> None:
     broken = bytearray(frame(2, b"payload"))
@@ -226,6 +228,7 @@ def test_a_changed_byte_ends_the_connection_with_a_reason_once(place: int) -> No
     assert not end.frames
 
 
+@pytest.mark.covers("field/unchecked-sizes")
 def test_a_length_over_the_limit_is_refused_before_its_payload_is_awaited() -> None:
     async def script(end: End, theirs: socket.socket) -> None:
         theirs.send(encode_header(Type.WRITE, bytes(PAYLOAD_BYTES_MAX + 1)))

@@ -106,6 +106,7 @@ def test_a_call_opens_with_the_preamble_and_hands_the_socket_over() -> None:
     play(script)
 
 
+@pytest.mark.covers("drbd/connect", "field/port-taken")
 def test_it_tries_again_until_somebody_listens() -> None:
     async def script() -> None:
         place = closed_address()
@@ -122,6 +123,7 @@ def test_it_tries_again_until_somebody_listens() -> None:
     play(script)
 
 
+@pytest.mark.covers("field/starved-demotion")
 def test_pauses_between_calls_grow_up_to_the_limit() -> None:
     async def script() -> None:
         caller = Caller(closed_address())
@@ -136,6 +138,7 @@ def test_pauses_between_calls_grow_up_to_the_limit() -> None:
     play(script)
 
 
+@pytest.mark.covers("drbd/multi-path", "field/failed-path")
 def test_addresses_are_tried_in_turn() -> None:
     async def script() -> None:
         with listener() as server:
@@ -223,6 +226,7 @@ def test_a_name_that_does_not_resolve_is_a_failure_like_any(
     play(script)
 
 
+@pytest.mark.covers("drbd/multi-path")
 def test_an_address_that_never_answers_is_given_up_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -240,6 +244,7 @@ def test_an_address_that_never_answers_is_given_up_in_time(
     play(script)
 
 
+@pytest.mark.covers("drbd/del-path-during-connect")
 def test_a_stop_ends_the_calls_and_a_start_begins_them_again() -> None:
     async def script() -> None:
         place = closed_address()

@@ -1,100 +1,66 @@
-"""`scenarios.md`, `wounds.md` and `traces.md` name only what exists, and count themselves rightly.
-
-An id is a function or method (`core/test_writes.py::test_x`, `sim/laws.py::Laws.answered`) or a
-script (`scripts/x.txt`), relative to `tests/`: a claim maps to an assertion, not to a file.
-"""
-
-from __future__ import annotations
-
-import ast
-import re
-from functools import cache
-from pathlib import Path
+"""Every listed case has a test, every mark names a case, and the generated tables are current."""
 
 import pytest
 
-TESTS = Path(__file__).resolve().parents[1]
-TABLES = {"scenarios.md": 143, "wounds.md": 48, "traces.md": 28}
-ID = re.compile(r"`([\w./-]+\.py::[\w.]+|[\w./-]+\.txt)`")
-QUOTED = re.compile(r"`([^`]*)`")
-NOT_APPLICABLE, OPEN = "not applicable: ", "open: "
+from tests.meta import tables
+from tests.meta.tables import Case
 
 
-def rows(table: str) -> list[list[str]]:
-    """Return the cells of each row below a table's head."""
-    lines = [line for line in (TESTS / table).read_text().splitlines() if line.startswith("| ")]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[1:]]
+@pytest.fixture(scope="module")
+def marks():
+    return tables.read_marks()
 
 
-@cache
-def names_in(path: Path) -> frozenset[str]:
-    """Functions, and methods as Class.method, that a file defines."""
-    names = set()
-    for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            names.add(node.name)
-        elif isinstance(node, ast.ClassDef):
-            names |= {
-                f"{node.name}.{method.name}"
-                for method in node.body
-                if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)
-            }
-    return frozenset(names)
+def test_every_case_has_a_test_and_every_mark_names_a_case(marks):
+    assert tables.mistakes(tables.all_cases(), marks) == []
 
 
-def exists(test_id: str) -> bool:
-    path, _, name = test_id.partition("::")
-    file = TESTS / path
-    return file.is_file() and (not name or name in names_in(file))
-
-
-@pytest.mark.parametrize("table", TABLES)
-def test_every_id_that_a_table_names_exists(table: str) -> None:
-    text = (TESTS / table).read_text()
-    named = ID.findall(text)
-    assert len(named) > TABLES[table]
-    assert [test_id for test_id in named if not exists(test_id)] == []
-    # What looks like an id is one: a spelling that the pattern misses would go unchecked.
-    assert [word for word in QUOTED.findall(text) if "::" in word and word not in named] == []
-
-
-@pytest.mark.parametrize("table", TABLES)
-def test_every_row_has_its_proof_or_its_reason(table: str) -> None:
-    found = rows(table)
-    names = [row[0] for row in found]
-    assert len(names) == len(set(names)) == TABLES[table]
-    wrong = [
-        row[0]
-        for row in found
-        if not row[1]
-        or not (row[-1].startswith((NOT_APPLICABLE, OPEN)) or ID.sub("", row[-1]).strip(", ") == "")
-        or not row[-1]
+def test_pages_are_current(marks):
+    assert tables.pages() == sorted(tables.PAGES.glob("*.md"))
+    stale = [
+        page.name
+        for page in tables.pages()
+        if tables.updated(page, marks) != page.read_text(encoding="utf-8")
     ]
-    assert wrong == []
+    assert not stale, "run:  python -m tests.meta.tables"
 
 
-@pytest.mark.parametrize("table", TABLES)
-def test_a_table_counts_its_rows_rightly(table: str) -> None:
-    last = [row[-1] for row in rows(table)]
-    not_applicable = sum(cell.startswith(NOT_APPLICABLE) for cell in last)
-    still_open = sum(cell.startswith(OPEN) for cell in last)
-    covered = len(last) - not_applicable - still_open
-    said = f"{covered} covered, {not_applicable} not applicable, {still_open} open."
-    assert said in (TESTS / table).read_text()
-
-
-def test_every_trace_has_the_script_of_its_name_or_the_reason_why_not() -> None:
-    wrong = [
-        name
-        for name, _, _, script, _ in rows("traces.md")
-        if not script.startswith((f"`scripts/{name.strip('`')}.txt`", NOT_APPLICABLE))
+def test_every_hazard_has_the_script_of_its_name_or_says_why_not(marks):
+    hazards = tables.sections_of(tables.CASES / "hazards.toml")["hazards"]
+    assert not [
+        case.id
+        for case in hazards
+        if case.needs_test
+        and not case.note
+        and f"scripts/{case.id.removeprefix('hazards/')}.txt" not in marks[case.id]
     ]
-    assert wrong == []
 
 
-def test_an_id_that_does_not_exist_is_noticed() -> None:
-    assert exists("meta/test_tables.py::exists")
-    assert exists("sim/laws.py::Laws.answered")
-    assert not exists("meta/test_tables.py::test_that_was_renamed")
-    assert not exists("sim/laws.py::Laws.renamed")
-    assert not exists("scripts/no-such-script.txt")
+def test_marks_are_read_from_tests_checkers_and_scripts(tmp_path):
+    (tmp_path / "scripts").mkdir()
+    (tmp_path / "scripts/cut.txt").write_text("# A cut.\n# covers: p/a p/b\nstart alpha\n")
+    (tmp_path / "test_x.py").write_text(
+        "@pytest.mark.slow\n@pytest.mark.covers('p/a', 'p/c')\ndef test_marked(): ...\n"
+        "def test_plain(): ...\n"
+        "class Laws:\n    # covers: p/b\n    @staticmethod\n    def check(): ...\n"
+    )
+    assert tables.read_marks(tmp_path) == {
+        "p/a": ["scripts/cut.txt", "test_x.py::test_marked"],
+        "p/b": ["scripts/cut.txt", "test_x.py::Laws.check"],
+        "p/c": ["test_x.py::test_marked"],
+    }
+
+
+@pytest.mark.parametrize(
+    ("cases", "marked", "wrong"),
+    [
+        ([Case("p/a", "a")], ["p/a"], []),
+        ([Case("p/a", "a", open="why"), Case("p/b", "b", not_applicable="why")], [], []),
+        ([Case("p/a", "a")], [], ["p/a"]),
+        ([Case("p/a", "a")], ["p/a", "p/misspelt"], ["p/misspelt"]),
+        ([Case("p/a", "a"), Case("p/a", "again")], ["p/a"], ["p/a"]),
+    ],
+)
+def test_mistakes_name_their_case(cases, marked, wrong):
+    found = tables.mistakes(cases, {case: ["test_x.py::test_y"] for case in marked})
+    assert [word for line in found for word in line.split() if word.startswith("p/")] == wrong

@@ -23,6 +23,7 @@ def test_any_name_of_the_certificate_will_do(allowed: tuple[str, ...]) -> None:
     assert refusal(ANN, allowed) is None
 
 
+@pytest.mark.covers("nbd/export-access")
 @pytest.mark.parametrize("allowed", [("bob",), ("an",), ("ANN",), ("ann.example.org",)])
 def test_other_names_are_refused_by_policy_and_told_which_they_have(
     allowed: tuple[str, ...],
@@ -34,6 +35,7 @@ def test_other_names_are_refused_by_policy_and_told_which_they_have(
     assert "bob" not in refused.message
 
 
+@pytest.mark.covers("nbd/export-access")
 def test_plaintext_client_is_told_that_tls_is_needed() -> None:
     refused = refusal(CLEAR, ("ann",))
     assert refused is not None
@@ -55,6 +57,7 @@ def test_names_are_shown_without_what_breaks_a_line() -> None:
     assert Credentials(names=("a\nb", "ü")).shown == "a\\nb, \\xfc"
 
 
+@pytest.mark.covers("nbd/certificate-names")
 def test_many_names_are_shown_as_a_few() -> None:
     names = tuple(f"host-{number}.example" for number in range(64))
     shown = Credentials(names=names).shown

@@ -91,6 +91,7 @@ def test_large_chunk_is_charged_for_what_exceeds_the_allowance() -> None:
     assert pool.budget.used_bytes == 0
 
 
+@pytest.mark.covers("nbd/limit-buffers")
 def test_pool_gives_no_more_than_its_own_limit() -> None:
     pool = a_pool(out=3 * CHUNK_BYTES)
     chunks = [taken(pool) for _ in range(3)]

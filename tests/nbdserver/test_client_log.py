@@ -26,6 +26,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
     return found
 
 
+@pytest.mark.covers("nbd/log-flood")
 def test_burst_is_logged_in_full_and_a_flood_is_not(caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     log = ClientLog(LOG, clock)

@@ -20,6 +20,7 @@ from tests.nbdserver.held_backend import EXPORT, MIB, Served
 from tests.nbdserver.raw_client import disc, eventually, read, request, write
 
 
+@pytest.mark.covers("nbd/cookies")
 def test_one_batch_is_one_turn_and_replies_come_in_answer_order(run: Run) -> None:
     async def scenario() -> None:
         served = Served()
@@ -52,6 +53,7 @@ def test_leftover_of_the_handshake_is_served_first(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-in-flight")
 def test_requests_in_flight_stop_at_the_limit_and_go_on_after(run: Run) -> None:
     async def scenario() -> None:
         served = Served(Limits(in_flight_requests=4))
@@ -75,6 +77,7 @@ def test_requests_in_flight_stop_at_the_limit_and_go_on_after(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-in-flight")
 def test_bytes_in_flight_stop_at_the_limit_and_go_on_after(run: Run) -> None:
     async def scenario() -> None:
         served = Served(Limits(in_flight_bytes=32 * MIB))
@@ -93,6 +96,7 @@ def test_bytes_in_flight_stop_at_the_limit_and_go_on_after(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-unsent")
 def test_client_that_takes_no_replies_is_not_read_any_further(run: Run) -> None:
     async def scenario() -> None:
         limits = Limits(unsent_bytes=MIB, in_flight_bytes=32 * MIB)
@@ -117,6 +121,7 @@ def test_client_that_takes_no_replies_is_not_read_any_further(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_client_that_takes_no_replies_is_read_no_further_than_the_budget_of_all(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(1 << 20)
@@ -137,6 +142,7 @@ def test_client_that_takes_no_replies_is_read_no_further_than_the_budget_of_all(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_spent_budget_delays_large_reads_but_not_small_ones(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(8 * MIB)
@@ -165,6 +171,7 @@ def test_spent_budget_delays_large_reads_but_not_small_ones(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 @pytest.mark.parametrize(("count", "size_bytes"), [(4, MIB), (1, 3 * MIB)])
 def test_idle_clients_keep_no_bytes_from_others(run: Run, count: int, size_bytes: int) -> None:
     async def scenario() -> None:
@@ -190,6 +197,7 @@ def test_idle_clients_keep_no_bytes_from_others(run: Run, count: int, size_bytes
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_small_request_after_a_large_one_needs_no_large_buffer(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(8 * MIB)
@@ -209,6 +217,7 @@ def test_small_request_after_a_large_one_needs_no_large_buffer(run: Run) -> None
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_large_payload_waits_for_the_budget_and_then_arrives(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(20 * MIB)
@@ -234,6 +243,7 @@ def test_large_payload_waits_for_the_budget_and_then_arrives(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/payload-stall", "nbd/limit-stalls")
 def test_stalled_large_payload_is_dropped(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     counters = TransmissionCounters()
 
@@ -264,6 +274,7 @@ def test_stalled_small_payload_may_take_its_time(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/disc")
 @pytest.mark.parametrize("ending", ["disc", "half-close"])
 def test_everything_received_is_answered_before_the_end(run: Run, ending: str) -> None:
     async def scenario() -> None:
@@ -301,6 +312,7 @@ def test_disconnect_at_the_request_limit_still_answers_all(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/whole-write")
 def test_half_received_write_is_not_applied_at_the_end(run: Run) -> None:
     async def scenario() -> None:
         served = Served()
@@ -327,6 +339,7 @@ def test_finish_answers_what_was_received_and_closes(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/planned-stop")
 def test_finish_at_the_request_limit_still_answers_what_is_buffered(run: Run) -> None:
     async def scenario() -> None:
         served = Served(Limits(in_flight_requests=3))
@@ -359,6 +372,7 @@ def test_abandon_is_silence_and_idle_comes_with_the_last_answer(run: Run) -> Non
     run(scenario())
 
 
+@pytest.mark.covers("nbd/reset")
 def test_reset_in_flight_disturbs_no_sibling(run: Run) -> None:
     async def scenario() -> None:
         victim, sibling = Served(tcp=True), Served(tcp=True)

@@ -19,6 +19,7 @@ from tests.nbdserver.held_backend import MIB, Served, tcp_pair
 from tests.nbdserver.raw_client import disc, eventually, read, request, write
 
 
+@pytest.mark.covers("nbd/server-bug")
 @pytest.mark.interpreted
 def test_error_of_ours_ends_the_client_that_met_it_and_no_other(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -87,6 +88,7 @@ def test_failed_client_is_idle_only_after_its_other_requests(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/idle", "nbd/limit-idle")
 def test_idle_client_is_closed_and_a_busy_one_is_not(run: Run) -> None:
     async def scenario() -> None:
         counters = TransmissionCounters()
@@ -120,6 +122,7 @@ def test_idle_client_is_left_alone_by_default(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/memory-hog", "nbd/limit-stalls")
 def test_client_that_takes_nothing_is_closed_once_others_need_its_bytes(run: Run) -> None:
     async def scenario() -> None:
         budget, counters = ByteBudget(8 * MIB), TransmissionCounters()
@@ -145,6 +148,7 @@ def test_client_that_takes_nothing_is_closed_once_others_need_its_bytes(run: Run
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-stalls")
 def test_client_that_brings_a_byte_now_and_then_is_closed_once_others_need_its_bytes(
     run: Run,
 ) -> None:
@@ -176,6 +180,7 @@ def test_client_that_brings_a_byte_now_and_then_is_closed_once_others_need_its_b
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limits-counted")
 @pytest.mark.parametrize(
     ("end", "data", "closes"),
     [
@@ -232,6 +237,7 @@ def test_totals_include_the_living(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limits-counted")
 def test_waits_for_the_limits_are_counted(run: Run) -> None:
     async def scenario() -> None:
         served = Served(Limits(in_flight_requests=2))
@@ -267,6 +273,7 @@ def test_goodbye_that_is_not_read_yet_is_seen(run: Run, tcp: bool) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/tls-disconnect")
 def test_goodbye_on_the_wire_is_seen_before_its_bytes_are_carried_here(run: Run) -> None:
     """Between a TLS client and its plaintext is a process that may not have got round to it."""
 

@@ -1,4 +1,4 @@
-"""The pages about `nbdserver`: their examples run, and the tests and limits they name exist."""
+"""The pages about `nbdserver`: their examples run, and the limits they name exist."""
 
 from __future__ import annotations
 
@@ -12,52 +12,12 @@ import pytest
 
 import nbdserver
 from nbdserver import limits
+from tests.meta import tables
 from tests.nbdserver.serving import ROOT
 
 README = ROOT / "nbdserver" / "README.md"
 MANUAL = ROOT / "docs" / "nbdserver.md"
 COVERAGE = ROOT / "docs" / "development" / "coverage" / "nbd.md"
-FOLDERS = ("nbdserver", "interop", "node", "e2e", "fuzz")
-TEST = re.compile(r"`(test_\w+\.py)::(test_\w+)`")
-
-
-def rows() -> list[str]:
-    """The rows of the tables whose last column is for tests."""
-    found: list[str] = []
-    in_table = False
-    for line in COVERAGE.read_text().splitlines():
-        if re.fullmatch(r"\|.*\| Test \|", line):
-            in_table = True
-        elif not line.startswith("|"):
-            in_table = False
-        elif in_table and not set(line) <= set("|-"):
-            found.append(line)
-    return found
-
-
-def exists(file: str, test: str) -> bool:
-    """Whether a file of that name, in one of the folders, has the test."""
-    paths = [path for folder in FOLDERS for path in (ROOT / "tests" / folder).rglob(file)]
-    pattern = re.compile(rf"^(async )?def {test}\(", re.MULTILINE)
-    return any(pattern.search(path.read_text()) for path in paths)
-
-
-@pytest.mark.parametrize("row", rows(), ids=lambda row: row.strip("| ")[:60])
-def test_every_requirement_has_a_test_that_exists_or_an_honest_dash(row: str) -> None:
-    _, _requirement, proof, _ = row.split("|")
-    named = TEST.findall(proof)
-    if proof.strip().startswith("–"):
-        assert not named
-        assert len(proof.split()) > 2, "a dash without its reason"
-        return
-    assert named, "neither a test nor a dash"
-    # Nothing but tests is in the column, so that a misspelt one is noticed.
-    assert not TEST.sub("", proof).strip(" ,")
-    assert not [f"{file}::{test}" for file, test in named if not exists(file, test)]
-
-
-def test_table_of_requirements_is_found_at_all() -> None:
-    assert len(rows()) > 80
 
 
 def test_manual_lists_every_limit_with_its_default() -> None:
@@ -69,9 +29,8 @@ def test_manual_lists_every_limit_with_its_default() -> None:
 
 
 def test_every_enforced_limit_has_a_row_of_tests() -> None:
-    table = COVERAGE.read_text().split("## Limits")[1].split("##")[0]
-    first_column = "".join(re.findall(r"^\| (`.+?) \|", table, re.MULTILINE))
-    assert set(re.findall(r"`([a-z_]+)`", first_column)) == set(limits.names()) - {"tls_proxies"}
+    rows = " ".join(case.case for case in tables.sections_of(tables.CASES / "nbd.toml")["limits"])
+    assert set(re.findall(r"`([a-z_]+)`", rows)) == set(limits.names()) - {"tls_proxies"}
 
 
 def test_manual_names_every_export_of_the_package() -> None:

@@ -10,6 +10,7 @@ from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo
 
 
+@pytest.mark.covers("nbd/flags")
 def test_writable_export_offers_every_write_command() -> None:
     flags = ExportInfo("", 0).transmission_flags
     for flag in (
@@ -23,6 +24,7 @@ def test_writable_export_offers_every_write_command() -> None:
     assert not flags & (nbd.NBD_FLAG_READ_ONLY | nbd.NBD_FLAG_CAN_MULTI_CONN)
 
 
+@pytest.mark.covers("nbd/flags")
 def test_read_only_export_keeps_flush_and_offers_no_trim() -> None:
     flags = ExportInfo("", 0, read_only=True).transmission_flags
     assert flags & nbd.NBD_FLAG_READ_ONLY

@@ -98,6 +98,7 @@ def refused(data: bytes, contexts: tuple[str, ...] = CONTEXTS) -> int:
     return error
 
 
+@pytest.mark.covers("nbd/extended-headers")
 def test_header_is_32_bytes_with_a_64_bit_length() -> None:
     data = extended_request(6, 0x0102030405060708, 0x1112131415161718, cookie=0x21)
     assert data == (
@@ -130,6 +131,7 @@ def test_each_command_arrives_with_its_fields() -> None:
     assert reading.refusals() == []
 
 
+@pytest.mark.covers("nbd/extended-headers")
 @pytest.mark.parametrize(
     ("data", "error"),
     [
@@ -155,6 +157,7 @@ def test_refusal_consumes_exactly_the_payload(data: bytes, error: int) -> None:
     assert refused(data) == error
 
 
+@pytest.mark.covers("nbd/status-payload")
 def test_status_payload_names_some_of_the_contexts() -> None:
     payload = status_payload(1 << 41, 2)
     data = extended_request(nbd.NBD_CMD_BLOCK_STATUS, 512, len(payload), payload, cookie=1)
@@ -201,6 +204,7 @@ def test_endless_payload_ends_the_connection(length: int) -> None:
         Reading().feed(data)
 
 
+@pytest.mark.covers("nbd/endless-payload")
 def test_endless_payload_ends_the_connection_after_what_came_before() -> None:
     """What came before is carried out, and no buffer stays held by a request that nobody got."""
     reading = Reading()
@@ -227,6 +231,7 @@ def test_nothing_after_disconnect_is_executed() -> None:
     assert reading.seen == []
 
 
+@pytest.mark.covers("nbd/flood-read")
 def test_refused_requests_count_as_taken_ones_so_that_others_get_their_turn() -> None:
     reading = Reading()
     room = reading.reader.room()

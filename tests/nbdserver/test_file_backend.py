@@ -126,6 +126,7 @@ def test_zeroed_range_reads_as_zero_and_edges_stay(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/write-zeroes")
 def test_zeroing_all_of_a_large_export_is_one_request(disk: Path) -> None:
     os.truncate(disk, 3 << 30)
 
@@ -139,6 +140,7 @@ def test_zeroing_all_of_a_large_export_is_one_request(disk: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/flush")
 def test_flush_waits_for_the_sync_and_later_ones_share_the_next(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
@@ -165,6 +167,7 @@ def test_flush_waits_for_the_sync_and_later_ones_share_the_next(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/flush")
 def test_flush_on_one_connection_covers_writes_on_another(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
@@ -188,6 +191,7 @@ def test_flush_on_one_connection_covers_writes_on_another(
     assert synced == [b"data"]
 
 
+@pytest.mark.covers("nbd/flush")
 @pytest.mark.parametrize("length", [1, MIB + 1], ids=["in the turn", "in a thread"])
 def test_write_with_fua_is_durable_before_its_answer(
     monkeypatch: pytest.MonkeyPatch, disk: Path, length: int
@@ -209,6 +213,7 @@ def test_write_with_fua_is_durable_before_its_answer(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/failed-sync")
 def test_failed_sync_is_never_followed_by_success(
     monkeypatch: pytest.MonkeyPatch, disk: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -235,6 +240,7 @@ def test_failed_sync_is_never_followed_by_success(
     assert caplog.text.count("the disk is gone") == 1
 
 
+@pytest.mark.covers("nbd/error-mapping")
 @pytest.mark.parametrize(
     ("number", "error"),
     [
@@ -303,6 +309,7 @@ def test_read_that_would_block_goes_to_a_thread(
     assert threading.main_thread() not in threads
 
 
+@pytest.mark.covers("nbd/sendfile")
 @pytest.mark.parametrize("can_tell", [True, False])
 def test_large_read_is_the_same_whether_the_page_cache_is_sent_or_copied(
     monkeypatch: pytest.MonkeyPatch, run: Run, disk: Path, can_tell: bool

@@ -68,6 +68,7 @@ class Serving:
             await self.service.drain()
 
 
+@pytest.mark.covers("nbd/barrier")
 @pytest.mark.parametrize("how", ["close", "reset-like", "half-close"])
 def test_write_sent_again_is_never_undone_by_its_abandoned_twin(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
@@ -109,6 +110,7 @@ def test_write_sent_again_is_never_undone_by_its_abandoned_twin(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/zeroing-cancelled")
 @pytest.mark.parametrize("then", ["a new client", "the end"])
 def test_abandoned_zeroing_holds_up_nobody_for_its_whole_length(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str

@@ -64,6 +64,7 @@ OVER = {
 }
 
 
+@pytest.mark.covers("nbd/limit-handshake-time", "nbd/limit-options", "nbd/limit-idle")
 @pytest.mark.parametrize("name", OVER)
 def test_limit_that_ends_a_client_is_counted(disk: Path, tmp_path: Path, name: str) -> None:
     value, data = OVER[name]
@@ -74,6 +75,7 @@ def test_limit_that_ends_a_client_is_counted(disk: Path, tmp_path: Path, name: s
         assert counted(server) == {name: 1}
 
 
+@pytest.mark.covers("nbd/limit-clients")
 def test_limit_that_refuses_a_client_is_counted(disk: Path, tmp_path: Path) -> None:
     with ServerProcess(disk, tmp_path, "--limit=clients=1") as server:
         with RawClient.to_unix(server.socket) as first, RawClient.to_unix(server.socket) as second:
@@ -83,6 +85,7 @@ def test_limit_that_refuses_a_client_is_counted(disk: Path, tmp_path: Path) -> N
         assert counted(server) == {"clients": 1}
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_handshake_beyond_the_limit_is_counted(disk: Path, tmp_path: Path) -> None:
     with ServerProcess(disk, tmp_path, "--limit=handshakes=1") as server:
         with RawClient.to_unix(server.socket) as first, RawClient.to_unix(server.socket) as second:
@@ -91,6 +94,7 @@ def test_handshake_beyond_the_limit_is_counted(disk: Path, tmp_path: Path) -> No
         assert counted(server) == {"handshakes": 1}
 
 
+@pytest.mark.covers("nbd/limit-waiting")
 def test_bytes_sent_ahead_of_an_answer_are_a_limit_of_their_own() -> None:
     driver = greeted(Limits(waiting_bytes=512))
     handshake = driver.handshake
@@ -128,6 +132,7 @@ FITS_NOT = {
 }
 
 
+@pytest.mark.covers("nbd/limit-in-flight", "nbd/limit-buffers")
 @pytest.mark.parametrize("name", FITS_NOT)
 def test_request_that_does_not_fit_waits_and_is_counted(run: Run, name: str) -> None:
     async def scenario() -> None:
@@ -143,6 +148,7 @@ def test_request_that_does_not_fit_waits_and_is_counted(run: Run, name: str) -> 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-unsent")
 def test_wait_for_answers_to_be_taken_is_counted(run: Run) -> None:
     async def scenario() -> None:
         served = Counted(Limits(unsent_bytes=MIB))
@@ -155,6 +161,7 @@ def test_wait_for_answers_to_be_taken_is_counted(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 @pytest.mark.parametrize(
     "data", [read(0, 8 * MIB), write(0, bytes(8 * MIB))], ids=["read", "write"]
 )
@@ -177,6 +184,7 @@ def test_wait_for_the_bytes_of_all_clients_is_counted(run: Run, data: bytes) -> 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-stalls")
 def test_stalled_payload_is_counted(run: Run) -> None:
     async def scenario() -> None:
         served = Counted(Limits(payload_stall_s=0.05))
@@ -187,6 +195,7 @@ def test_stalled_payload_is_counted(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-stalls")
 def test_untaken_replies_are_counted_when_others_need_them(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(8 * MIB)
@@ -206,6 +215,7 @@ def test_untaken_replies_are_counted_when_others_need_them(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-half-open")
 def test_client_that_the_kernel_gave_up_is_counted(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +233,7 @@ def test_client_that_the_kernel_gave_up_is_counted(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-leave")
 def test_client_closed_because_others_wait_is_counted(run: Run) -> None:
     async def scenario() -> None:
         served = Counted()

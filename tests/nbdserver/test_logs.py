@@ -18,6 +18,7 @@ class RepeatingLookup:
         return Refusal(Reply.ERR_UNKNOWN, f"there is no volume {name}")
 
 
+@pytest.mark.covers("nbd/log-escapes")
 @pytest.mark.parametrize(
     "asked", [go(FORGED.encode()), option(Option.EXPORT_NAME, FORGED.encode())], ids=["go", "name"]
 )

@@ -43,6 +43,7 @@ def reset(client: RawClient) -> None:
     client.sock.close()
 
 
+@pytest.mark.covers("nbd/noise")
 @pytest.mark.parametrize(
     "noise",
     [
@@ -68,6 +69,7 @@ def test_violation_loses_only_its_own_connection(
     honest.works()
 
 
+@pytest.mark.covers("nbd/bad-strings")
 @pytest.mark.parametrize(
     "data",
     [
@@ -94,6 +96,7 @@ def test_bad_option_is_refused_and_the_next_one_works(
     honest.works()
 
 
+@pytest.mark.covers("nbd/disconnect-anywhere")
 def test_hang_up_at_any_byte_leaves_no_trace(server: ServerProcess, honest: Honest) -> None:
     conversation = FIXED_NEWSTYLE_NO_ZEROES + go() + write(0, b"xyz") + read(0, 3)
     for cut in range(len(conversation)):
@@ -104,6 +107,7 @@ def test_hang_up_at_any_byte_leaves_no_trace(server: ServerProcess, honest: Hone
     honest.works()
 
 
+@pytest.mark.covers("nbd/out-of-range")
 def test_out_of_range_requests_keep_the_stream_and_write_nothing(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -132,6 +136,7 @@ def test_fast_zero_is_done_or_refused_and_misplaced_it_is_an_error(
         assert client.ask(request(nbd.NBD_CMD_WRITE_ZEROES, 0, 4096)) == 0
 
 
+@pytest.mark.covers("nbd/oversize")
 def test_write_above_the_largest_payload_is_consumed_and_refused(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -143,6 +148,7 @@ def test_write_above_the_largest_payload_is_consumed_and_refused(
         assert client.ask(read(0, 32 * MIB + 1)) == nbd.NBD_EINVAL
 
 
+@pytest.mark.covers("nbd/missing-payload")
 def test_announced_payloads_cost_no_memory_until_they_arrive(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -159,6 +165,7 @@ def test_announced_payloads_cost_no_memory_until_they_arrive(
         client.sock.close()
 
 
+@pytest.mark.covers("nbd/flood-unread")
 def test_reader_that_takes_nothing_hurts_nobody(server: ServerProcess, honest: Honest) -> None:
     before = server.resident_bytes()
     count = 2000
@@ -188,6 +195,7 @@ def test_reader_that_takes_nothing_hurts_nobody(server: ServerProcess, honest: H
         assert max(answered) < sent // 28
 
 
+@pytest.mark.covers("nbd/payload-stall")
 def test_sender_that_stalls_in_a_payload_hurts_nobody(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -202,6 +210,7 @@ def test_sender_that_stalls_in_a_payload_hurts_nobody(
         assert client.reply() == (0, 3)
 
 
+@pytest.mark.covers("nbd/disc")
 def test_disconnect_with_junk_answers_what_came_before(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -216,6 +225,7 @@ def test_disconnect_with_junk_answers_what_came_before(
     assert honest.client.ask_read(0, 10_000) == b"d" * 10_000
 
 
+@pytest.mark.covers("nbd/half-close")
 def test_half_close_still_gets_every_answer(server: ServerProcess, honest: Honest) -> None:
     with RawClient.to_tcp(server.port) as client:
         client.go()
@@ -230,6 +240,7 @@ def test_half_close_still_gets_every_answer(server: ServerProcess, honest: Hones
     assert honest.client.ask_read(0, 8) == bytes(8)
 
 
+@pytest.mark.covers("nbd/reset")
 def test_reset_with_replies_pending_disturbs_no_sibling(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -241,6 +252,7 @@ def test_reset_with_replies_pending_disturbs_no_sibling(
         honest.works()
 
 
+@pytest.mark.covers("nbd/garbage")
 def test_seeded_garbage_in_transmission_never_reaches_another_client(
     server: ServerProcess, honest: Honest
 ) -> None:

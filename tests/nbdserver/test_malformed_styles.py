@@ -59,6 +59,7 @@ def error_of(client: RawClient, data: bytes) -> tuple[int, str]:
     return error, text
 
 
+@pytest.mark.covers("nbd/out-of-range")
 def test_refused_requests_have_words_and_keep_the_stream(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -84,6 +85,7 @@ def test_refused_requests_have_words_and_keep_the_stream(
         assert hole.payload == struct.pack(">QI", size - 200, 200)
 
 
+@pytest.mark.covers("nbd/zero-length")
 def test_requests_of_nothing_leave_the_connection_alone(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -103,6 +105,7 @@ def test_status_without_a_selection_is_an_error(server: ServerProcess, honest: H
         assert error_of(client, request(nbd.NBD_CMD_BLOCK_STATUS, 0, 4096))[0] == nbd.NBD_EINVAL
 
 
+@pytest.mark.covers("nbd/noise")
 def test_magic_of_the_other_form_loses_only_this_connection(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -115,6 +118,7 @@ def test_magic_of_the_other_form_loses_only_this_connection(
     honest.works()
 
 
+@pytest.mark.covers("nbd/stray-payload")
 def test_extended_payloads_that_nobody_wants_are_passed_over(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -135,6 +139,7 @@ def test_extended_payloads_that_nobody_wants_are_passed_over(
         assert status.extents() == (1, [(server.size_bytes - MIB, 3)])
 
 
+@pytest.mark.covers("nbd/missing-payload")
 def test_extended_payload_without_end_loses_only_this_connection(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -146,6 +151,7 @@ def test_extended_payload_without_end_loses_only_this_connection(
     assert server.resident_bytes() - before < 16 * MIB
 
 
+@pytest.mark.covers("nbd/missing-payload")
 def test_largest_compact_payload_that_never_comes_costs_nothing(
     server: ServerProcess, honest: Honest
 ) -> None:
@@ -162,6 +168,7 @@ def test_largest_compact_payload_that_never_comes_costs_nothing(
         client.close()
 
 
+@pytest.mark.covers("nbd/disconnect-anywhere")
 def test_fifty_idle_handshakes_delay_nobody(server: ServerProcess, honest: Honest) -> None:
     idle = [RawClient.to_tcp(server.port) for _ in range(50)]
     for number, client in enumerate(idle):
@@ -175,6 +182,7 @@ def test_fifty_idle_handshakes_delay_nobody(server: ServerProcess, honest: Hones
         client.close()
 
 
+@pytest.mark.covers("nbd/flood-unread")
 def test_flood_of_refused_requests_hurts_nobody(server: ServerProcess, honest: Honest) -> None:
     """Each error has words, six times as long as the request; the reading stops all the same."""
     before = server.resident_bytes()
@@ -193,6 +201,7 @@ def test_flood_of_refused_requests_hurts_nobody(server: ServerProcess, honest: H
         assert server.resident_bytes() - before < 160 * MIB
 
 
+@pytest.mark.covers("nbd/bad-strings")
 @pytest.mark.parametrize("data", [b"", b"\0\0\0\0", context_data(b"", b"a:b")[:-1], b"\xff" * 60])
 @pytest.mark.parametrize("number", [Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT])
 def test_bad_context_query_is_refused_and_the_next_option_works(
@@ -209,6 +218,7 @@ def test_bad_context_query_is_refused_and_the_next_option_works(
         assert client.chunks_of_one_reply()[-1].done
 
 
+@pytest.mark.covers("nbd/garbage")
 @pytest.mark.parametrize("seed", range(3))
 def test_seeded_garbage_never_reaches_another_client(
     server: ServerProcess, honest: Honest, seed: int

@@ -25,6 +25,7 @@ STRUCTURED = Terms(ReplyStyle.STRUCTURED, ("base:allocation", "x-a:b"))
 EXTENDED = Terms(ReplyStyle.EXTENDED, ("base:allocation",))
 
 
+@pytest.mark.covers("nbd/one-send")
 @pytest.mark.parametrize("terms", [Terms(), STRUCTURED])
 def test_reads_and_writes_of_a_turn_are_answered_in_one_call(run: Run, terms: Terms) -> None:
     async def scenario() -> None:
@@ -125,6 +126,7 @@ def test_holes_and_statuses_go_out_as_chunks(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/extended-headers")
 def test_extended_headers_answer_all_in_one_form(run: Run) -> None:
     async def scenario() -> None:
         served = Served(terms=EXTENDED)

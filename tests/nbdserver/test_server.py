@@ -92,6 +92,7 @@ def limits(deadline_s: float = 10.0, **counts: int) -> Limits:
     return Limits(handshake_deadline_s=deadline_s, **counts)
 
 
+@pytest.mark.covers("nbd/split-bytes")
 def test_agreed_socket_is_handed_on_with_every_later_byte(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path)
@@ -121,6 +122,7 @@ def test_agreed_socket_is_handed_on_with_every_later_byte(run: Run, tmp_path: Pa
     run(scenario())
 
 
+@pytest.mark.covers("nbd/split-bytes")
 def test_byte_at_a_time_client_gets_the_same(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path)
@@ -137,6 +139,7 @@ def test_byte_at_a_time_client_gets_the_same(run: Run, tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/slow-handshake", "nbd/limit-handshake-time")
 def test_silent_client_is_dropped_at_the_deadline(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -152,6 +155,7 @@ def test_silent_client_is_dropped_at_the_deadline(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
+@pytest.mark.covers("nbd/slow-handshake")
 def test_dripping_client_has_one_deadline_for_the_whole_handshake(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(deadline_s=0.2))
@@ -169,6 +173,7 @@ def test_dripping_client_has_one_deadline_for_the_whole_handshake(run: Run, tmp_
     run(scenario())
 
 
+@pytest.mark.covers("nbd/held-client")
 def test_held_export_outlives_the_deadline_and_is_then_agreed(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(deadline_s=0.15))
@@ -204,6 +209,7 @@ def test_client_that_hangs_up_while_held_cancels_its_question(run: Run, tmp_path
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-waiting")
 def test_flood_of_a_held_client_ends_only_that_client(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path)
@@ -224,6 +230,7 @@ def test_flood_of_a_held_client_ends_only_that_client(run: Run, tmp_path: Path) 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-handshakes", "nbd/limit-held")
 def test_held_clients_do_not_use_up_the_handshakes(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(handshakes=1, held=2))
@@ -247,6 +254,7 @@ def test_held_clients_do_not_use_up_the_handshakes(run: Run, tmp_path: Path) -> 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-held")
 def test_client_that_need_not_wait_is_served_whoever_waits(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(held=1))
@@ -266,6 +274,7 @@ def test_client_that_need_not_wait_is_served_whoever_waits(run: Run, tmp_path: P
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_silent_handshakes_make_way_once_they_had_their_time(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(handshakes=3))
@@ -289,6 +298,7 @@ def test_silent_handshakes_make_way_once_they_had_their_time(run: Run, tmp_path:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_agreement_is_not_taken_away_by_a_newcomer(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(handshakes=1, held=20))
@@ -307,6 +317,7 @@ def test_agreement_is_not_taken_away_by_a_newcomer(run: Run, tmp_path: Path) -> 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-clients")
 def test_clients_beyond_the_limit_are_refused_with_a_reason(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path, limits(clients=1))
@@ -324,6 +335,7 @@ def test_clients_beyond_the_limit_are_refused_with_a_reason(run: Run, tmp_path: 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/noise")
 @pytest.mark.parametrize(
     "noise", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", b"\xff" * 99]
 )
@@ -380,6 +392,7 @@ def test_want_of_descriptors_is_said_once_and_ridden_over(
     assert caplog.text.count("cannot accept a client: Too many open files") == 1
 
 
+@pytest.mark.covers("nbd/server-bug")
 def test_bug_in_the_lookup_ends_one_client_and_is_loud(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         seen: list[object] = []
@@ -416,6 +429,7 @@ def test_error_while_accepting_ends_one_client_and_not_the_listener(
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.covers("nbd/disconnect-anywhere")
 def test_a_thousand_quick_connections_leave_nothing_behind(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         front = Front(tmp_path)

@@ -15,6 +15,7 @@ from tests.nbdserver.held_backend import MIB, Served
 from tests.nbdserver.raw_client import DEADLINE_S, eventually, read, request, write
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_half_a_request_keeps_no_large_buffer_from_others(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(8 * MIB)
@@ -36,6 +37,7 @@ def test_half_a_request_keeps_no_large_buffer_from_others(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 def test_clients_that_wait_for_large_buffers_keep_none_from_each_other(run: Run) -> None:
     async def scenario() -> None:
         budget = ByteBudget(13 * MIB)
@@ -87,6 +89,7 @@ def test_what_lies_behind_a_large_read_keeps_no_bytes_that_it_needs(run: Run) ->
     run(scenario())
 
 
+@pytest.mark.covers("nbd/limit-total")
 @pytest.mark.parametrize(
     "wanted", [read(0, 6 * MIB), write(0, bytes(6 * MIB))], ids=["read", "write"]
 )

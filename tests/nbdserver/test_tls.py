@@ -89,6 +89,7 @@ def test_ready_line_names_the_encrypted_scheme(secure: ServerProcess) -> None:
     assert secure.tcp_uri.startswith("nbds://127.0.0.1:")
 
 
+@pytest.mark.covers("nbd/tls-required")
 def test_plaintext_over_tcp_gets_nothing_where_tls_is_required(
     secure: ServerProcess, pki: Pki
 ) -> None:
@@ -102,6 +103,7 @@ def test_plaintext_over_tcp_gets_nothing_where_tls_is_required(
     works(secure, pki)
 
 
+@pytest.mark.covers("nbd/tls-unix")
 def test_unix_socket_takes_both_and_is_not_asked_for_names(secure: ServerProcess, pki: Pki) -> None:
     with RawClient.to_unix(secure.socket) as client:
         assert client.go(b"hers.img") == DISK_BYTES
@@ -109,6 +111,7 @@ def test_unix_socket_takes_both_and_is_not_asked_for_names(secure: ServerProcess
         assert begun(client, b"hers.img") == DISK_BYTES
 
 
+@pytest.mark.covers("nbd/export-access")
 def test_export_is_shown_and_given_only_to_the_clients_it_is_for(
     secure: ServerProcess, pki: Pki
 ) -> None:
@@ -134,6 +137,7 @@ def test_export_is_shown_and_given_only_to_the_clients_it_is_for(
         assert client.is_closed_by_server()
 
 
+@pytest.mark.covers("nbd/client-certificate")
 @pytest.mark.parametrize("who", ["nobody", "stranger", "expired"])
 def test_client_without_a_good_certificate_is_refused_and_logged_once(
     secure: ServerProcess, pki: Pki, tmp_path: Path, who: str
@@ -159,6 +163,7 @@ def test_client_without_a_good_certificate_is_refused_and_logged_once(
     works(secure, pki)
 
 
+@pytest.mark.covers("nbd/server-certificate")
 def test_server_is_verified_by_its_name_and_address(secure: ServerProcess, pki: Pki) -> None:
     for name in ("server", "localhost", "127.0.0.1"):
         context = ssl.create_default_context(cafile=str(pki.ca))
@@ -170,6 +175,7 @@ def test_server_is_verified_by_its_name_and_address(secure: ServerProcess, pki: 
                 assert session.version() == "TLSv1.3"
 
 
+@pytest.mark.covers("nbd/tls-no-plaintext")
 @pytest.mark.parametrize("behind", [b"\0", option(Option.LIST), go(b"disk.img")])
 def test_plaintext_pipelined_behind_starttls_is_never_answered(
     secure: ServerProcess, pki: Pki, behind: bytes
@@ -181,6 +187,7 @@ def test_plaintext_pipelined_behind_starttls_is_never_answered(
     works(secure, pki)
 
 
+@pytest.mark.covers("nbd/tls-no-plaintext")
 def test_plaintext_in_place_of_the_tls_handshake_is_never_taken_for_the_clients(
     secure: ServerProcess, pki: Pki
 ) -> None:
@@ -196,6 +203,7 @@ def test_plaintext_in_place_of_the_tls_handshake_is_never_taken_for_the_clients(
     works(secure, pki)
 
 
+@pytest.mark.covers("nbd/tls-forgets")
 def test_what_was_negotiated_in_plaintext_is_forgotten(
     disk: Path, tmp_path: Path, pki: Pki
 ) -> None:
@@ -213,6 +221,7 @@ def test_what_was_negotiated_in_plaintext_is_forgotten(
             assert plain.go() == server.size_bytes, "plaintext is as welcome as before"
 
 
+@pytest.mark.covers("nbd/tls-large")
 def test_large_transfers_pass_both_ways_unchanged(secure: ServerProcess, pki: Pki) -> None:
     data = random.Random(5).randbytes(32 * MIB)
     with start_tls(RawClient.to_tcp(secure.port).greet(), pki.context(pki.ann)) as client:
@@ -232,6 +241,7 @@ def test_large_transfers_pass_both_ways_unchanged(secure: ServerProcess, pki: Pk
     assert secure.file.read_bytes()[1000 : 1000 + len(data)] == data
 
 
+@pytest.mark.covers("nbd/tls-cut")
 def test_half_written_request_of_a_client_that_is_cut_off_changes_nothing(
     secure: ServerProcess, pki: Pki
 ) -> None:
@@ -243,6 +253,7 @@ def test_half_written_request_of_a_client_that_is_cut_off_changes_nothing(
     assert secure.file.read_bytes()[6:MIB] == bytes(MIB - 6)
 
 
+@pytest.mark.covers("nbd/tls-close")
 @pytest.mark.parametrize("how", ["disc", "goodbye", "abort"])
 def test_everything_asked_is_answered_and_the_server_says_goodbye(
     secure: ServerProcess, pki: Pki, how: str
@@ -271,6 +282,7 @@ def test_everything_asked_is_answered_and_the_server_says_goodbye(
         assert end.server_said_goodbye
 
 
+@pytest.mark.covers("nbd/tls-deadline")
 def test_client_that_never_shakes_hands_is_dropped_by_the_deadline(
     disk: Path, tmp_path: Path, pki: Pki
 ) -> None:
@@ -289,6 +301,7 @@ def test_client_that_never_shakes_hands_is_dropped_by_the_deadline(
         assert "timed out" in server.log[0]
 
 
+@pytest.mark.covers("nbd/proxy-dies")
 def test_dead_proxy_costs_its_own_clients_only_and_is_counted(
     disk: Path, tmp_path: Path, pki: Pki
 ) -> None:
@@ -323,6 +336,7 @@ def test_dead_proxy_costs_its_own_clients_only_and_is_counted(
         assert server.stop() == 0
 
 
+@pytest.mark.covers("nbd/proxy-ends")
 def test_stopped_server_answers_what_it_has_and_leaves_no_process(
     disk: Path, tmp_path: Path, pki: Pki
 ) -> None:
@@ -340,6 +354,7 @@ def test_stopped_server_answers_what_it_has_and_leaves_no_process(
         assert server.log == []
 
 
+@pytest.mark.covers("nbd/proxy-ends")
 def test_killed_server_leaves_no_proxy_behind(disk: Path, tmp_path: Path, pki: Pki) -> None:
     with ServerProcess(
         disk, tmp_path, "--tls=required", f"--tls-certificates={pki.server}"
@@ -369,6 +384,7 @@ def test_file_that_does_not_fit_is_the_one_that_is_named(tmp_path: Path, pki: Pk
     assert problem_of(key).startswith(f"{files.certificate} and {bad} cannot be used: ")
 
 
+@pytest.mark.covers("nbd/certificate-renewal")
 def test_renewed_certificate_is_used_without_a_restart(
     disk: Path, tmp_path: Path, pki: Pki
 ) -> None:
@@ -388,6 +404,7 @@ def test_renewed_certificate_is_used_without_a_restart(
         assert before.ask_read(0, 3) == b"new"
 
 
+@pytest.mark.covers("nbd/tls-refused-write")
 def test_request_beyond_the_limits_of_the_wire_is_refused_and_the_stream_kept(
     secure: ServerProcess, pki: Pki
 ) -> None:

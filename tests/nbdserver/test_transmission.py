@@ -94,6 +94,7 @@ def refused(data: bytes, export: ExportInfo | None = None) -> int:
     return error
 
 
+@pytest.mark.covers("nbd/parsing")
 def test_each_command_arrives_with_its_fields() -> None:
     fua, no_hole = nbd.NBD_CMD_FLAG_FUA, nbd.NBD_CMD_FLAG_NO_HOLE
     reading = Reading().feed(
@@ -113,6 +114,7 @@ def test_each_command_arrives_with_its_fields() -> None:
     assert reading.refusals() == []
 
 
+@pytest.mark.covers("nbd/error-numbers")
 @pytest.mark.parametrize(
     ("data", "error"),
     [
@@ -196,6 +198,7 @@ def test_nothing_after_disconnect_is_executed() -> None:
     assert reading.reader.disconnect_asked
 
 
+@pytest.mark.covers("nbd/flood-read")
 def test_refused_requests_count_as_taken_ones_so_that_others_get_their_turn() -> None:
     reading = Reading()
     room = reading.reader.room()
@@ -332,6 +335,7 @@ COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.covers("nbd/parsing")
 @settings(deadline=None, max_examples=60)
 @given(
     st.lists(COMMANDS, max_size=12),

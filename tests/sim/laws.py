@@ -113,6 +113,7 @@ class Laws:
         extents = ((offset + length - 1) >> self._shift) - (offset >> self._shift) + 1
         self._largest = max(self._largest, extents)
 
+    # covers: drbd/stress-al
     def check_bound(self, limit: int) -> None:
         """A crash of this primary would leave no more suspects than the bound says."""
         allowed = limit if self._largest <= limit else limit + self._largest
@@ -122,6 +123,7 @@ class Laws:
 
     # What rests on it.
 
+    # covers: field/activity-log-off
     def data_written(self, offset: int, length: int) -> None:
         """Data reaches the disk: its extents are durable intents."""
         for extent in range(offset >> self._shift, ((offset + length - 1) >> self._shift) + 1):
@@ -133,6 +135,7 @@ class Laws:
         """Note the replies of the turn that begins."""
         volume.state.outbox.replies = cast("list[Hashable]", Replies(volume, self._decided))
 
+    # covers: field/generation-not-delivered field/last-peer-lost
     def answered(self, op: Op) -> tuple[int, ...]:
         """A client is answered: the mark and the role are durable. Return who must hold it."""
         members, inconsistent = self._decided.pop(op)
@@ -154,6 +157,7 @@ class Laws:
         """Nobody is told of this request's end."""
         self._decided.pop(op, None)
 
+    # covers: drbd/uuid_send_receive_race
     def sent(self, job: SendJob) -> None:
         """A frame leaves: what it says is stored."""
         kind, seq, _offset, _length, generation, _flags, source = job

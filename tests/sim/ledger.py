@@ -173,6 +173,7 @@ class Ledger:
                     history = self._open[sector] = _Sector()
                 history.ops.append(op)
 
+    # covers: drbd/suspend-resume-io
     def answered(self, op: Op, holders: set[str]) -> list[Op]:
         """A client got its answer: from now on it counts on it. Return what is permanent by it."""
         if op.ended is not None:

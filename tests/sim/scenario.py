@@ -191,6 +191,7 @@ class Scenario:
         self._until_primary()
         self._quiet()
 
+    # covers: field/stuck-resync
     def _wait_until_well(self) -> None:
         """What was aimed may still strike; the time counts from the last fault."""
         world = self.world
@@ -231,6 +232,7 @@ class Scenario:
             self.run(1.0)
             verdicts += asked
 
+    # covers: drbd/suspend-resume-io
     def _quiet(self) -> None:
         """Let every request end, flush, and compare."""
         world = self.world

@@ -79,6 +79,7 @@ def test_one_power_loss_takes_no_acknowledged_write_from_two_nodes() -> None:
     assert _allows(ledger, 0) and _allows(ledger, 1)
 
 
+@pytest.mark.covers("field/local-flush")
 def test_flushed_write_survives_every_power_loss() -> None:
     ledger = Ledger(SIZE_BYTES)
     ledger.answered(_write(ledger, 1), BOTH)

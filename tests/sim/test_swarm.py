@@ -27,6 +27,7 @@ def _run(first: int, count: int) -> Totals:
     return totals
 
 
+@pytest.mark.covers("drbd/stress-connect-and-2pc")
 @pytest.mark.parametrize(
     "group",
     [

@@ -265,6 +265,7 @@ class World:
         for look in self.on_change:
             look()
 
+    # covers: drbd/two-primaries-reject
     def check_lone_primary(self, node: Node) -> None:
         """Nobody else is primary of this line of copies."""
         other = self.other(node)
@@ -419,6 +420,7 @@ class World:
                 return False
         return True
 
+    # covers: drbd/resync-after-primary-crash field/dirty-map-emptied field/asymmetric-handshake
     def check_equal(self) -> None:
         """All is quiet: both copies are the same, and hold what was promised."""
         alpha, beta = self.alpha.data.image, self.beta.data.image

@@ -189,6 +189,7 @@ def test_where_holes_cannot_be_told_everything_is_data(
     assert image.next_data(4096) == (4096, SIZE_BYTES)
 
 
+@pytest.mark.covers("field/failed-flush")
 def test_a_failed_sync_is_never_tried_again(
     image: Backing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,6 +208,7 @@ def test_a_failed_sync_is_never_tried_again(
     assert len(calls) == 1
 
 
+@pytest.mark.covers("hazards/hung-predecessor-writes")
 def test_a_second_opening_is_refused_until_the_first_is_closed(image: Backing) -> None:
     with pytest.raises(Refused) as caught:
         Backing.open(image.path, "r0")

@@ -199,6 +199,7 @@ def test_a_file_made_anew_in_the_backings_place_is_refused(site: Site) -> None:
     assert site.refusal(site.open).code == "BACKING_FOREIGN"
 
 
+@pytest.mark.covers("drbd/rename")
 def test_another_volumes_backing_is_refused(site: Site) -> None:
     site.use()
     os.setxattr(site.image, TAG_ATTRIBUTE, b"feed")
@@ -219,6 +220,7 @@ def test_a_backing_moved_with_its_attribute_is_recognised_and_remembered(site: S
     assert store.metadata.stamp.tag == tag.decode()
 
 
+@pytest.mark.covers("drbd/pre-existing-data", "hazards/metadata-lost")
 @pytest.mark.parametrize("content", ["data", "hole", "empty"])
 def test_a_backing_without_metadata_is_unknown_whatever_it_holds(site: Site, content: str) -> None:
     site.image.write_bytes(b"precious" if content == "data" else b"")
@@ -230,6 +232,7 @@ def test_a_backing_without_metadata_is_unknown_whatever_it_holds(site: Site, con
     assert "--discard" in refusal.next_step
 
 
+@pytest.mark.covers("drbd/resize")
 def test_another_size_in_the_configuration_is_refused(site: Site) -> None:
     site.use()
     site.size_bytes *= 2
@@ -309,6 +312,7 @@ def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> 
     assert store.maps.dirty["gamma"].count == 1
 
 
+@pytest.mark.covers("field/fixed-peer-count")
 def test_a_fifth_peer_ever_is_refused(site: Site) -> None:
     site.peers = ("a", "b", "c", "d")
     site.open()
@@ -419,6 +423,7 @@ def test_adopting_a_fresh_volume_opens_it(site: Site) -> None:
     assert site.adopt(discard=False).record.node_id == node_id
 
 
+@pytest.mark.covers("drbd/day0-uuid-diskful-primary", "field/constant-identity")
 def test_discarding_retires_the_metadata_and_makes_a_new_node_id(site: Site) -> None:
     site.use()
     old = site.meta.read_bytes()
@@ -481,6 +486,7 @@ def test_what_a_killed_process_left_half_made_is_made_anew(site: Site) -> None:
     assert os.listdir(site.meta.parent) == ["r0.meta"]
 
 
+@pytest.mark.covers("field/failed-flush")
 def test_a_failed_metadata_sync_is_never_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

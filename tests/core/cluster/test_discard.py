@@ -19,6 +19,7 @@ def may_be_last_copy(volume: Volume) -> bool:
     return last
 
 
+@pytest.mark.covers("drbd/storage-migration-uuid")
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_copy_is_the_last_one_unless_another_is_known_to_be_complete(stage: str) -> None:
     elsewhere = {

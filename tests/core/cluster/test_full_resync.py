@@ -74,6 +74,7 @@ def reconnect(pair: Pair) -> None:
     pair.advance(3.0)
 
 
+@pytest.mark.covers("drbd/checksum-resync", "drbd/verify")
 @pytest.mark.parametrize("primary", [True, False])
 def test_only_what_differs_is_brought(primary: bool) -> None:
     pair = written_pair()
@@ -105,6 +106,7 @@ def test_an_interrupted_comparison_is_taken_up_again_even_after_a_restart() -> N
     assert pair.equal() and pair.beta.peer_state.phase is Phase.ESTABLISHED
 
 
+@pytest.mark.covers("drbd/verify")
 def test_a_primary_goes_on_while_its_peers_copy_is_compared() -> None:
     pair = written_pair()
     carried_out(pair.beta)

@@ -45,6 +45,7 @@ def alone_after_loss(pair: Pair) -> str:
 # First contact and adoption.
 
 
+@pytest.mark.covers("field/promoted-before-contact")
 def test_two_new_copies_get_one_first_generation() -> None:
     pair = established_pair(primary=False)
     assert pair.alpha.metadata.record.lineage == pair.beta.metadata.record.lineage
@@ -139,6 +140,7 @@ def test_a_generation_is_given_to_nobody_before_it_is_stored() -> None:
     assert pair.beta.metadata.record.generation == pair.alpha.metadata.record.generation
 
 
+@pytest.mark.covers("drbd/uuid_send_receive_race")
 def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
     pair = established_pair()
     pair.cut()
@@ -160,6 +162,7 @@ def test_no_hello_is_sent_while_a_generation_is_being_made() -> None:
 # The peer-loss rule.
 
 
+@pytest.mark.covers("field/handshake-blocks-writes")
 def test_losing_a_peer_waits_for_the_grace() -> None:
     pair = established_pair()
     pair.cut()
@@ -221,6 +224,7 @@ def test_a_peer_that_agreed_to_a_promotion_and_comes_back_as_a_new_copy_is_no_me
     assert members(pair.alpha) == (ALPHA_ID,)
 
 
+@pytest.mark.covers("drbd/quorum-suspend-timeout")
 def test_a_silent_peer_is_dropped_and_its_writes_are_answered() -> None:
     pair = established_pair()
     pair.beta.hold_incoming = True
@@ -308,6 +312,7 @@ def test_reads_do_not_wait_for_the_confirmation() -> None:
     assert read in node.reads
 
 
+@pytest.mark.covers("field/two-losses")
 def test_an_announced_peer_that_is_lost_again_is_removed_by_a_new_generation() -> None:
     node = rejoining()
     op = node.write(0, data(6))
@@ -317,6 +322,7 @@ def test_an_announced_peer_that_is_lost_again_is_removed_by_a_new_generation() -
     assert members(node) == (ALPHA_ID,)
 
 
+@pytest.mark.covers("drbd/twopc-timeout", "field/resync-waits-for-third")
 def test_a_peer_that_never_confirms_does_not_freeze_the_primary_for_ever() -> None:
     """It answers pings, so that only a time limit of the confirmation itself ends the wait."""
     node = rejoining()
@@ -340,6 +346,7 @@ def test_the_map_is_emptied_only_on_the_confirmation() -> None:
     assert held.base_to == waiting.metadata.record.generation.id
 
 
+@pytest.mark.covers("drbd/resync-finish", "drbd/resync-missed-end-no-bits")
 def test_interrupted_announcement_costs_no_full_copy() -> None:
     """The joining generation is stored here, the announcement is lost: no full copy, no fork."""
     node = rejoining()
@@ -382,6 +389,7 @@ def test_a_promotions_set_holds_the_established_members_only() -> None:
     assert members(node) == (ALPHA_ID,)
 
 
+@pytest.mark.covers("field/activity-log-off")
 def test_what_a_promotion_leaves_out_is_dirty_where_intents_were() -> None:
     pair = established_pair()
     pair.alpha.write(2 * EXTENT, data(1))
@@ -410,6 +418,7 @@ def test_a_generation_of_a_node_that_is_not_primary_keeps_its_parents_primary() 
     assert (generation.origin, generation.primary) == (Origin.JOINED, ALPHA_ID)
 
 
+@pytest.mark.covers("field/two-losses")
 def test_counters_grow_by_one_and_the_lineages_agree() -> None:
     pair = established_pair()
     for round_ in range(5):

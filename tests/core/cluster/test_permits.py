@@ -59,6 +59,7 @@ def test_an_operators_word_counts_for_one_question_only() -> None:
 # A frozen primary.
 
 
+@pytest.mark.covers("drbd/fencing")
 def test_nothing_is_acknowledged_until_an_operator_continues() -> None:
     pair, op = frozen_pair()
     later, flush = pair.alpha.write(EXTENT, data(2)), pair.alpha.flush()
@@ -121,6 +122,7 @@ def test_status_says_that_it_is_frozen_why_and_what_to_run() -> None:
     assert [code for code in pair.alpha.codes if code in codes] == list(codes)
 
 
+@pytest.mark.covers("drbd/suspend-io")
 def test_a_peer_that_comes_back_ends_the_freeze_without_a_permit() -> None:
     pair, op = frozen_pair()
     pair.connect()

@@ -210,6 +210,7 @@ def split_connected() -> Pair:
     return pair
 
 
+@pytest.mark.covers("field/promoted-before-contact")
 @pytest.mark.parametrize(
     ("code", "build", "request_"),
     REFUSALS,

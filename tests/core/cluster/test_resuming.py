@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from repl.link.preamble import encode_refusal
@@ -12,6 +14,7 @@ from tests.core.pair_of_cores import ALPHA_ID, EXTENT, Pair, data, established_p
 # Resuming.
 
 
+@pytest.mark.covers("drbd/resync-after-primary-crash")
 def test_a_primary_killed_and_restarted_resumes_with_its_peers_agreement() -> None:
     pair = established_pair()
     op = pair.alpha.write(0, data(1))
@@ -91,6 +94,7 @@ def test_resume_undoes_vouching() -> None:
     assert not pair.alpha.metadata.record.is_primary
 
 
+@pytest.mark.covers("drbd/quorum-suspend-failover-busy")
 def test_primary_as_ancestor() -> None:
     """A primary whose peer was promoted steps down without an answer and is its target."""
     pair = established_pair()
@@ -146,6 +150,7 @@ def forked_pair() -> Pair:
     return pair
 
 
+@pytest.mark.covers("drbd/quorum-isolate-primary")
 def test_unanswered_generation_forks() -> None:
     pair = forked_pair()
     contact_until_rest(pair)
@@ -196,6 +201,7 @@ def test_promoted_mid_settle() -> None:
 # A failed disk.
 
 
+@pytest.mark.covers("drbd/io-errors")
 def test_a_failed_primary_hands_its_peer_the_evidence_to_be_promoted() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
@@ -208,6 +214,7 @@ def test_a_failed_primary_hands_its_peer_the_evidence_to_be_promoted() -> None:
     assert pair.beta.disk[0] == 1
 
 
+@pytest.mark.covers("drbd/io-errors")
 def test_a_failed_secondary_leaves_the_set() -> None:
     pair = established_pair()
     pair.beta.begin_turn().disk_failed("test")

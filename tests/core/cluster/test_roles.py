@@ -16,6 +16,7 @@ from tests.core.pair_of_cores import BLOCK, EXTENT, data, established_pair
 # Agreement.
 
 
+@pytest.mark.covers("drbd/twopc-conflict-one-initiator")
 @pytest.mark.parametrize("alpha_first", [True, False])
 def test_of_two_nodes_that_ask_at_once_the_lower_id_wins(alpha_first: bool) -> None:
     pair = established_pair(primary=False)
@@ -28,6 +29,7 @@ def test_of_two_nodes_that_ask_at_once_the_lower_id_wins(alpha_first: bool) -> N
     assert not pair.alpha.broken + pair.beta.broken
 
 
+@pytest.mark.covers("drbd/twopc-conflict-one-initiator")
 def test_a_resume_and_a_promotion_at_once_break_no_protocol() -> None:
     pair = established_pair()
     pair.restart(pair.alpha)
@@ -49,6 +51,7 @@ def test_a_resume_and_a_promotion_at_once_break_no_protocol() -> None:
     assert not pair.alpha.broken + pair.beta.broken
 
 
+@pytest.mark.covers("drbd/promote_while_connecting")
 def test_a_connection_that_breaks_while_the_peer_is_asked_refuses() -> None:
     pair = established_pair(primary=False)
     number = pair.alpha.promote()
@@ -122,6 +125,7 @@ def test_a_demotion_drains_flushes_and_stores_before_it_answers() -> None:
     assert pair.beta.durable[0] == pair.alpha.durable[0] == 1
 
 
+@pytest.mark.covers("drbd/concurrent-promote-demote")
 def test_fork_on_quick_switch() -> None:
     """A demotion waits until every connected member has stored the generation."""
     pair = established_pair(primary=False)
@@ -179,6 +183,7 @@ def test_a_demotion_without_the_peer_goes_on_alone_first() -> None:
     assert pair.alpha.metadata.record.alone
 
 
+@pytest.mark.covers("field/starved-demotion")
 def test_a_demotion_waits_for_no_handshake() -> None:
     """The peer is connected and never says hello: no longer than for one that is away."""
     pair = established_pair()
@@ -289,6 +294,7 @@ def test_a_release_is_void_at_the_next_contact() -> None:
         assert node.peer_state.phase is Phase.ESTABLISHED
 
 
+@pytest.mark.covers("drbd/outdate")
 def test_a_secondary_that_leaves_is_outdated_and_the_primary_goes_on_at_once() -> None:
     pair = established_pair()
     left(pair, pair.beta)
@@ -353,6 +359,7 @@ def test_outdated_for_ever() -> None:
     assert pair.beta.volume.state.disk_state_text == "up-to-date"
 
 
+@pytest.mark.covers("drbd/concurrent-disconnect")
 def test_both_leave_in_either_order_and_start_in_either_order() -> None:
     for first_out in (0, 1):
         for first_in in (0, 1):

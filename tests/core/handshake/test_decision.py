@@ -208,6 +208,7 @@ def source_of(low: Hello, high: Hello, decision: Decision) -> Hello | None:
 # Over the whole space.
 
 
+@pytest.mark.covers("drbd/twopc-abort-connect2", "field/asymmetric-handshake")
 def test_the_two_sides_always_decide_mirror_images() -> None:
     for low, high in MEETINGS:
         mine, theirs = decide(low, high), decide(high, low)
@@ -225,6 +226,7 @@ def test_every_rule_is_reached_and_no_other_exists() -> None:
     assert {decide(low, high).rule for low, high in MEETINGS} == EVERY_RULE
 
 
+@pytest.mark.covers("field/no-diagnosis")
 def test_every_decision_says_a_sentence_and_a_refusal_says_what_to_do() -> None:
     for low, high in MEETINGS:
         decision = decide(low, high)
@@ -233,12 +235,14 @@ def test_every_decision_says_a_sentence_and_a_refusal_says_what_to_do() -> None:
             assert decision.next_step, decision
 
 
+@pytest.mark.covers("drbd/unstable-retry")
 def test_no_rule_resyncs_from_an_inconsistent_source() -> None:
     for low, high in MEETINGS:
         source = source_of(low, high, decide(low, high))
         assert source is None or not source.inconsistent, (low, high)
 
 
+@pytest.mark.covers("drbd/day0-uuid-diskful-primary", "field/constant-identity")
 def test_a_fresh_copy_is_never_a_source_against_one_that_holds_data() -> None:
     for low, high in MEETINGS:
         source = source_of(low, high, decide(low, high))
@@ -246,6 +250,7 @@ def test_a_fresh_copy_is_never_a_source_against_one_that_holds_data() -> None:
             assert not source.fresh, (low, high)
 
 
+@pytest.mark.covers("drbd/resync", "drbd/resync-to-older")
 def test_an_ancestor_is_never_a_source_against_its_descendant() -> None:
     for low, high in MEETINGS:
         if low.fresh or high.fresh:
@@ -258,6 +263,7 @@ def test_an_ancestor_is_never_a_source_against_its_descendant() -> None:
             assert source is not high, (low, high)
 
 
+@pytest.mark.covers("drbd/split-brain")
 def test_no_data_flows_between_forked_or_unrelated_copies() -> None:
     for low, high in MEETINGS:
         if low.fresh or high.fresh:
@@ -266,6 +272,7 @@ def test_no_data_flows_between_forked_or_unrelated_copies() -> None:
             assert source_of(low, high, decide(low, high)) is None, (low, high)
 
 
+@pytest.mark.covers("field/automatic-discard")
 def test_only_an_unanswered_side_ever_yields() -> None:
     for low, high in MEETINGS:
         decision = decide(low, high)
@@ -294,6 +301,7 @@ def test_a_copy_of_which_everything_is_suspect_is_never_copied_by_map() -> None:
             ), (low, high)
 
 
+@pytest.mark.covers("drbd/resync-based-on-disk-states")
 def test_a_settle_never_takes_from_the_cache_lost_side_unless_that_is_the_primary() -> None:
     for low, high in MEETINGS:
         decision = decide(low, high)
@@ -313,6 +321,7 @@ def test_a_primary_is_never_the_target_of_a_settle() -> None:
 # Identity and contact.
 
 
+@pytest.mark.covers("drbd/connect-differing-sizes", "drbd/resync-snapshot")
 @pytest.mark.parametrize("rule", ODDITIES)
 def test_a_difference_in_identity_refuses_whatever_else_holds(rule: str) -> None:
     for _, low_lineage, high_lineage in HISTORIES:
@@ -323,11 +332,13 @@ def test_a_difference_in_identity_refuses_whatever_else_holds(rule: str) -> None
         assert decide(low, high).rule == rule
 
 
+@pytest.mark.covers("drbd/resync-var-bm-bsize")
 def test_another_block_size_refuses_as_another_size() -> None:
     low, high = hello(LOW, HIGH, COMMON), replace(hello(HIGH, LOW, COMMON), block_shift=13)
     assert decide(low, high).rule == "size"
 
 
+@pytest.mark.covers("drbd/upgrade")
 def test_neighbouring_protocol_versions_speak_to_each_other() -> None:
     low, high = hello(LOW, HIGH, COMMON), hello(HIGH, LOW, COMMON)
     assert decide(low, replace(high, protocol=PROTOCOL_VERSION + 1)).rule == "equal"
@@ -343,6 +354,7 @@ def test_the_lower_node_knows_the_newest_token_of_the_other(
     assert decide(low, high).rule == expected
 
 
+@pytest.mark.covers("drbd/recreate-node-day0")
 def test_a_replaced_node_under_the_old_name_is_no_restored_backup() -> None:
     low = replace(hello(LOW, STRANGER, COMMON), tokens=(9,))
     high = replace(hello(HIGH, 0, COMMON), tokens=())
@@ -358,12 +370,14 @@ def test_a_fresh_copy_needs_no_common_contact() -> None:
 # The decision table, row by row.
 
 
+@pytest.mark.covers("field/up-to-date-without-resync")
 def test_two_new_zero_copies_are_in_sync_without_a_copy() -> None:
     low = replace(hello(LOW, 0), known_zeroes=True)
     high = replace(hello(HIGH, 0), known_zeroes=True)
     assert decide(low, high).action is Action.FIRST_CONTACT_SOURCE
 
 
+@pytest.mark.covers("field/up-to-date-without-resync")
 @pytest.mark.parametrize("zeroes", [(False, False), (True, False), (False, True)])
 def test_two_new_copies_of_unknown_content_wait_for_adopt(zeroes: tuple[bool, bool]) -> None:
     low = replace(hello(LOW, 0), known_zeroes=zeroes[0])
@@ -373,6 +387,7 @@ def test_two_new_copies_of_unknown_content_wait_for_adopt(zeroes: tuple[bool, bo
     assert "volume adopt r0" in decision.next_step
 
 
+@pytest.mark.covers("drbd/day0-uuid-diskful-primary")
 def test_one_fresh_copy_gets_everything() -> None:
     assert decide(hello(LOW, 0), hello(HIGH, 0, COMMON)).action is Action.FULL_TARGET
 
@@ -388,6 +403,7 @@ def test_equal_generation_without_dirt_is_established() -> None:
     assert (decision.action, decision.rule) == (Action.SETTLE_SOURCE, "equal")
 
 
+@pytest.mark.covers("drbd/attach-while-connected-not-uptodate", "field/dirty-map-emptied")
 @pytest.mark.parametrize("change", [{"has_dirt": True}, {"cache_lost": True}])
 def test_equal_generation_with_dirt_or_a_mark_on_either_side_is_settled(
     change: dict[str, Any],
@@ -397,6 +413,7 @@ def test_equal_generation_with_dirt_or_a_mark_on_either_side_is_settled(
     assert decide(low, replace(high, **change)).rule == "equal-unsettled"
 
 
+@pytest.mark.covers("drbd/resync-based-on-disk-states")
 def test_wrong_crash_mark() -> None:
     """The last primary lost power, the secondary only its process: the secondary is source."""
     lineage = (generation(1, ROOT_ID, primary=LOW, answered=True),)
@@ -417,6 +434,7 @@ def test_a_settle_goes_from_the_generations_primary_if_both_lost_their_cache() -
     assert decide(low, high).action is Action.SETTLE_TARGET
 
 
+@pytest.mark.covers("field/up-to-date-without-resync")
 def test_equal_generation_of_a_node_outside_the_set_is_refused() -> None:
     lineage = (generation(1, ROOT_ID, members=(LOW,)),)
     assert decide(hello(LOW, HIGH, lineage), hello(HIGH, LOW, lineage)).rule == "not-a-member"
@@ -463,6 +481,7 @@ def test_an_interrupted_copy_in_equal_generation_goes_on_by_the_maps() -> None:
     assert decide(low, hello(HIGH, LOW, COMMON)).action is Action.RESYNC_TARGET
 
 
+@pytest.mark.covers("drbd/two-primaries-reject")
 def test_two_primaries_of_one_generation_are_refused() -> None:
     low = replace(hello(LOW, HIGH, COMMON), is_primary=True)
     high = replace(hello(HIGH, LOW, COMMON), is_primary=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from repl.core.handshake.decision import Action, decide
 from tests.core.handshake.test_decision import (
     COMMON,
@@ -21,6 +23,7 @@ from tests.core.handshake.test_decision import (
 )
 
 
+@pytest.mark.covers("drbd/resync")
 def test_an_ancestor_is_target_of_a_map_copy() -> None:
     low = hello(LOW, HIGH, COMMON)
     high = replace(
@@ -29,6 +32,7 @@ def test_an_ancestor_is_target_of_a_map_copy() -> None:
     assert decide(low, high).action is Action.RESYNC_TARGET
 
 
+@pytest.mark.covers("drbd/resync-to-older")
 def test_an_ancestor_without_a_valid_base_is_compared_wholly() -> None:
     decision = decide(hello(LOW, HIGH, COMMON), hello(HIGH, LOW, newer(THEIRS_ID, True, HIGH)))
     assert (decision.action, decision.rule) == (Action.FULL_TARGET, "ancestor-without-base")
@@ -42,6 +46,7 @@ def test_a_map_of_what_changed_lately_is_not_enough_for_an_older_copy() -> None:
         assert decide(low, based).action is action
 
 
+@pytest.mark.covers("field/reused-peer-slot")
 def test_a_base_for_another_node_is_not_valid() -> None:
     low = hello(LOW, HIGH, COMMON)
     high = replace(

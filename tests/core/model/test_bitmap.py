@@ -185,6 +185,7 @@ def test_bits_beyond_the_volumes_end_are_ignored() -> None:
     assert bitmap.count == 10
 
 
+@pytest.mark.covers("field/bitmap-scan")
 def test_a_huge_clean_map_has_no_pages() -> None:
     bitmap = Bitmap(1 << 60, 32, 4032)
     assert bitmap.set_pages() == []

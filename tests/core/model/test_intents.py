@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -59,6 +60,7 @@ def test_only_extents_last_written_at_or_below_the_number_are_cleared() -> None:
     assert marked(intents) == {4}
 
 
+@pytest.mark.covers("field/small-activity-log")
 def test_a_stream_marks_ahead_and_needs_no_commit_for_it() -> None:
     intents = with_hot(0)
     assert not intents.touch(EXTENT, 4096, 2)

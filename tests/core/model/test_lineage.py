@@ -55,6 +55,7 @@ def two_histories(draw: st.DrawFn) -> tuple[Lineage, Lineage, int, int, int]:
     return history(*left, *base), history(*right, *base), stem, mine, theirs
 
 
+@pytest.mark.covers("field/foreign-history")
 @given(two_histories())
 def test_the_relation_follows_from_the_branches_and_mirrors(
     case: tuple[Lineage, Lineage, int, int, int],
@@ -136,6 +137,7 @@ def test_extend_drops_only_what_no_peer_was_offered_and_keeps_its_mark() -> None
     assert answered_since(lineage, 4), "a dropped generation's answer is not forgotten"
 
 
+@pytest.mark.covers("field/foreign-history")
 def test_a_lineage_never_goes_back() -> None:
     lineage = history(2, 1)
     for counter in (1, 2, 4):

@@ -148,6 +148,7 @@ def test_status_shows_a_slow_peer_and_an_event_tells_it_once() -> None:
     assert (peer["slow_s"], peer["slow_why"], peer["dropped_after_s"]) == (None, "", None)
 
 
+@pytest.mark.covers("field/resync-waits-for-third", "field/stuck-resync")
 @pytest.mark.parametrize("stage", [stage for stage in STAGES if stage != "down"])
 def test_no_phase_outlasts_a_peer_that_falls_silent(stage: str) -> None:
     node = at(stage)

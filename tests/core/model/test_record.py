@@ -45,6 +45,7 @@ def test_a_failed_copy_may_lack_something_of_every_generation() -> None:
     assert replace(record, everything_suspect=True).lacking == 2
 
 
+@pytest.mark.covers("drbd/bitmap-oom")
 @pytest.mark.parametrize("size_bytes", [1 << 20, 1 << 40, (1 << 40) + 4096, 1 << 50])
 def test_no_map_outgrows_32_mebibytes_however_large_the_volume_is(size_bytes: int) -> None:
     maps = Bitmaps.empty(size_bytes, ("beta",))

@@ -59,6 +59,7 @@ def test_the_stricter_of_both_limits_counts() -> None:
     assert Throttle(ThrottleSettings(), 0.0).limit(ThrottleSettings()) == 0
 
 
+@pytest.mark.covers("field/resync-ceiling")
 def test_what_an_unlimited_copy_used_is_no_debt_of_a_later_limit() -> None:
     held = Throttle(ThrottleSettings(), 0.0)
     for _ in range(1000):
@@ -156,6 +157,7 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
     ]
 
 
+@pytest.mark.covers("drbd/resync-write-during-pause")
 def test_writes_flow_on_while_a_copy_is_paused() -> None:
     pair = copying_pair()
     order(pair.alpha, ThrottleSettings(True))

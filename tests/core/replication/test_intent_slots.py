@@ -27,6 +27,7 @@ def marked(node: Node) -> set[int]:
     return {extent for extent in range(intents.bits) if intents.is_set(extent)}
 
 
+@pytest.mark.covers("drbd/stress-al")
 def test_a_write_beyond_the_bound_waits_for_room_and_one_to_hot_extents_does_not() -> None:
     pair = established_pair()
     node = small(pair)
@@ -72,6 +73,7 @@ def test_what_is_being_cleared_takes_room_from_writes_that_come_meanwhile() -> N
     assert cold in node.replies
 
 
+@pytest.mark.covers("drbd/stress-al")
 def test_intents_are_cleared_under_a_resync_too_and_nothing_is_forgotten() -> None:
     pair = behind_pair()
     node = pair.alpha

@@ -54,6 +54,7 @@ def test_a_cold_extent_holds_its_frame_and_all_behind_it_until_the_intent_is_dur
     assert node.session.receiver.backlog == 0
 
 
+@pytest.mark.covers("field/small-activity-log")
 def test_cold_extents_of_frames_that_wait_share_a_commit() -> None:
     node = secondary()
     run_alone(node)
@@ -183,6 +184,7 @@ def test_what_comes_before_a_wrong_frame_in_a_wake_up_counts() -> None:
 # Frames that do not belong.
 
 
+@pytest.mark.covers("field/striped-transport")
 @pytest.mark.parametrize("seq", [0, 2, 3])
 def test_a_number_that_does_not_follow_is_the_peers_error(seq: int) -> None:
     with pytest.raises(PeerError, match="does not follow"):
@@ -311,6 +313,7 @@ def test_a_settles_target_is_never_inconsistent() -> None:
     assert node.volume.state.disk_state_text == "consistent"
 
 
+@pytest.mark.covers("drbd/resync-target-promote")
 def test_the_remaining_map_is_cleared_only_when_the_blocks_are_durable() -> None:
     node = at("target")
     remaining = node.volume.maps.remaining
@@ -326,6 +329,7 @@ def test_the_remaining_map_is_cleared_only_when_the_blocks_are_durable() -> None
     assert node.peer_state.phase is Phase.ESTABLISHED
 
 
+@pytest.mark.covers("drbd/resync-target-promote-interrupt")
 def test_an_interrupted_target_stays_inconsistent_and_keeps_its_remaining_map() -> None:
     node = at("target")
     pair, before = node.pair, node.volume.maps.remaining.count
@@ -415,6 +419,7 @@ def test_a_generation_behind_a_frame_that_waits_does_not_make_a_failed_copy_whol
     assert Type.GENERATION_STORED not in said(pair.beta)
 
 
+@pytest.mark.covers("drbd/twopc-abort-connect")
 def test_old_frames_new_hello() -> None:
     """A frame that waited for a commit when the connection ended is never applied."""
     node = secondary()

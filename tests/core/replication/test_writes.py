@@ -31,6 +31,7 @@ def test_a_write_is_answered_once_and_is_on_both_nodes() -> None:
     assert pair.alpha.disk[BLOCK] == pair.beta.disk[BLOCK] == 1
 
 
+@pytest.mark.covers("field/activity-log-off")
 def test_a_write_to_a_cold_extent_reaches_no_disk_and_no_peer_before_its_intent_is_durable() -> (
     None
 ):
@@ -46,6 +47,7 @@ def test_a_write_to_a_cold_extent_reaches_no_disk_and_no_peer_before_its_intent_
     assert pair.alpha.replies == [op]
 
 
+@pytest.mark.covers("field/small-activity-log")
 def test_a_write_to_a_hot_extent_costs_no_commit() -> None:
     pair = established_pair()
     warm(pair)
@@ -174,6 +176,7 @@ def test_overlapping_writes_end_in_one_order_on_both_nodes_across_a_lost_peer() 
 # Kinds of writes.
 
 
+@pytest.mark.covers("drbd/unusual-bios")
 @pytest.mark.parametrize("kind", [WriteKind.TRIM, WriteKind.ZERO])
 @pytest.mark.parametrize(("offset", "length"), [(0, BLOCK), (100, 50), (BLOCK - 1, 2), (0, SIZE)])
 def test_zeroed_ranges_are_the_same_bytes_everywhere(
@@ -189,6 +192,7 @@ def test_zeroed_ranges_are_the_same_bytes_everywhere(
     assert pair.equal()
 
 
+@pytest.mark.covers("drbd/multi-bio-peer-reqs", "drbd/unusual-bios")
 def test_a_write_longer_than_a_frame_is_split_and_answered_once() -> None:
     pair = established_pair()
     before = write_frames(pair.alpha)
@@ -216,6 +220,7 @@ def test_a_flush_waits_for_the_local_sync() -> None:
     assert pair.alpha.durable[0] == 1
 
 
+@pytest.mark.covers("field/local-flush")
 @pytest.mark.parametrize("fua", [True, False])
 def test_what_must_be_durable_is_answered_only_when_every_member_has_it_durable(
     fua: bool,
@@ -266,6 +271,7 @@ def test_a_flush_during_a_settle_is_answered_only_after_its_durable_end() -> Non
 # A lost member (the all-members and sync-first rules).
 
 
+@pytest.mark.covers("field/last-peer-lost")
 def test_writes_to_a_lost_member_are_answered_only_after_the_generation_without_it_is_stored() -> (
     None
 ):
@@ -365,6 +371,7 @@ def test_what_the_peer_made_durable_is_not_dirty_when_it_drops() -> None:
 # Freezing and abandoning.
 
 
+@pytest.mark.covers("drbd/process-wakeup")
 def test_a_frozen_volume_keeps_requests_in_their_order() -> None:
     pair = established_pair()
     warm(pair)
@@ -398,6 +405,7 @@ def test_abandoned_requests_are_never_answered_and_never_applied() -> None:
     assert not any(pair.alpha.disk[2 * EXTENT : 2 * EXTENT + BLOCK])
 
 
+@pytest.mark.covers("drbd/quorum-suspend-failover-busy", "drbd/suspend-resume-io")
 def test_every_request_in_flight_at_a_forced_step_down_is_let_go_of_exactly_once() -> None:
     """What is neither forgotten nor with the disk would keep its client waiting for ever."""
     pair = established_pair()

@@ -38,6 +38,7 @@ def kinds_since(node: Node, place: int) -> list[Type]:
     return [header.type for header in node.sent[place:]]
 
 
+@pytest.mark.covers("drbd/storage-migration-uuid", "field/dirty-for-ever")
 def test_a_finished_copy_leaves_two_equal_members_and_an_empty_map() -> None:
     node = resyncing()
     finish(node)
@@ -69,6 +70,7 @@ def test_what_differs_everywhere_is_copied_and_hardly_compared(
     assert 4 <= kinds.count(Type.DIGEST) < 12 + blocks // source.COMPARE_ONE_IN
 
 
+@pytest.mark.covers("field/resync-ceiling")
 def test_a_copy_never_asks_for_more_than_its_window() -> None:
     pair = Pair()
     pair.alpha.adopt()
@@ -81,6 +83,7 @@ def test_a_copy_never_asks_for_more_than_its_window() -> None:
     assert all(0 < job[2] <= CHUNK_BYTES for job in pair.alpha.copy_jobs)
 
 
+@pytest.mark.covers("drbd/resync-merge-discards")
 def test_many_small_discards_are_sent_as_one_hole_for_a_chunk() -> None:
     pair = established_pair()
     alpha = pair.alpha
@@ -99,6 +102,7 @@ def test_many_small_discards_are_sent_as_one_hole_for_a_chunk() -> None:
     assert pair.equal()
 
 
+@pytest.mark.covers("drbd/c-min-rate", "field/resync-starved")
 def test_writing_clients_leave_a_copy_its_part_of_the_window(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -171,6 +175,7 @@ def test_chunk_before_write() -> None:
     assert node.other.disk[0] == 7
 
 
+@pytest.mark.covers("field/write-races-resync")
 def test_a_stale_chunk_is_read_again() -> None:
     node = resyncing()
     asked = {job[1] for job in node.copy_jobs}
@@ -186,6 +191,7 @@ def test_a_stale_chunk_is_read_again() -> None:
     finish(node)
 
 
+@pytest.mark.covers("field/false-verify", "field/write-races-resync")
 def test_no_chunk_is_read_under_a_write_that_the_local_disk_does_not_have() -> None:
     pair = behind_pair()
     pair.alpha.hold_disk = pair.alpha.hold_copies = True
@@ -198,6 +204,7 @@ def test_no_chunk_is_read_under_a_write_that_the_local_disk_does_not_have() -> N
     finish(pair.alpha)
 
 
+@pytest.mark.covers("drbd/busy-resync-start", "drbd/write-during-resync")
 def test_a_write_that_waits_only_for_the_peer_does_not_hold_up_the_copy() -> None:
     """It waits for the settle, so that a settle that waited for it would never end."""
     pair = established_pair()
@@ -282,6 +289,7 @@ def test_a_hole_does_not_reach_over_a_write_that_was_in_flight_when_it_was_asked
     assert pair.beta.disk[2 * CHUNK_BYTES] == 7
 
 
+@pytest.mark.covers("drbd/busy-resync", "drbd/resync-initial")
 def test_writes_during_a_copy_are_mirrored_and_the_copy_ends_equal() -> None:
     pair = Pair()
     pair.alpha.adopt()
@@ -305,6 +313,7 @@ def test_writes_during_a_copy_are_mirrored_and_the_copy_ends_equal() -> None:
 # Bits.
 
 
+@pytest.mark.covers("field/dirty-map-emptied")
 def test_a_dirty_bit_is_cleared_only_at_the_targets_durable_watermark() -> None:
     node = resyncing()
     before = dirty(node)
@@ -332,6 +341,7 @@ def test_an_equal_digest_clears_its_bit_only_when_durable_there() -> None:
     assert dirty(node) == 0
 
 
+@pytest.mark.covers("drbd/resync-interrupt-conflict")
 def test_a_cut_in_the_middle_loses_no_dirty_bit() -> None:
     node = resyncing()
     before = dirty(node)
@@ -359,6 +369,7 @@ def test_a_source_killed_in_the_middle_still_knows_what_to_copy() -> None:
     finish(node)
 
 
+@pytest.mark.covers("drbd/resync-interrupt-variants")
 def test_an_interrupted_copy_goes_on_by_the_map() -> None:
     node = resyncing()
     node.pair.restart(node.other)
@@ -383,6 +394,7 @@ def test_a_copy_does_not_end_before_this_node_is_durable_too() -> None:
     finish(node)
 
 
+@pytest.mark.covers("drbd/brief-resync-oos", "field/dirty-behind-cursor")
 def test_bits_that_appear_before_the_end_are_looked_at_again() -> None:
     node = resyncing()
     node.other.hold_syncs = True

@@ -121,6 +121,7 @@ def test_second_server_on_the_same_socket_is_refused_and_the_first_lives(
         assert client.go() == server.size_bytes
 
 
+@pytest.mark.covers("nbd/planned-stop")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_ends_it_cleanly_and_removes_the_socket(
     server: ServerProcess, number: signal.Signals
@@ -190,6 +191,7 @@ def test_several_exports_are_announced_listed_and_kept_apart(disk: Path, tmp_pat
             assert client.ask(write(0, b"x")) == 0
 
 
+@pytest.mark.covers("nbd/limits-counted")
 def test_counters_are_printed_on_request(server: ServerProcess) -> None:
     with RawClient.to_unix(server.socket) as client:
         client.go()
@@ -214,6 +216,7 @@ def test_limits_of_the_command_line_are_kept(disk: Path, tmp_path: Path) -> None
             assert client.is_closed_by_server()
 
 
+@pytest.mark.covers("nbd/block-sizes")
 def test_block_sizes_of_the_command_line_are_told_and_kept(disk: Path, tmp_path: Path) -> None:
     with (
         ServerProcess(disk, tmp_path, "--block-size=4096,65536,1048576") as server,
@@ -228,6 +231,7 @@ def test_block_sizes_of_the_command_line_are_told_and_kept(disk: Path, tmp_path:
         assert client.ask(write(4096, bytes(1 << 20))) == 0
 
 
+@pytest.mark.covers("nbd/socket-activation")
 def test_sockets_of_whoever_started_it_are_served(disk: Path) -> None:
     handle = nbd.NBD()
     command = [sys.executable, "-m", "nbdserver", str(disk)]

@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.nbdserver.raw_client import RawClient, go, write
 from tests.nbdserver.serving import DEADLINE_S, ROOT, ServerProcess, wait_for
 from tests.nbdserver.tls_client import client_context, start_tls
@@ -21,6 +23,7 @@ def handles_sighup(pid):
     return any(int(mask, 16) & 1 for mask in masks)
 
 
+@pytest.mark.covers("nbd/signals")
 def test_signals_to_the_whole_group_end_nothing_from_start_to_stop(disk, tmp_path):
     certificates = make_certificates(tmp_path / "tls", "server")
     path, log = tmp_path / "s", tmp_path / "log"

@@ -33,6 +33,7 @@ def loop_device(tmp_path: Path) -> Iterator[Path]:
         yield Path(device)
 
 
+@pytest.mark.covers("nbd/write-zeroes")
 @needs_loop
 def test_block_device_is_written_zeroed_and_trimmed_exactly(
     loop_device: Path, tmp_path: Path
@@ -72,6 +73,7 @@ def test_block_device_is_written_zeroed_and_trimmed_exactly(
         assert all(now in (0, was) for now, was in zip(trimmed, before, strict=True))
 
 
+@pytest.mark.covers("nbd/writeback-error")
 @needs_loop
 def test_what_the_system_could_not_write_is_not_answered_with_old_data(tmp_path: Path) -> None:
     with (

@@ -57,6 +57,7 @@ def parts(found: list[Chunk]) -> list[tuple[int, int, bytes]]:
     ]
 
 
+@pytest.mark.covers("nbd/structured-read")
 def test_holes_are_told_apart_from_data(run: Run, disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk)
@@ -116,6 +117,7 @@ def test_mixed_read_that_misses_the_cache_reads_only_the_data(
     assert asked == [(64 * KIB, 64 * KIB)]
 
 
+@pytest.mark.covers("nbd/trim", "nbd/block-status")
 def test_block_status_follows_writes_and_trims(run: Run, disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk)
@@ -138,6 +140,7 @@ def test_block_status_follows_writes_and_trims(run: Run, disk: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/status-blocks")
 def test_status_is_told_in_whole_blocks(disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk, block_bytes=64 * KIB)
@@ -156,6 +159,7 @@ def test_status_is_told_in_whole_blocks(disk: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/status-blocks")
 def test_fragmented_file_is_told_piece_by_piece(disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk)
@@ -170,6 +174,7 @@ def test_fragmented_file_is_told_piece_by_piece(disk: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/error-messages")
 def test_read_error_tells_the_byte_at_which_it_failed(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
@@ -195,6 +200,7 @@ def test_read_error_tells_the_byte_at_which_it_failed(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/truncated-file")
 def test_file_cut_under_the_server_is_an_error_and_no_hole(disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk)
@@ -207,6 +213,7 @@ def test_file_cut_under_the_server_is_an_error_and_no_hole(disk: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/cache")
 @pytest.mark.parametrize("length", [4096, DISK_BYTES])
 def test_cache_is_a_success_that_changes_nothing(
     disk: Path, monkeypatch: pytest.MonkeyPatch, length: int
@@ -240,6 +247,7 @@ def test_hint_that_the_system_refuses_is_a_success_all_the_same(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/fast-zero")
 def test_fast_zero_is_done_where_possible_and_refused_without_a_trace_elsewhere(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
@@ -265,6 +273,7 @@ def test_fast_zero_is_done_where_possible_and_refused_without_a_trace_elsewhere(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_long_zeroing_delays_only_what_touches_it_and_that_in_order(
     run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -305,6 +314,7 @@ def test_long_zeroing_delays_only_what_touches_it_and_that_in_order(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_requests_behind_the_front_of_a_zeroing_go_on(
     run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,6 +366,7 @@ def test_two_long_zeroings_take_turns(disk: Path, monkeypatch: pytest.MonkeyPatc
     assert order.index(1) < 3
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_sync_and_cold_read_never_wait_for_a_zeroing(
     disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,6 +394,7 @@ def test_sync_and_cold_read_never_wait_for_a_zeroing(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/flush")
 def test_zeroing_with_fua_is_durable_before_its_answer(
     disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -403,6 +415,7 @@ def test_zeroing_with_fua_is_durable_before_its_answer(
     assert gate.begun == 1
 
 
+@pytest.mark.covers("nbd/server-bug")
 @pytest.mark.parametrize("where", ["thread", "turn"])
 def test_error_of_ours_in_the_backend_ends_one_client_and_leaves_no_ghost(
     disk: Path,

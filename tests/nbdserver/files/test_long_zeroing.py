@@ -22,6 +22,7 @@ MIB = 1 << 20
 ZEROES = nbd.NBD_CMD_WRITE_ZEROES
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_every_zeroing_that_ends_in_a_batch_frees_its_range(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
@@ -57,6 +58,7 @@ def test_every_zeroing_that_ends_in_a_batch_frees_its_range(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/zeroing-cancelled")
 def test_zeroing_of_a_client_that_is_gone_ends_with_its_step(
     run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,6 +91,7 @@ def test_zeroing_of_a_client_that_is_gone_ends_with_its_step(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/waiters-cancelled")
 def test_client_that_left_is_not_waited_for_because_of_somebody_elses_zeroing(
     run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +125,7 @@ def test_client_that_left_is_not_waited_for_because_of_somebody_elses_zeroing(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_request_that_touches_only_one_that_waits_comes_behind_it(
     run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +147,7 @@ def test_request_that_touches_only_one_that_waits_comes_behind_it(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 def test_writes_of_a_turn_are_in_the_file_before_a_later_zeroing_begins(
     disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +175,7 @@ def test_writes_of_a_turn_are_in_the_file_before_a_later_zeroing_begins(
     assert found_at_begin == [b"first."]
 
 
+@pytest.mark.covers("nbd/write-zeroes")
 def test_zeroing_without_holes_keeps_the_space_and_any_other_frees_it(disk: Path) -> None:
     async def scenario() -> None:
         served = ServedFile(disk)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -127,6 +128,7 @@ ARRIVALS = st.builds(asked, st.integers(0, 40), st.integers(1, 20), COMMANDS)
 PROGRESS = st.tuples(st.integers(0, 50), st.integers(0, 12))
 
 
+@pytest.mark.covers("nbd/long-zeroing")
 @given(st.lists(ARRIVALS | PROGRESS, max_size=60))
 def test_any_history_is_that_of_the_plain_rules(history: list[Request | tuple[int, int]]) -> None:
     overlaps, plain = RangeLock(), Plain()

@@ -77,38 +77,45 @@ def greeted(limits: Limits | None = None) -> Driver:
     return Driver(limits).send(FIXED_NEWSTYLE_NO_ZEROES)
 
 
+@pytest.mark.covers("nbd/greeting")
 def test_greeting_offers_fixed_newstyle_and_no_zeroes() -> None:
     assert Handshake().data_to_send() == b"NBDMAGIC" + b"IHAVEOPT" + b"\0\3"
 
 
+@pytest.mark.covers("nbd/client-flags")
 @pytest.mark.parametrize("flags", [4, 0x80000000, 0x47455420, 0xFFFFFFFF])
 def test_client_flags_that_were_not_offered_end_the_connection(flags: int) -> None:
     with pytest.raises(HandshakeViolation, match="flags"):
         Driver().send(struct.pack(">I", flags))
 
 
+@pytest.mark.covers("nbd/export-name")
 def test_export_name_with_no_zeroes_sends_ten_bytes() -> None:
     driver = greeted().send(option(Option.EXPORT_NAME, b"vol"))
     assert bytes(driver.sent) == struct.pack(">QH", 12345, EXPORT.transmission_flags)
     assert driver.end == Agreed(EXPORT, Terms(), b"")
 
 
+@pytest.mark.covers("nbd/export-name")
 def test_export_name_without_no_zeroes_sends_the_padding() -> None:
     driver = Driver().send(FIXED_NEWSTYLE).send(option(Option.EXPORT_NAME, b"vol"))
     assert bytes(driver.sent[10:]) == bytes(124)
 
 
+@pytest.mark.covers("nbd/old-client")
 def test_client_without_fixed_newstyle_may_name_an_export() -> None:
     driver = Driver().send(bytes(4)).send(option(Option.EXPORT_NAME, b"vol"))
     assert len(driver.sent) == 10 + 124
     assert isinstance(driver.end, Agreed)
 
 
+@pytest.mark.covers("nbd/old-client")
 def test_client_without_fixed_newstyle_may_do_nothing_else() -> None:
     with pytest.raises(HandshakeViolation, match="fixed-newstyle"):
         Driver().send(bytes(4)).send(option(Option.LIST))
 
 
+@pytest.mark.covers("nbd/export-name")
 def test_unknown_export_by_export_name_is_dropped_in_silence() -> None:
     driver = greeted().send(option(Option.EXPORT_NAME, b"nope"))
     assert driver.sent == b""
@@ -121,6 +128,7 @@ def test_impossible_name_by_export_name_ends_the_connection(name: bytes) -> None
         greeted().send(option(Option.EXPORT_NAME, name))
 
 
+@pytest.mark.covers("nbd/block-sizes")
 def test_go_sends_export_and_block_sizes_then_ack() -> None:
     driver = greeted().send(go(b"vol"))
     assert driver.replies() == [
@@ -131,6 +139,7 @@ def test_go_sends_export_and_block_sizes_then_ack() -> None:
     assert driver.end == Agreed(EXPORT, Terms(), b"")
 
 
+@pytest.mark.covers("nbd/info-go")
 def test_go_answers_name_and_description_once_when_asked_twice() -> None:
     driver = greeted().send(go(b"", Info.NAME, Info.DESCRIPTION, 99, Info.NAME, Info.EXPORT))
     infos = [data for _, kind, data in driver.replies() if kind == Reply.INFO]
@@ -153,6 +162,7 @@ def test_go_for_an_unknown_export_can_be_followed_by_another() -> None:
     assert isinstance(driver.send(go(b"vol")).end, Agreed)
 
 
+@pytest.mark.covers("nbd/list")
 def test_list_names_every_export_and_may_be_repeated() -> None:
     driver = greeted()
     for _ in range(3):
@@ -163,12 +173,14 @@ def test_list_names_every_export_and_may_be_repeated() -> None:
         ]
 
 
+@pytest.mark.covers("nbd/list")
 def test_list_with_data_is_invalid_and_skipped() -> None:
     driver = greeted().send(option(Option.LIST, b"junk") + option(Option.LIST))
     types = [kind for _, kind, _ in driver.replies()]
     assert types == [Reply.ERR_INVALID, Reply.SERVER, Reply.SERVER, Reply.ACK]
 
 
+@pytest.mark.covers("nbd/unknown-option")
 @pytest.mark.parametrize("number", OTHER_OPTIONS)
 def test_unsupported_option_is_refused_and_its_data_consumed(number: int) -> None:
     driver = greeted().send(option(number, b"IHAVEOPT" * 100) + go(b"vol"))
@@ -178,12 +190,14 @@ def test_unsupported_option_is_refused_and_its_data_consumed(number: int) -> Non
     assert isinstance(driver.end, Agreed)
 
 
+@pytest.mark.covers("nbd/starttls-off")
 def test_starttls_is_refused_and_with_data_it_is_invalid() -> None:
     driver = greeted().send(option(Option.STARTTLS) + option(Option.STARTTLS, b"x"))
     types = [kind for _, kind, _ in driver.replies()]
     assert types == [Reply.ERR_UNSUP, Reply.ERR_INVALID]
 
 
+@pytest.mark.covers("nbd/abort")
 @pytest.mark.parametrize("data", [b"", b"ignored"])
 def test_abort_is_acknowledged_and_ends_it(data: bytes) -> None:
     driver = greeted().send(option(Option.ABORT, data))
@@ -191,6 +205,7 @@ def test_abort_is_acknowledged_and_ends_it(data: bytes) -> None:
     assert isinstance(driver.end, Ended)
 
 
+@pytest.mark.covers("nbd/info-go")
 @pytest.mark.parametrize(
     "data",
     [
@@ -216,6 +231,7 @@ def test_lying_lengths_and_bad_names_are_invalid_and_the_next_option_works(
     assert isinstance(driver.end, Agreed)
 
 
+@pytest.mark.covers("nbd/bad-strings")
 @pytest.mark.parametrize("name", [b"x" * 4096, b"../../etc/passwd", b"%n%s", "é…".encode()])
 def test_odd_but_legal_names_reach_the_driver(name: bytes) -> None:
     driver = greeted().send(go(name))
@@ -228,12 +244,14 @@ def test_bad_option_magic_ends_the_connection() -> None:
         greeted().send(b"IHAVEOPX" + bytes(8))
 
 
+@pytest.mark.covers("nbd/option-lengths", "nbd/limit-options")
 @pytest.mark.parametrize("length", [(64 << 10) + 1, 64 << 20, 0xFFFFFFFF])
 def test_announced_length_is_bounded_before_it_arrives(length: int) -> None:
     with pytest.raises(HandshakeViolation, match="announces"):
         greeted().send(b"IHAVEOPT" + struct.pack(">II", Option.GO, length))
 
 
+@pytest.mark.covers("nbd/too-many-options", "nbd/limit-options")
 def test_five_hundred_options_are_fine_and_the_limit_holds() -> None:
     driver = greeted(Limits(options=600))
     driver.send(option(Option.LIST) * 600)
@@ -301,6 +319,7 @@ ENDINGS = st.sampled_from(
 )
 
 
+@pytest.mark.covers("nbd/split-bytes")
 @given(st.lists(OPTIONS, max_size=6), ENDINGS, st.data())
 def test_any_split_of_a_conversation_gives_the_same_answers(
     options: list[bytes], ending: bytes, data: st.DataObject

@@ -100,6 +100,7 @@ def test_without_options_the_terms_are_simple() -> None:
     assert not flags_told(replies) & (nbd.NBD_FLAG_SEND_DF | nbd.NBD_FLAG_BLOCK_STATUS_PAYLOAD)
 
 
+@pytest.mark.covers("nbd/structured-reply")
 @pytest.mark.parametrize("repeats", [1, 2])
 def test_structured_replies_are_acknowledged_and_bring_df(repeats: int) -> None:
     driver = Driver()
@@ -110,11 +111,13 @@ def test_structured_replies_are_acknowledged_and_bring_df(repeats: int) -> None:
     assert driver.agreed.terms == Terms(ReplyStyle.STRUCTURED)
 
 
+@pytest.mark.covers("nbd/info-go")
 def test_info_tells_the_flags_that_go_then_grants() -> None:
     told, granted = Driver().send(SR, option(Option.INFO, info_data(b"vol")), go(b"vol"))[1:]
     assert told == granted
 
 
+@pytest.mark.covers("nbd/structured-reply")
 @pytest.mark.parametrize("number", [Option.STRUCTURED_REPLY, Option.EXTENDED_HEADERS])
 def test_feature_option_with_data_is_invalid_and_changes_nothing(number: Option) -> None:
     driver = Driver()
@@ -123,12 +126,14 @@ def test_feature_option_with_data_is_invalid_and_changes_nothing(number: Option)
     assert driver.terms() == Terms()
 
 
+@pytest.mark.covers("nbd/extended-headers-option")
 def test_extended_headers_need_no_structured_replies_before() -> None:
     driver = Driver()
     assert driver.send(EXT)[0] == [(Reply.ACK, b"")]
     assert driver.terms() == Terms(ReplyStyle.EXTENDED)
 
 
+@pytest.mark.covers("nbd/extended-headers-option")
 def test_extended_headers_take_precedence_and_stay() -> None:
     driver = Driver()
     first, second, third = driver.send(SR, EXT, SR)
@@ -137,6 +142,7 @@ def test_extended_headers_take_precedence_and_stay() -> None:
     assert driver.terms().style is ReplyStyle.EXTENDED
 
 
+@pytest.mark.covers("nbd/extended-headers-option")
 def test_export_name_after_extended_headers_ends_the_connection() -> None:
     driver = Driver()
     driver.send(EXT)
@@ -157,6 +163,7 @@ def test_structured_replies_hold_for_export_name_too() -> None:
     assert agreed.terms == Terms(ReplyStyle.STRUCTURED, ("base:allocation",))
 
 
+@pytest.mark.covers("nbd/contexts-need-structure")
 @pytest.mark.parametrize("asks", [list_contexts, set_contexts])
 def test_contexts_before_structured_replies_are_refused(asks: object) -> None:
     assert callable(asks)
@@ -165,6 +172,7 @@ def test_contexts_before_structured_replies_are_refused(asks: object) -> None:
     assert driver.terms() == Terms()
 
 
+@pytest.mark.covers("nbd/list-contexts")
 @pytest.mark.parametrize(
     ("queries", "found"),
     [
@@ -185,6 +193,7 @@ def test_list_answers_what_the_queries_mean_with_ids_of_zero(
     assert names(replies) == [(0, name) for name in found]
 
 
+@pytest.mark.covers("nbd/set-contexts")
 @pytest.mark.parametrize(
     ("queries", "found"),
     [
@@ -218,6 +227,7 @@ def test_export_without_contexts_lists_none() -> None:
     assert names(Driver().send(SR, list_contexts(b"plain"))[1]) == []
 
 
+@pytest.mark.covers("nbd/reselect-contexts")
 @pytest.mark.parametrize(
     "later",
     [
@@ -240,6 +250,7 @@ def test_listing_leaves_the_selection_alone() -> None:
     assert driver.terms().contexts == ("base:allocation",)
 
 
+@pytest.mark.covers("nbd/reselect-contexts")
 def test_selection_counts_only_for_the_export_it_named() -> None:
     for name in (b"plain", b"second"):
         driver = Driver()
@@ -250,6 +261,7 @@ def test_selection_counts_only_for_the_export_it_named() -> None:
     assert other.terms(b"").contexts == ("base:allocation",)
 
 
+@pytest.mark.covers("nbd/flags")
 def test_payload_flag_comes_with_extended_headers_and_contexts_only() -> None:
     payload = nbd.NBD_FLAG_BLOCK_STATUS_PAYLOAD
     for options, expected in (
@@ -279,6 +291,7 @@ LYING = [
 ]
 
 
+@pytest.mark.covers("nbd/bad-strings")
 @pytest.mark.parametrize("number", [Option.LIST_META_CONTEXT, Option.SET_META_CONTEXT])
 @pytest.mark.parametrize("data", LYING)
 def test_lying_context_queries_are_invalid_and_the_next_option_works(

@@ -34,6 +34,7 @@ def secured(mode: TlsMode) -> Driver:
     return driver
 
 
+@pytest.mark.covers("nbd/starttls")
 @pytest.mark.parametrize("mode", [TlsMode.ALLOWED, TlsMode.REQUIRED])
 def test_starttls_is_acknowledged_and_the_haggling_begins_anew(mode: TlsMode) -> None:
     driver = secured(mode).send(go(b"vol"))
@@ -45,6 +46,7 @@ def test_starttls_is_refused_where_there_is_no_tls() -> None:
     assert (number, kind) == (Option.STARTTLS, Reply.ERR_UNSUP)
 
 
+@pytest.mark.covers("nbd/starttls-off")
 @pytest.mark.parametrize("mode", TlsMode)
 def test_starttls_with_data_is_invalid_and_may_come_again(mode: TlsMode) -> None:
     driver = greeted(mode)
@@ -54,6 +56,7 @@ def test_starttls_with_data_is_invalid_and_may_come_again(mode: TlsMode) -> None
     assert (driver.end == TlsAsked()) == (mode is not TlsMode.OFF)
 
 
+@pytest.mark.covers("nbd/starttls")
 @pytest.mark.parametrize("mode", [TlsMode.ALLOWED, TlsMode.REQUIRED])
 def test_second_starttls_is_invalid(mode: TlsMode) -> None:
     driver = secured(mode)
@@ -62,6 +65,7 @@ def test_second_starttls_is_invalid(mode: TlsMode) -> None:
     assert driver.handshake.state is State.OPTION
 
 
+@pytest.mark.covers("nbd/tls-required")
 @pytest.mark.parametrize(
     "asked",
     [
@@ -85,6 +89,7 @@ def test_every_other_option_needs_tls_where_it_is_required(asked: bytes) -> None
     assert driver.send(STARTTLS).replies() == [ACKED]
 
 
+@pytest.mark.covers("nbd/tls-export-name")
 def test_export_name_without_required_tls_ends_in_silence() -> None:
     driver = greeted(TlsMode.REQUIRED).send(option(Option.EXPORT_NAME, b"vol"))
     assert driver.sent == b""
@@ -92,6 +97,7 @@ def test_export_name_without_required_tls_ends_in_silence() -> None:
     assert driver.asked == []
 
 
+@pytest.mark.covers("nbd/tls-required")
 def test_abort_needs_no_tls() -> None:
     driver = greeted(TlsMode.REQUIRED).send(option(Option.ABORT))
     assert driver.replies() == [(Option.ABORT, Reply.ACK, b"")]
@@ -102,6 +108,7 @@ def test_export_is_given_in_plaintext_where_tls_is_only_allowed() -> None:
     assert isinstance(greeted(TlsMode.ALLOWED).send(go(b"vol")).end, Agreed)
 
 
+@pytest.mark.covers("nbd/tls-no-plaintext")
 @pytest.mark.parametrize("behind", [b"\x16", b"I", option(Option.LIST), go(b"vol")])
 def test_anything_behind_starttls_ends_the_connection_before_it_is_answered(behind: bytes) -> None:
     driver = greeted(TlsMode.ALLOWED)
@@ -111,6 +118,7 @@ def test_anything_behind_starttls_ends_the_connection_before_it_is_answered(behi
     assert driver.handshake.next_event() is None
 
 
+@pytest.mark.covers("nbd/tls-forgets")
 def test_nothing_that_was_negotiated_in_plaintext_counts_afterwards() -> None:
     driver = greeted(TlsMode.ALLOWED)
     driver.send(option(Option.STRUCTURED_REPLY))

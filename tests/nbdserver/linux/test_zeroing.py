@@ -56,6 +56,7 @@ def expected(offset: int, length: int) -> bytes:
     return b"\xaa" * offset + bytes(length) + b"\xaa" * (SIZE - offset - length)
 
 
+@pytest.mark.covers("nbd/write-zeroes")
 @pytest.mark.parametrize(("offset", "length"), RANGES)
 @pytest.mark.parametrize("may_punch", [True, False])
 @pytest.mark.parametrize("device", [True, False])
@@ -117,6 +118,7 @@ def test_long_work_goes_step_by_step_in_either_way(
     assert zero(descriptor, 0, SIZE) == 5
 
 
+@pytest.mark.covers("nbd/write-zeroes")
 def test_punching_frees_space_and_zeroing_without_it_keeps_space(descriptor: int) -> None:
     full = os.fstat(descriptor).st_blocks
     zero(descriptor, 0, 1 << 20, may_punch=False)
@@ -126,6 +128,7 @@ def test_punching_frees_space_and_zeroing_without_it_keeps_space(descriptor: int
     assert os.fstat(descriptor).st_blocks <= full - (1 << 20) // 512
 
 
+@pytest.mark.covers("nbd/trim")
 def test_trim_that_is_not_possible_changes_nothing(modes_asked: list[int], descriptor: int) -> None:
     assert zero(descriptor, 0, SIZE, ZeroMode.TRIM) == 1
     assert os.pread(descriptor, SIZE, 0) == b"\xaa" * SIZE
@@ -137,6 +140,7 @@ def test_trim_of_a_device_leaves_the_edges_alone(descriptor: int) -> None:
     assert os.pread(descriptor, SIZE, 0) == expected(4096, 4096)
 
 
+@pytest.mark.covers("nbd/fast-zero")
 @pytest.mark.parametrize(
     ("may_punch", "device", "modes"),
     [
@@ -158,6 +162,7 @@ def test_fast_zeroing_that_is_not_possible_says_so_and_changes_nothing(
     assert modes_asked == modes
 
 
+@pytest.mark.covers("nbd/fast-zero")
 def test_fast_zeroing_of_less_than_a_unit_of_a_device_is_not_possible(descriptor: int) -> None:
     with pytest.raises(OSError, match="faster"):
         zero(descriptor, 100, 4000, ZeroMode.FAST_ZEROES, device=True)

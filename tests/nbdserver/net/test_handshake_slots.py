@@ -23,6 +23,7 @@ def test_nobody_goes_below_the_limit() -> None:
     assert len(crowd) == LIMIT
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_silent_handshakes_of_one_origin_keep_nobody_out() -> None:
     crowd = full_of("silent")
     assert crowd.enter("honest", "elsewhere", 0.1) == "silent 0"
@@ -32,6 +33,7 @@ def test_silent_handshakes_of_one_origin_keep_nobody_out() -> None:
     assert len(crowd) == LIMIT
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_flood_costs_only_its_own_origin() -> None:
     crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     assert crowd.enter("honest", "elsewhere", 0.0) is None
@@ -40,6 +42,7 @@ def test_flood_costs_only_its_own_origin() -> None:
     assert len(crowd) == LIMIT
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_handshake_has_its_time_against_a_flood_from_its_own_origin() -> None:
     crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     assert crowd.enter("honest", "shared", 0.0) is None
@@ -49,6 +52,7 @@ def test_handshake_has_its_time_against_a_flood_from_its_own_origin() -> None:
     assert crowd.enter("late", "shared", HANDSHAKE_GRACE_S) == "honest"
 
 
+@pytest.mark.covers("nbd/limit-handshakes")
 def test_many_origins_lose_their_oldest_and_lock_nobody_out() -> None:
     crowd: HandshakeSlots[str] = HandshakeSlots(LIMIT)
     for number in range(LIMIT):

@@ -94,6 +94,7 @@ def test_client_socket_is_prepared_for_large_replies_without_delay() -> None:
             assert client_address(ours) == f"127.0.0.1:{port}"
 
 
+@pytest.mark.covers("nbd/keepalive", "nbd/limit-half-open")
 @pytest.mark.parametrize(
     ("half_open_s", "options"), [(60.0, (30, 10, 3, 60_000)), (1.0, (1, 1, 3, 1000))]
 )

@@ -75,6 +75,7 @@ def test_page_cache_is_known_to_hold_what_was_written(cache: PageCache) -> None:
     assert not cache.holds(SIZE_BYTES - 1, 4096)
 
 
+@pytest.mark.covers("nbd/sendfile")
 def test_one_page_that_is_not_there_is_seen_wherever_it_is(tmp_path: Path) -> None:
     with (tmp_path / "pages").open("w+b", buffering=0) as file:
         # Page by page, for what is written at once may be evicted only as a whole.
@@ -175,6 +176,7 @@ def test_small_and_large_replies_come_in_their_order(
     assert found[2 * REPLY_BYTES + 4 :] == CONTENT[1:6]
 
 
+@pytest.mark.covers("nbd/sendfile")
 def test_nothing_is_kept_back_behind_the_last_data_of_a_file(
     descriptor: int, ends: tuple[socket.socket, socket.socket]
 ) -> None:
@@ -197,6 +199,7 @@ def test_nothing_is_kept_back_behind_the_last_data_of_a_file(
     assert flags_seen == [socket.MSG_MORE, 0]
 
 
+@pytest.mark.covers("nbd/sendfile")
 @pytest.mark.parametrize("queue_type", [ReplyQueue, StructuredReplies])
 def test_what_the_socket_does_not_take_is_no_files_any_more(
     descriptor: int, ends: tuple[socket.socket, socket.socket], queue_type: type[ReplyQueue]
@@ -249,6 +252,7 @@ class Unsendable(FileData):
         raise OSError(self.number, "not sent")
 
 
+@pytest.mark.covers("nbd/sendfile-rest")
 @pytest.mark.parametrize("queue_type", [ReplyQueue, StructuredReplies])
 @pytest.mark.parametrize("number", [errno.EIO, errno.EINVAL, errno.ENOMEM])
 def test_what_the_kernel_does_not_send_is_copied(
@@ -273,6 +277,7 @@ def test_what_the_kernel_does_not_send_is_copied(
     assert CONTENT in found and found.endswith(CONTENT[1:6])
 
 
+@pytest.mark.covers("nbd/sendfile-rest")
 @pytest.mark.parametrize("number", [errno.EPIPE, errno.ECONNRESET, errno.ETIMEDOUT])
 def test_error_of_the_socket_is_not_the_files(
     descriptor: int,
@@ -288,6 +293,7 @@ def test_error_of_the_socket_is_not_the_files(
     assert not isinstance(raised.value, FileFailed)
 
 
+@pytest.mark.covers("nbd/sendfile-rest")
 def test_disk_error_where_data_was_promised_ends_the_client_and_is_the_files(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -37,6 +37,7 @@ async def fill(served: Served) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.covers("nbd/barrier-closed-window")
 def test_goodbye_behind_a_full_window_is_waited_for(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport()
@@ -61,6 +62,7 @@ def test_goodbye_behind_a_full_window_is_waited_for(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-in-transit")
 @pytest.mark.parametrize("read_first", [False, True])
 def test_goodbye_behind_bytes_that_are_still_coming_is_waited_for(
     run: Run, read_first: bool
@@ -126,6 +128,7 @@ def test_goodbye_that_was_lost_once_is_waited_for(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-closed-window")
 def test_client_that_fills_its_window_and_lives_holds_nobody_up_for_long(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport(leave_s=0.2)
@@ -174,6 +177,7 @@ def test_client_that_came_and_left_while_another_is_heard_holds_nobody_up(run: R
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-replies-due")
 def test_client_that_took_its_answers_and_left_behind_a_burst_is_waited_for(run: Run) -> None:
     """The server still has answers for it, but no unread one is there to make its end a reset."""
 
@@ -209,6 +213,7 @@ def test_client_that_took_its_answers_and_left_behind_a_burst_is_waited_for(run:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-closed-window")
 def test_client_of_which_more_is_read_but_nothing_answered_may_have_left(run: Run) -> None:
     """What is read of it was sent before it closed, and only an answer would meet a reset."""
 
@@ -240,6 +245,7 @@ def test_client_of_which_more_is_read_but_nothing_answered_may_have_left(run: Ru
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-closed-window")
 def test_goodbye_is_waited_for_where_the_window_closed_before_the_socket_was_full(run: Run) -> None:
     """With the sizes that the system gives, the window of a young connection closes early."""
 
@@ -276,6 +282,7 @@ def fills_its_window_and_leaves(client: socket.socket) -> None:
     client.close()
 
 
+@pytest.mark.covers("nbd/barrier-tls")
 @pytest.mark.parametrize("when", ["before it comes back", "long after that"])
 def test_client_that_left_behind_a_tls_process_that_stands_still_is_waited_for(
     run: Run, when: str
@@ -311,6 +318,7 @@ def test_client_that_left_behind_a_tls_process_that_stands_still_is_waited_for(
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-in-transit")
 def test_goodbye_behind_what_a_tls_process_is_passing_on_is_waited_for(run: Run) -> None:
     """Of a burst over TLS what has come may be here while nothing is left on the wire."""
 
@@ -357,6 +365,7 @@ def test_connections_that_nobody_uses_yet_hold_up_no_other(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-in-transit")
 def test_burst_that_takes_its_time_on_the_network_is_waited_for_to_its_end(run: Run) -> None:
     """What a client had sent when it closed goes on coming, and is read as it comes."""
 
@@ -383,6 +392,7 @@ def test_burst_that_takes_its_time_on_the_network_is_waited_for_to_its_end(run: 
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-in-transit")
 def test_client_that_sends_for_long_holds_nobody_up_beyond_its_time(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport(leave_s=0.2)

@@ -28,6 +28,7 @@ def test_first_client_begins_at_once(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier")
 @pytest.mark.parametrize("how", ["abandoned", "closed", "half-closed", "reset"])
 def test_new_client_waits_for_the_requests_of_one_who_left(run: Run, how: str) -> None:
     async def scenario() -> None:
@@ -98,6 +99,7 @@ def test_client_who_stays_holds_nobody_up(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.covers("nbd/barrier-limit", "nbd/limit-leave")
 def test_client_who_left_and_takes_nothing_is_not_waited_for_longer_than_allowed(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport(leave_s=0.1)

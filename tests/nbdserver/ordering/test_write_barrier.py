@@ -28,6 +28,7 @@ def end(guarded, *everybody):
     guarded.assert_empty(*everybody)
 
 
+@pytest.mark.covers("nbd/early-byte")
 @pytest.mark.parametrize("error", [0, nbd.NBD_EIO])
 @pytest.mark.parametrize("style", ReplyStyle)
 def test_reply_is_whole_although_its_first_byte_went_ahead(run, style, error):
@@ -57,6 +58,7 @@ def test_reply_is_whole_although_its_first_byte_went_ahead(run, style, error):
     run(scenario())
 
 
+@pytest.mark.covers("nbd/live-client")
 def test_long_request_of_a_live_client_holds_up_no_new_writer(run):
     async def scenario():
         guarded = GuardedExport()
@@ -110,6 +112,7 @@ def test_probed_socket_gets_its_own_keepalive_settings_back(run):
     run(scenario())
 
 
+@pytest.mark.covers("nbd/late-write")
 @pytest.mark.parametrize("writers", ["many", "one"])
 def test_first_write_waits_for_what_an_ended_connection_has_in_the_backend(run, writers):
     """The new connection was open already. With one writer, it ends the old one itself."""

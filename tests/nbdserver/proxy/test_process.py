@@ -145,6 +145,7 @@ def test_client_without_a_certificate_is_refused_where_one_is_asked_for(folder: 
     play(script)
 
 
+@pytest.mark.covers("nbd/certificate-names")
 def test_certificate_with_long_odd_names_is_told_in_one_packet(tmp_path: Path) -> None:
     folder = make_certificates(tmp_path, "server")
     client = make_client(folder, "client")
@@ -176,6 +177,7 @@ def test_certificate_with_a_name_that_is_no_text_is_refused(
     assert "Traceback" not in capfd.readouterr().err
 
 
+@pytest.mark.covers("nbd/tls-noise")
 @pytest.mark.parametrize("noise", [b"NBDMAGIC" * 40, b"\x16\x03\x01\xff\xff" + bytes(70000)])
 def test_client_that_speaks_no_tls_is_refused_and_hurts_nobody(folder: Path, noise: bytes) -> None:
     async def script() -> None:
@@ -190,6 +192,7 @@ def test_client_that_speaks_no_tls_is_refused_and_hurts_nobody(folder: Path, noi
     play(script)
 
 
+@pytest.mark.covers("nbd/tls-1-3")
 def test_client_of_an_older_tls_is_refused(folder: Path) -> None:
     async def script() -> None:
         async with proxies(folder) as (one, _), Call(folder) as call:
@@ -298,6 +301,7 @@ def test_client_that_a_dying_proxy_had_begun_with_is_refused(folder: Path) -> No
     play(script)
 
 
+@pytest.mark.covers("nbd/proxy-dies")
 def test_proxy_that_hangs_is_given_up_and_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -313,6 +317,7 @@ def test_proxy_that_hangs_is_given_up_and_replaced(
     play(script)
 
 
+@pytest.mark.covers("nbd/proxy-bug")
 @pytest.mark.parametrize(
     "failure", [OSError(errno.EMFILE, "no more"), ZeroDivisionError("no more")]
 )
@@ -348,6 +353,7 @@ def test_client_that_finds_no_place_in_the_proxy_gets_an_answer(
     play(script)
 
 
+@pytest.mark.covers("nbd/certificate-names")
 def test_server_that_is_busy_for_a_while_gets_every_answer(folder: Path) -> None:
     questions = range(100)
 
@@ -372,6 +378,7 @@ def test_server_that_is_busy_for_a_while_gets_every_answer(folder: Path) -> None
     play(script)
 
 
+@pytest.mark.covers("nbd/no-inherited-socket")
 def test_plaintext_is_not_inherited_by_a_process_that_is_started_later(folder: Path) -> None:
     async def script() -> None:
         async with proxies(folder) as (one, lost), Call(folder) as call:

@@ -65,6 +65,7 @@ class Relayed:
         self.server.close()
 
 
+@pytest.mark.covers("nbd/tls-unread")
 def test_client_that_takes_nothing_of_a_server_that_is_gone_is_given_up(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +94,7 @@ def test_client_that_takes_nothing_of_a_server_that_is_gone_is_given_up(
     play(script)
 
 
+@pytest.mark.covers("nbd/tls-altered")
 def test_bytes_changed_on_the_way_end_the_connection_and_are_not_passed_on(folder: Path) -> None:
     async def script() -> None:
         relayed = Relayed(folder)
@@ -110,6 +112,7 @@ def test_bytes_changed_on_the_way_end_the_connection_and_are_not_passed_on(folde
     play(script)
 
 
+@pytest.mark.covers("nbd/key-updates")
 def test_client_that_asks_for_new_keys_without_end_and_reads_nothing_is_not_read_on(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +153,7 @@ async def _read_all(sock: socket.socket) -> None:
         pass
 
 
+@pytest.mark.covers("nbd/proxy-bug")
 def test_error_of_ours_ends_one_client_and_is_loud(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

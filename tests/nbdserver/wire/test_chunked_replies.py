@@ -38,6 +38,7 @@ def test_data_chunk_is_header_offset_and_data() -> None:
     )
 
 
+@pytest.mark.covers("nbd/extended-headers")
 def test_extended_data_chunk_repeats_the_offset_of_the_request() -> None:
     queue = ExtendedReplies()
     queue.add_data(asked(), b"8 bytes!", None)
@@ -48,6 +49,7 @@ def test_extended_data_chunk_repeats_the_offset_of_the_request() -> None:
     )
 
 
+@pytest.mark.covers("nbd/structured-read")
 @pytest.mark.parametrize("queue", [StructuredReplies(), ExtendedReplies()])
 def test_parts_cover_the_request_and_only_the_last_says_done(queue: StructuredReplies) -> None:
     queue.add_parts(asked(length=100), [10, b"x" * 20, 30, b"y" * 40], None)
@@ -73,6 +75,7 @@ def test_whole_hole_is_one_small_chunk() -> None:
     assert sent(queue) == struct.pack(">IHHQIQI", 0x668E33EF, 1, 2, COOKIE, 12, OFFSET, 32 << 20)
 
 
+@pytest.mark.covers("nbd/df")
 def test_unfragmented_read_gets_its_zeroes_in_one_chunk() -> None:
     queue = StructuredReplies()
     queue.add_parts(asked(length=30, flags=nbd.NBD_CMD_FLAG_DF), [10, b"x" * 20], None)
@@ -101,6 +104,7 @@ def test_extended_success_is_never_simple() -> None:
     assert sent(queue) == struct.pack(">IHHQQQ", 0x6E8A278C, 1, 0, COOKIE, OFFSET, 0)
 
 
+@pytest.mark.covers("nbd/error-messages")
 @pytest.mark.parametrize("queue", [StructuredReplies(), ExtendedReplies()])
 def test_error_tells_why_and_where(queue: StructuredReplies) -> None:
     queue.add_error(asked(), nbd.NBD_EIO, "read: gone", OFFSET + 7)
@@ -126,6 +130,7 @@ def test_error_text_is_cut_to_what_the_protocol_allows() -> None:
     assert (set(text), rest) == ({"…"}, b"")
 
 
+@pytest.mark.covers("nbd/block-status")
 def test_status_has_one_chunk_for_each_context() -> None:
     queue = StructuredReplies()
     queue.add_status(asked(nbd.NBD_CMD_BLOCK_STATUS), {1: [(4096, 3), (512, 0)], 2: [(4608, 1)]})
@@ -134,6 +139,7 @@ def test_status_has_one_chunk_for_each_context() -> None:
     assert (second.type, second.done, second.extents()) == (5, True, (2, [(4608, 1)]))
 
 
+@pytest.mark.covers("nbd/status-payload")
 def test_extended_status_has_64_bit_lengths_and_a_count() -> None:
     queue = ExtendedReplies()
     queue.add_status(asked(nbd.NBD_CMD_BLOCK_STATUS), {7: [(1 << 40, 0), (1, 3)]})
@@ -158,6 +164,7 @@ def test_chunk_that_holds_the_parts_is_released_with_the_last_byte() -> None:
     assert pool.out_bytes == 0
 
 
+@pytest.mark.covers("nbd/one-send")
 def test_thirty_two_reads_are_one_call() -> None:
     queue, sock = StructuredReplies(), StingySocket([1 << 30])
     for _ in range(32):

@@ -66,6 +66,7 @@ def test_write_answers_go_out_in_one_call() -> None:
     assert (sock.calls, queue.unsent_bytes, queue.pieces) == (1, 0, [])
 
 
+@pytest.mark.covers("nbd/error-mapping")
 def test_errors_unknown_to_the_wire_become_io_errors() -> None:
     queue, sock = ReplyQueue(), StingySocket([1 << 30])
     queue.add_error(asked(), NBD_ENOSPC, "full", None)

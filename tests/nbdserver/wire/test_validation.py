@@ -28,6 +28,7 @@ def validate(
     return RequestValidator(export, terms).validate(command, flags, offset, length)
 
 
+@pytest.mark.covers("nbd/command-flags")
 @pytest.mark.parametrize("command", [c for c in ALL_COMMANDS if c != nbd.NBD_CMD_DISC])
 def test_fua_is_legal_on_every_command(command: int) -> None:
     length = 0 if command == nbd.NBD_CMD_FLUSH else 512
@@ -42,6 +43,7 @@ LEGAL = {
 }
 
 
+@pytest.mark.covers("nbd/command-flags")
 @pytest.mark.parametrize("command", [c for c in ALL_COMMANDS if c != nbd.NBD_CMD_DISC])
 @pytest.mark.parametrize("bit", range(1, 16))
 def test_flag_is_legal_only_where_it_belongs(command: int, bit: int) -> None:
@@ -82,6 +84,7 @@ def test_unknown_command_is_named_in_the_refusal(command: int) -> None:
     assert ("RESIZE" if command == nbd.NBD_CMD_RESIZE else str(command)) in fault.text
 
 
+@pytest.mark.covers("nbd/error-numbers")
 @pytest.mark.parametrize(
     ("command", "error"),
     [
@@ -119,6 +122,7 @@ def test_empty_requests_have_nothing_to_do_but_must_be_in_range() -> None:
     assert (past.error, past.offset) == (nbd.NBD_ENOSPC, None)
 
 
+@pytest.mark.covers("nbd/oversize")
 @pytest.mark.parametrize("command", [nbd.NBD_CMD_READ, nbd.NBD_CMD_WRITE])
 def test_payload_above_the_advertised_maximum_is_refused(command: int) -> None:
     export = ExportInfo("", SIZE, maximum_block_bytes=64 << 10)
@@ -129,6 +133,7 @@ def test_payload_above_the_advertised_maximum_is_refused(command: int) -> None:
     assert validate(nbd.NBD_CMD_WRITE_ZEROES, 0, 0, SIZE, export=export) is None
 
 
+@pytest.mark.covers("nbd/block-sizes")
 @pytest.mark.parametrize("command", [0, 1, 4, 5, 6, 7])
 def test_unaligned_request_is_refused_with_the_block_size(command: int) -> None:
     export = ExportInfo("", SIZE, minimum_block_bytes=4096)
@@ -139,6 +144,7 @@ def test_unaligned_request_is_refused_with_the_block_size(command: int) -> None:
         assert (fault.error, "4096 bytes" in fault.text) == (nbd.NBD_EINVAL, True)
 
 
+@pytest.mark.covers("nbd/read-only")
 def test_read_only_export_refuses_writers_and_allows_the_rest() -> None:
     export = ExportInfo("", SIZE, read_only=True)
     writers = (nbd.NBD_CMD_WRITE, nbd.NBD_CMD_TRIM, nbd.NBD_CMD_WRITE_ZEROES)

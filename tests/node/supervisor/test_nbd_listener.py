@@ -202,6 +202,7 @@ def test_secondary_is_held_until_promoted_when_configured_so(tmp_path: Path) -> 
     run(scenario)
 
 
+@pytest.mark.covers("nbd/held-client")
 def test_client_is_held_while_a_resume_is_pending(tmp_path: Path) -> None:
     async def scenario() -> None:
         pending = tmp_path / "state" / "r0.pending"
@@ -313,6 +314,7 @@ def test_libnbd_lists_volumes_with_their_roles_and_logs_the_reason_of_a_refusal(
     run(scenario)
 
 
+@pytest.mark.covers("nbd/out-of-sync")
 def test_context_of_every_peer_is_offered(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
@@ -326,6 +328,7 @@ def test_context_of_every_peer_is_offered(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.covers("nbd/limit-clients")
 def test_client_beyond_the_limit_is_refused_by_go_and_may_still_look(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:

@@ -307,6 +307,7 @@ def test_a_source_that_is_no_peer_is_refused_and_this_node_is_for_the_worker(
     run(scenario)
 
 
+@pytest.mark.covers("drbd/connect-no-volumes")
 def test_daemon_without_volumes_starts_and_says_so(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path, ())) as supervisor:

@@ -241,6 +241,7 @@ def test_request_in_flight_fails_at_once_when_its_worker_dies(tmp_path: Path) ->
     run(scenario)
 
 
+@pytest.mark.covers("field/hung-teardown")
 def test_worker_that_ignores_stop_is_killed_in_bounded_time(tmp_path: Path) -> None:
     async def scenario() -> None:
         times = WorkerTimes(stop_s=0.3, silent_s=600.0)

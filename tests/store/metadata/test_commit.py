@@ -112,6 +112,7 @@ def test_adjacent_pages_are_one_write() -> None:
     assert [type(entry) for entry in disk.log] == [Write, Sync]
 
 
+@pytest.mark.covers("field/reused-peer-slot", "field/stale-bitmap-id")
 def test_an_emptied_map_reads_as_zero_with_one_superblock_write() -> None:
     disk, metadata = new_disk()
     carry(metadata, Commit(1, OPEN))
@@ -213,6 +214,7 @@ def test_two_bad_slots_are_refused() -> None:
     assert caught.value.code == "METADATA_CORRUPT"
 
 
+@pytest.mark.covers("drbd/revert-older-data")
 def test_a_rolled_back_pair_of_slots_is_refused() -> None:
     """Both slots lost their writes, and the marker knows that there was a later opening."""
     disk, metadata = new_disk()

@@ -59,6 +59,7 @@ def check_cut(
     return survivor
 
 
+@pytest.mark.covers("field/stale-bitmap-id")
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(seed=st.integers(0, 1 << 32))
 def test_power_loss_at_every_step_keeps_the_old_or_the_new_state(seed: int) -> None:

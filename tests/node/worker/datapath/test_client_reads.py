@@ -64,6 +64,7 @@ async def extents(client: LoopClient, offset: int, length: int, flags: int = 0) 
     return dict(chunk.extents() for chunk in found)
 
 
+@pytest.mark.covers("nbd/structured-read")
 def test_holes_of_the_backing_are_told_apart(tmp_path: Path) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
@@ -147,6 +148,7 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("field/reused-buffer")
 @pytest.mark.parametrize("cached", [True, False])
 def test_buffer_of_a_read_is_not_filled_again_before_it_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cached: bool
@@ -238,6 +240,7 @@ def test_buffer_of_a_read_that_nobody_gets_goes_back(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/block-status", "nbd/out-of-sync")
 def test_status_shows_holes_and_what_the_peer_lacks(tmp_path: Path) -> None:
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
@@ -357,6 +360,7 @@ def test_read_from_the_cache_meets_a_write_that_failed(
     asyncio.run(scenario())
 
 
+@pytest.mark.covers("nbd/fast-zero")
 def test_fast_zero_is_done_only_where_it_is_known_to_be_fast(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -457,6 +461,7 @@ def test_fast_zero_is_probed_without_touching_a_byte(
     other.close()
 
 
+@pytest.mark.covers("nbd/barrier")
 def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path) -> None:
     """The half-closed connection of a client that is gone still has a write in flight: whoever
     comes next begins after it, so that a write sent again is not undone."""

@@ -98,6 +98,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
         yield replace(pair.recording, events=list(tape.events))
 
 
+@pytest.mark.covers("field/activity-log-off")
 def test_a_power_cut_at_any_step_loses_nothing_promised(recording: Recording) -> None:
     in_flight = deepest = 0
     for event in recording.events:
@@ -107,6 +108,7 @@ def test_a_power_cut_at_any_step_loses_nothing_promised(recording: Recording) ->
     Judge(recording).judge()
 
 
+@pytest.mark.covers("field/local-flush", "field/failed-flush")
 def test_no_sync_can_be_left_out_unnoticed(recording: Recording) -> None:
     needed = {place for place, proof in PROOFS.items() if proof == RECORDED}
     syncs = set(product(NODES, needed))
