@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import ipaddress
 import time
 from typing import Any
 
 from repl.api.client import ACTION_TIMEOUT_S, Client
 from repl.api.status import read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
+from repl.config.addresses import Address, parse_address
 from repl.errors import Refused, ReplError, from_json
 
 #: How long the daemon may take to notice that a detached device has disconnected.
@@ -113,14 +113,13 @@ def _without(own_pid: int, own_clients: int, fields: dict[str, Any]) -> list[str
 
 def _local(listen: str) -> str:
     """Return the address by which this node reaches its own listener."""
-    host, _, port = listen.rpartition(":")
     try:
-        number = ipaddress.ip_address(host.strip("[]"))
+        address = parse_address(listen)
     except ValueError:
         return listen
-    if number.is_unspecified:
-        return f"[::1]:{port}" if number.version == 6 else f"127.0.0.1:{port}"
-    return listen
+    if not address.is_wildcard:
+        return listen
+    return str(Address("::1" if ":" in address.host else "127.0.0.1", address.port))
 
 
 def _not_understood(volume: str) -> ReplError:

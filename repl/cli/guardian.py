@@ -15,8 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import uvloop
-
+from nbdserver.net.event_loop import new_event_loop
 from repl.api.client import Client
 from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import choose
@@ -51,7 +50,7 @@ def main() -> int:
         daemon = DaemonVolumes(Client(fields["control"]))
         process = DaemonProcess(fields["control"])
         monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(monitor.run())
     except ReplError as error:
         folder.remove()

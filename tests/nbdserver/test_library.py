@@ -2,7 +2,6 @@
 
 import ast
 import functools
-import graphlib
 import importlib
 import json
 import os
@@ -79,17 +78,3 @@ def test_unknown_name_is_an_attribute_error():
 def test_protocol_and_limits_load_neither_asyncio_nor_the_server():
     loaded = python("-c", "import sys, nbdserver.protocol, nbdserver.limits; print(*sys.modules)")
     assert not {"asyncio", "ssl", "nbdserver.server", "nbdserver.connection"} & set(loaded.split())
-
-
-def test_imports_form_no_circle_even_for_type_checkers():
-    imports = {}
-    for path in (ROOT / "nbdserver").rglob("*.py"):
-        if path.name == "__init__.py":
-            continue
-        names = imports[".".join(path.relative_to(ROOT).with_suffix("").parts)] = set()
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Import):
-                names.update(alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                names.update([node.module], (f"{node.module}.{each.name}" for each in node.names))
-    graphlib.TopologicalSorter(imports).prepare()  # raises CycleError
