@@ -36,6 +36,7 @@ def runs_the_release(node):
         return f"PYTHONPATH={released_tree()}" in file.read()
 
 
+@pytest.mark.covers("drbd/upgrade")
 @pytest.mark.parametrize("old", ["alpha", pytest.param("beta", marks=pytest.mark.slow)])
 def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old):
     getattr(pair, old).root = released_tree()
@@ -57,6 +58,7 @@ def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old):
         assert_promises_kept(pair, secondary, ledger)
 
 
+@pytest.mark.covers("drbd/upgrade")
 @pytest.mark.parametrize("first", ["beta", pytest.param("alpha", marks=pytest.mark.slow)])
 def test_pair_upgrades_one_node_at_a_time(pair, ledger, first):
     for node in pair.nodes:

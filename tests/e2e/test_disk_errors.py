@@ -82,7 +82,7 @@ def test_primary_whose_disk_fails_hands_over_without_vouching(
     client.join()
     assert_no_error_reached(client)
     assert not failed["serving"]
-    assert "the local replica failed" in failed["why"] and failed["next"]
+    assert failed["disk_state"] == "failed" and failed["why"] and failed["next"]
     assert pair.alpha.ctl("promote", "r0").returncode == 5
 
     pair.beta.promote()

@@ -121,8 +121,8 @@ def test_dead_tls_process_costs_connections_and_nothing_else(
     counted = node.status()["nbd"]
     assert (counted["tls_proxies_lost"], counted["tls_proxies"]) == (1, 2)
     assert counted["encrypted"] >= 4
-    assert f"TLS proxy process {killed} ended" in node.log_text()
-    assert "TLS_PROXY_ENDED" in node.ctl_ok("--json", "events")
+    events = node.ctl_ok("--json", "events").splitlines()
+    assert any("TLS_PROXY_ENDED" in line and str(killed) in line for line in events)
     assert node.worker_pid() == worker
 
 

@@ -72,7 +72,7 @@ def test_hanging_umount_is_ended_by_force(interrupted: bool) -> None:
             for command in (["umount", str(here)], ["detach", "r0"]):
                 refused = refusal(alpha, *command)
                 assert refused["code"] == "ATTACH_BUSY"
-                assert "still being unmounted" in refused["what"]
+                assert str(here) in refused["what"]
                 assert f"  replctl umount {here} --force" in refused["next"]
             command = ["detach", "r0"] if interrupted else ["umount", str(here)]
             done = alpha.ctl(*command, "--force")

@@ -18,7 +18,7 @@ from nbdserver.linux.writeback import write_range_out
 from nbdserver.net.sendfile import PageCache
 from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store import backing as backing_module
-from repl.store.backing import BUFFERS_MAX, Backing
+from repl.store.backing import BUFFERS_MAX, Backing, DataGone
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.stamp import BackingKind
 from tests.support.small_disk import (
@@ -313,11 +313,11 @@ def test_what_the_system_could_not_write_is_no_old_data_to_read(tmp_path: Path) 
         assert buffer == b"new" * 1000
         drop_cached(device)
         for _ in range(2):
-            with pytest.raises(OSError, match="could not be written"):
+            with pytest.raises(DataGone):
                 backing.preadv([buffer], 0)
-            with pytest.raises(OSError, match="could not be written"):
+            with pytest.raises(DataGone):
                 backing.preadv_cached(buffer, 0)
-            with pytest.raises(OSError, match="could not be written"):
+            with pytest.raises(DataGone):
                 backing.prefetch(0, 3000)
         with pytest.raises(OSError, match="error"):
             backing.sync()
@@ -348,10 +348,10 @@ def test_no_old_data_is_brought_back_into_the_cache(
         backing.pwrite(b"n" * 2 * mmap.PAGESIZE, 0)
         drop_cached(device)
         assert not cache.holds(0, 512)
-        with pytest.raises(OSError, match="could not be written"):
+        with pytest.raises(DataGone):
             touch(backing)
         assert not cache.holds(0, 512)
-        with pytest.raises(OSError, match="could not be written"):
+        with pytest.raises(DataGone):
             backing.preadv_cached(bytearray(512), 0)
 
 

@@ -262,7 +262,7 @@ def test_a_size_that_the_filesystem_refuses_leaves_nothing_behind(
         raise OSError(27, "File too large")
 
     monkeypatch.setattr(Backing, "set_size", refuse)
-    with pytest.raises(ReplError, match="cannot be made") as caught:
+    with pytest.raises(ReplError) as caught:
         site.open()
     assert caught.value.code == "BACKING_UNREADABLE"
     assert site.files() == {}

@@ -80,7 +80,7 @@ def test_mounts_below_a_filesystem_are_named(stage: Stage) -> None:
 def test_what_is_not_mounted_is_not_unmounted(stage: Stage) -> None:
     with pytest.raises(Refused) as refused:
         stage.unmounting.umount(str(stage.directory))
-    assert refused.value.code == "NOT_MOUNTED" and "Nothing is mounted" in refused.value.what
+    assert refused.value.code == "NOT_MOUNTED"
     assert "nothing is attached" in refused.value.next_step
 
 

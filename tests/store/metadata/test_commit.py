@@ -190,8 +190,9 @@ def test_an_old_slot_copied_back_after_a_clean_close_is_refused() -> None:
     old = disk.pread(fmt.superblock_offset(1), 4096)
     carry(metadata, Commit(2, FACTS))
     disk.pwrite(fmt.superblock_offset(1), old)
-    with pytest.raises(Refused, match="cannot be trusted"):
+    with pytest.raises(Refused) as caught:
         Metadata.load(disk, NAME)
+    assert caught.value.code == "METADATA_CORRUPT"
 
 
 def test_a_bad_newest_slot_after_a_crash_gives_the_older_state_and_a_report() -> None:
@@ -222,8 +223,9 @@ def test_a_rolled_back_pair_of_slots_is_refused() -> None:
     for number in range(1, 6):
         carry(metadata, Commit(number, OPEN if number % 2 else FACTS))
     disk.pwrite(fmt.superblock_offset(0), old)
-    with pytest.raises(Refused, match="cannot be trusted"):
+    with pytest.raises(Refused) as caught:
         Metadata.load(disk, NAME)
+    assert caught.value.code == "METADATA_CORRUPT"
 
 
 def test_a_damaged_marker_is_reported_while_both_slots_are_whole() -> None:
@@ -242,8 +244,9 @@ def test_a_damaged_marker_with_a_bad_slot_is_refused() -> None:
     carry(metadata, Commit(1, OPEN))
     flip(disk, fmt.MARKER_OFFSET + 20)
     flip(disk, slot_body(0))
-    with pytest.raises(Refused, match="cannot be trusted"):
+    with pytest.raises(Refused) as caught:
         Metadata.load(disk, NAME)
+    assert caught.value.code == "METADATA_CORRUPT"
 
 
 def test_a_zeroed_file_is_refused() -> None:

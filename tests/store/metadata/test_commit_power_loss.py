@@ -121,8 +121,9 @@ def test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost() -> None:
     after = disk.cut_after(len(disk.log), None)
     assert Metadata.load(after, NAME).record == FACTS
     after.pwrite(superblock_offset(0), bytes(SECTOR_BYTES))
-    with pytest.raises(Refused, match="cannot be trusted"):
+    with pytest.raises(Refused) as caught:
         Metadata.load(after, NAME)
+    assert caught.value.code == "METADATA_CORRUPT"
 
 
 def test_what_a_killed_process_wrote_is_on_the_disk_before_it_is_believed() -> None:
