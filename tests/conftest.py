@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,11 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import libnbd
 from tests.support.probes import PROBES
+
+# Container images often turn the bytecode cache off. Every daemon, worker and `replctl` that a test
+# starts would then compile its sources again, which takes longer than most tests do.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # From here on `import nbd` finds Debian's binding. Where it is missing, tests that need it say so.
 with contextlib.suppress(libnbd.LibnbdMissing):
