@@ -117,7 +117,7 @@ def two_machines() -> Iterator[dict[str, Machine]]:
             (folder / name).mkdir()
             holder = _boot(name, folder / name)
             holders.append(holder)
-            machines[name] = Machine(name, _first_process(holder.pid), folder / name / "etc")
+            machines[name] = Machine(name, first_process(holder.pid), folder / name / "etc")
         _connect(machines["alpha"], machines["beta"])
         yield machines
     finally:
@@ -144,7 +144,7 @@ def _boot(name: str, folder: Path) -> subprocess.Popen[bytes]:
     return holder
 
 
-def _first_process(unshare_pid: int) -> int:
+def first_process(unshare_pid: int) -> int:
     def child() -> int | None:
         children = Path(f"/proc/{unshare_pid}/task/{unshare_pid}/children").read_text().split()
         return int(children[0]) if children else None

@@ -249,7 +249,7 @@ class Node:
         if not self.config_path.exists():
             self.write_config()
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
+            self.process = self.popen(
                 self.repld_command(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -260,6 +260,10 @@ class Node:
         self.groups.append(self.process.pid)
         if wait:
             self.wait_answering()
+
+    def popen(self, command: list[str], **options: Any) -> subprocess.Popen[Any]:
+        """Start a process on this node's machine."""
+        return subprocess.Popen(command, **options)
 
     def repld_command(self) -> list[str]:
         enter = []
@@ -281,7 +285,7 @@ class Node:
 
     def run_to_exit(self, deadline_s: float = START_DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """Run `repld` where it is expected to refuse; return its exit status and words."""
-        process = subprocess.Popen(
+        process = self.popen(
             self.repld_command(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
