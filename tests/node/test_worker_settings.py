@@ -46,7 +46,8 @@ MESSAGE = {
 def test_the_message_of_the_first_release_reads_back_unchanged():
     settings = WorkerSettings.from_message(MESSAGE)
     assert settings.peer.addresses[0] == Address("fe80::2%eth0", 7790)
-    assert settings.to_message() == MESSAGE
+    assert {key: settings.to_message()[key] for key in MESSAGE} == MESSAGE
+    assert settings.failover.engine == "manual"
 
 
 def test_settings_survive_the_channel(tmp_path):

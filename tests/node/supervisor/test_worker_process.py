@@ -33,6 +33,7 @@ def worker_that_runs(
     folder: Path, command: Sequence[str], times: WorkerTimes = TIMES
 ) -> WorkerProcess:
     config = configuration(folder)
+    Path(config.node.state_dir).mkdir(exist_ok=True)  # the fake worker notes its stop there
     settings = WorkerSettings.of(config, config.volumes["r0"])
     return WorkerProcess(settings, command=command, times=times)
 
