@@ -16,6 +16,7 @@ import click
 
 from repl.api.client import Client
 from repl.cli.commands.attach import attach, detach, detach_all
+from repl.cli.commands.cluster import cluster
 from repl.cli.commands.config import config
 from repl.cli.commands.events import events
 from repl.cli.commands.metadata import metadata
@@ -86,6 +87,7 @@ for _verb in (
     volume,
     metadata,
     config,
+    cluster,
     tls,
     version,
 ):

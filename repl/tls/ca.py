@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Sequence
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -27,10 +28,10 @@ class Authority:
         self._certificate = certificate
 
     @classmethod
-    def new(cls, now: datetime.datetime, days: int) -> Authority:
+    def new(cls, now: datetime.datetime, days: int, title: str = "repl authority") -> Authority:
         """Create a CA that is valid for `days` days."""
         key = ec.generate_private_key(ec.SECP256R1())
-        name = _name("repl authority")
+        name = _name(title)
         certificate = (
             _builder(name, name, key.public_key(), now, days)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -92,11 +93,40 @@ class Authority:
             builder = builder.add_extension(each, critical=False)
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(self._key_identifier(), critical=False)
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .sign(self._key, hashes.SHA256())
         )
         return _pem(certificate, key)
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """Return the reference to this CA's key, which Python 3.13 and later insist on."""
+        try:
+            own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+        except x509.ExtensionNotFound:
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
+
+
+def check_issued(certificate: bytes, key: bytes, authority: bytes, name: str) -> None:
+    """Raise ValueError unless `authority` has issued `certificate` for `name` and `key`."""
+    try:
+        read = x509.load_pem_x509_certificate(certificate)
+        read.verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
+        public_key = serialization.load_pem_private_key(key, password=None).public_key()
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise ValueError("it, its key or its CA is damaged, or another CA has signed it") from None
+    if read.public_key() != public_key:
+        raise ValueError("it does not match its key")
+    if name not in names_of_pem(certificate)[0]:
+        raise ValueError(f"it is not for {name}")
+
+
+def validity_of_pem(certificate: bytes) -> tuple[datetime.datetime, datetime.datetime]:
+    """Return when a PEM certificate becomes valid, and when it expires. Raises ValueError."""
+    read = x509.load_pem_x509_certificate(certificate)
+    return read.not_valid_before_utc, read.not_valid_after_utc
 
 
 def fingerprint_of_pem(certificate: bytes) -> str:
@@ -146,6 +176,7 @@ def _builder(
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - BACKDATED)
         .not_valid_after(now + datetime.timedelta(days=days))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 

@@ -1,0 +1,245 @@
+"""`replctl cluster`: set up two nodes and a witness, with one command a machine."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from repl import units
+from repl.cli.output import Session, pass_session
+from repl.config.failover import FailoverSettings
+from repl.errors import UsageError
+
+if TYPE_CHECKING:
+    from repl.cluster.description import Cluster, Machine
+
+_PATH = click.Path(readable=False, path_type=Path)
+_directory = click.option(
+    "--dir",
+    "folder",
+    metavar="DIR",
+    type=_PATH,
+    default=".",
+    help="The directory that `cluster init` wrote. The default is the current one.",
+)
+
+
+@click.group(no_args_is_help=False)
+def cluster() -> None:
+    """Set up two nodes and a witness, or renew a lost machine."""
+
+
+@cluster.command()
+@click.argument("folder", metavar="DIR", type=_PATH)
+@click.argument("machines", metavar="NODE=IP NODE=IP [WITNESS=IP]", nargs=-1)
+@click.option(
+    "--volume",
+    "volumes",
+    metavar="VOL=SIZE",
+    multiple=True,
+    help="Define a volume, backed by /srv/repl/VOL.img on both nodes. May be repeated.",
+)
+@click.option(
+    "--mount",
+    "mounts",
+    metavar="VOL=DIRECTORY",
+    multiple=True,
+    help="Mount that volume on whichever node is its primary. May be repeated.",
+)
+@click.option(
+    "--lease",
+    metavar="DURATION",
+    help="The lease_s of [failover], 0.5s to 30s; it also sets etcd's election timeout. The "
+    f"default is {FailoverSettings().lease_s:g}s.",
+)
+@pass_session
+def init(
+    session: Session,
+    folder: Path,
+    machines: tuple[str, ...],
+    volumes: tuple[str, ...],
+    mounts: tuple[str, ...],
+    lease: str | None,
+) -> None:
+    """Write a bundle for each machine into DIR, with its configuration and certificates.
+
+    The first two machines hold the data. A third one is the witness, which only votes. Without it,
+    an operator decides on a failover. DIR also gets the CA keys, so keep it safe.
+    """
+    from repl.cluster import directory
+    from repl.cluster.description import Cluster, Machine, Volume, new_id
+
+    try:
+        sizes, places = _pairs(volumes, "VOL=SIZE"), _pairs(mounts, "VOL=DIRECTORY")
+        if unknown := places.keys() - sizes.keys():
+            raise ValueError(f"--mount names {min(unknown)!r}, which no --volume defines")
+        places = {name: path.rstrip("/") or path for name, path in places.items()}
+        described = Cluster(
+            id=new_id(),
+            serial=1,
+            token=new_id(),
+            lease_s=FailoverSettings().lease_s if lease is None else units.parse_duration(lease),
+            machines=tuple(Machine(*each, new_id()) for each in _addresses(machines).items()),
+            volumes=tuple(Volume(name, size, places.get(name, "")) for name, size in sizes.items()),
+        )
+        if lease is not None and not described.has_voters:
+            raise ValueError("--lease needs a witness")
+    except ValueError as failure:
+        example = "init DIR alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 --volume r0=10GiB"
+        raise _invalid(failure, example) from failure
+    directory.create(folder, described)
+    _list_bundles(session, folder, described, described.machines)
+    session.say("Copy each bundle to its machine, and run there:  replctl cluster join BUNDLE")
+    session.say(f"Keep {folder} safe: it holds the CA keys, which  replctl cluster replace  needs.")
+    if not described.has_voters:
+        session.say("There is no witness, so an operator decides on a failover.")
+
+
+@cluster.command()
+@click.argument("file", metavar="BUNDLE", type=click.Path(readable=False, allow_dash=True))
+@click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Replace different settings, certificates and units, and the data of an earlier voter. "
+    "Volumes are kept.",
+)
+@click.option("--no-start", is_flag=True, help="Only install, and print the commands that start.")
+@click.option(
+    "--root",
+    metavar="DIR",
+    type=_PATH,
+    default="/",
+    help="Install under DIR and start nothing: for an image, or for a cluster on loopback.",
+)
+@pass_session
+def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Path) -> None:
+    """Install BUNDLE on this machine, then enable and start the daemon and the voter.
+
+    "-" reads the bundle from stdin. The command checks everything before it changes anything, and
+    it can be repeated.
+    """
+    from repl.cluster import bundle as bundles
+    from repl.cluster.join import join as install
+
+    try:
+        with click.open_file(file, "rb") as stream:
+            bundle = bundles.unpack(stream.read(bundles.BYTES_MAX + 1))
+    except (OSError, ValueError) as failure:
+        raise UsageError(
+            f"{file} is no usable bundle.",
+            getattr(failure, "strerror", None) or str(failure),
+            "copy this machine's NAME.tgz from the directory that  replctl cluster init  wrote",
+            code="CLUSTER_BUNDLE",
+        ) from failure
+    joined = install(bundle, Path(os.path.abspath(root)), overwrite=overwrite, start=not no_start)
+    if session.as_json:
+        session.object(dataclasses.asdict(joined))
+        return
+    if joined.backups:
+        session.say(f"The replaced files are kept in {os.path.dirname(joined.backups[0])}.")
+    if joined.started:
+        session.say(f"{joined.machine} has joined, and runs {' and '.join(joined.started)}.")
+    else:
+        session.say(f"{joined.machine} is installed. To start it:")
+    for command in joined.commands:
+        session.data(command)
+    if bundle.is_for_node and not joined.volumes:
+        session.say(
+            "There is no volume yet. On both nodes, write /etc/repl/conf.d/r0.toml, then restart "
+            'repld. Here:\n  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
+            f'  peers = ["{bundle.cluster.peer_of(bundle.machine).name}"]'
+        )
+
+
+@cluster.command()
+@click.argument("machine", metavar="NAME[=IP]")
+@_directory
+@pass_session
+def replace(session: Session, machine: str, folder: Path) -> None:
+    """Write a new bundle for the lost machine NAME, and exchange its voter in etcd.
+
+    With IP, the new machine has another address. This machine must reach the other two voters.
+    """
+    from repl.cluster import directory
+
+    name = machine.partition("=")[0]
+    try:
+        address = _addresses([machine])[name] if "=" in machine else None
+    except ValueError as failure:
+        raise _invalid(failure, "replace beta=10.0.0.4") from failure
+    described, has_moved = directory.replace(folder, name, address)
+    new = described.machine(name)
+    others = [each for each in described.nodes if each != new and has_moved]
+    _list_bundles(session, folder, described, [new, *others])
+    session.say(f"On the new {name}, run:  replctl cluster join {name}.tgz")
+    for each in others:
+        session.say(
+            f"On {each.name}, which needs the new address:  "
+            f"replctl cluster join --overwrite {each.name}.tgz"
+        )
+
+
+@cluster.command()
+@click.argument("machines", metavar="[NAME=IP]...", nargs=-1)
+@_directory
+@pass_session
+def rebuild(session: Session, machines: tuple[str, ...], folder: Path) -> None:
+    """Write bundles that start all three voters afresh, after two or three were lost.
+
+    The volumes keep their data, and the nodes write their records into the empty etcd again.
+    NAME=IP gives a machine another address.
+    """
+    from repl.cluster import directory
+
+    try:
+        addresses = _addresses(machines)
+    except ValueError as failure:
+        raise _invalid(failure, "rebuild witness=10.0.0.4") from failure
+    described = directory.rebuild(folder, addresses)
+    _list_bundles(session, folder, described, described.machines)
+    session.say("On each machine, run:  replctl cluster join --overwrite BUNDLE")
+
+
+def _pairs(texts: Sequence[str], form: str) -> dict[str, str]:
+    from repl.cluster.description import check_distinct
+
+    pairs = [text.partition("=") for text in texts]
+    for text, (name, _, value) in zip(texts, pairs, strict=True):
+        if not name or not value:
+            raise ValueError(f"{text!r} does not have the form {form}")
+    check_distinct("name", [name for name, _, _ in pairs])
+    return {name: value for name, _, value in pairs}
+
+
+def _addresses(texts: Sequence[str]) -> dict[str, str]:
+    from repl.cluster.description import normal_address
+
+    return {name: normal_address(text) for name, text in _pairs(texts, "NAME=IP").items()}
+
+
+def _invalid(failure: ValueError, example: str) -> UsageError:
+    return UsageError(
+        "The arguments do not describe a cluster.",
+        str(failure),
+        f"for example:  replctl cluster {example}",
+    )
+
+
+def _list_bundles(
+    session: Session, folder: Path, described: Cluster, machines: Sequence[Machine]
+) -> None:
+    """Print the bundles that have to be installed."""
+    from repl.cluster.directory import bundle_path
+
+    paths = {each.name: str(bundle_path(folder, each)) for each in machines}
+    if session.as_json:
+        engine = "etcd" if described.has_voters else "manual"
+        session.object({"folder": str(folder), "engine": engine, "bundles": paths})
+        return
+    for path in paths.values():
+        session.data(path)

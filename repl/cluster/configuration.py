@@ -1,0 +1,67 @@
+"""A data node's configuration: the keys that the cluster decides, merged into the operator's."""
+
+from __future__ import annotations
+
+import copy
+import os
+from typing import Any
+
+from repl.cluster import files
+from repl.cluster.description import Cluster, Machine, Volume
+from repl.cluster.toml_text import to_toml
+
+Table = dict[str, Any]
+
+_HEADER = """\
+# `replctl cluster join` sets the node's name and address, its peer, [tls] and [failover].
+# It keeps every other key. Volumes go here, or into conf.d/NAME.toml.
+
+"""
+
+
+def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
+    """Return `existing` with the keys that the cluster decides."""
+    table, peer = copy.deepcopy(existing), cluster.peer_of(node)
+    table.setdefault("node", {}).update(name=node.name, listen=node.replication_address)
+    # Relative paths stay right under any root.
+    names = files.tls_names(os.path.relpath(files.NODE_TLS, files.SETTINGS), node.name)
+    table["tls"] = dict(zip(("certificate", "key", "authority"), names, strict=True))
+    table.setdefault("peers", {})[peer.name] = {"address": peer.replication_address}
+    if cluster.has_voters:
+        table.setdefault("failover", {}).update(
+            engine="etcd",
+            endpoints=[each.client_url for each in cluster.machines],
+            certificates=os.path.relpath(files.VOTER_TLS, files.SETTINGS),
+            lease_s=cluster.lease_s,
+        )
+    elif table.get("failover", {}).get("engine", "manual") != "manual":
+        del table["failover"]
+    return table
+
+
+def initial(prefix: str = "") -> Table:
+    """Return the operator's keys for a blank machine. `prefix` goes before every absolute path."""
+    return {
+        "node": {"state_dir": f"{prefix}/var/lib/repl", "control": f"{prefix}/run/repl/repld.sock"},
+        "nbd": {"socket": f"{prefix}/run/repl/nbd.sock"},
+    }
+
+
+def main_text(table: Table) -> str:
+    return _HEADER + to_toml(table)
+
+
+def fragment_name(volume: Volume) -> str:
+    return f"{files.FRAGMENTS}/{volume.name}.toml"
+
+
+def fragment_text(volume: Volume, peer: Machine, prefix: str = "") -> str:
+    """Return the file that defines a volume. The operator owns it once it is installed."""
+    table: Table = {
+        "size": volume.size,
+        "backing": f"{prefix}/{files.BACKINGS}/{volume.name}.img",
+        "peers": [peer.name],
+    }
+    if volume.mount:
+        table["start"] = [f"mount:{prefix}{volume.mount}"]
+    return to_toml({"volumes": {volume.name: table}})

@@ -1,0 +1,208 @@
+"""The description of a cluster, from which every configuration file and script is derived.
+
+An operator's arguments and a bundle's JSON pass the same checks, in the constructors. The field
+names are the JSON format, which bundles and installed machines keep.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import json
+import re
+import secrets
+from dataclasses import dataclass
+from typing import Any
+
+from repl import units
+from repl.config import kinds
+from repl.config.addresses import Address, numeric_host
+
+FORMAT = 1
+REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
+LEASE_S_MIN, LEASE_S_MAX = 0.5, 30.0
+_ID = re.compile(r"[0-9a-f]{16}")
+
+
+def new_id() -> str:
+    return secrets.token_hex(8)
+
+
+def normal_address(text: str) -> str:
+    """Return an IP address in its shortest form. Raises ValueError unless a machine can have it."""
+    number = numeric_host(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    if number is None:
+        raise ValueError(f"{text!r} is not an IP address like 10.0.0.1 or fd00::1, without a port")
+    if number.is_unspecified or number.is_multicast or str(number) == "255.255.255.255":
+        raise ValueError(f"{text} is not the address of one machine")
+    if "%" in text or (isinstance(number, ipaddress.IPv6Address) and number.is_link_local):
+        raise ValueError(f"{text!r} is valid on one link only; use a unique local address")
+    return str(number)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A data node or the witness."""
+
+    name: str
+    address: str
+    #: Changes whenever the machine's voter must start without its earlier data.
+    voter_id: str
+    #: Whether that voter founds the etcd cluster. Otherwise it joins the running one.
+    is_founder: bool = True
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
+        if self.name.lower() == "ca" or numeric_host(self.name) is not None:
+            raise ValueError(f"a machine named {self.name} cannot have a certificate")
+        if normal_address(self.address) != self.address:
+            raise ValueError(f"{self.address!r} is not in its shortest form")
+        _check_id(self.voter_id)
+
+    @property
+    def replication_address(self) -> str:
+        return str(Address(self.address, REPLICATION_PORT))
+
+    @property
+    def client_url(self) -> str:
+        return f"https://{Address(self.address, VOTER_CLIENT_PORT)}"
+
+    @property
+    def peer_url(self) -> str:
+        return f"https://{Address(self.address, VOTER_PEER_PORT)}"
+
+    @property
+    def is_on_loopback(self) -> bool:
+        return ipaddress.ip_address(self.address).is_loopback
+
+
+@dataclass(frozen=True, slots=True)
+class Volume:
+    """A volume that a node gets when it first joins. `mount` is a directory, or empty."""
+
+    name: str
+    size: str
+    mount: str = ""
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
+        size_bytes = units.parse_size(self.size)
+        is_in_range = kinds.SIZE_BYTES_MIN <= size_bytes <= kinds.SIZE_BYTES_MAX
+        if not is_in_range or size_bytes % kinds.BLOCK_BYTES:
+            raise ValueError(
+                f"the size of {self.name} must be 1MiB to 64TiB, and a multiple of "
+                f"{kinds.BLOCK_BYTES} bytes"
+            )
+        first, *parts = self.mount.split("/")
+        is_plain = self.mount.isprintable() and not {"", ".", ".."} & set(parts)
+        if first or not is_plain:
+            raise ValueError(f"{self.mount!r} is not a plain absolute path like /srv/data")
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Two data nodes, and then the witness if there is one."""
+
+    id: str
+    #: Rises with every change, so that a machine can refuse an outdated bundle.
+    serial: int
+    #: etcd's cluster token. Voters with different tokens refuse each other.
+    token: str
+    lease_s: float
+    machines: tuple[Machine, ...]
+    volumes: tuple[Volume, ...]
+
+    def __post_init__(self) -> None:
+        _check_id(self.id)
+        _check_id(self.token)
+        if len(self.machines) not in (2, 3):
+            raise ValueError(
+                "a cluster has two nodes and at most one witness, so 2 or 3 machines, "
+                f"not {len(self.machines)}"
+            )
+        if not LEASE_S_MIN <= self.lease_s <= LEASE_S_MAX:
+            raise ValueError(f"the lease must be {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
+        check_distinct("name", [each.name.lower() for each in self.machines])
+        check_distinct("address", [each.address for each in self.machines])
+        check_distinct("volume", [each.name for each in self.volumes])
+        check_distinct("directory", [each.mount for each in self.volumes if each.mount])
+        if len({each.is_on_loopback for each in self.machines}) > 1:
+            raise ValueError("other machines cannot reach a loopback address; use all or none")
+
+    @property
+    def nodes(self) -> tuple[Machine, ...]:
+        return self.machines[:2]
+
+    @property
+    def has_voters(self) -> bool:
+        return len(self.machines) == 3
+
+    @property
+    def is_on_loopback(self) -> bool:
+        return self.machines[0].is_on_loopback
+
+    def machine(self, name: str) -> Machine:
+        """Return the machine of that name. Raises ValueError."""
+        for each in self.machines:
+            if each.name == name:
+                return each
+        names = ", ".join(each.name for each in self.machines)
+        raise ValueError(f"the cluster has no machine {name!r}, only {names}")
+
+    def peer_of(self, node: Machine) -> Machine:
+        return self.nodes[1 - self.nodes.index(node)]
+
+
+def check_distinct(what: str, values: list[str]) -> None:
+    """Raise ValueError if a value is repeated."""
+    seen = set()
+    for value in values:
+        if value in seen:
+            raise ValueError(f"the {what} {value} is given twice")
+        seen.add(value)
+
+
+def _check_name(name: str) -> None:
+    if not kinds.NAME_PATTERN.fullmatch(name):
+        raise ValueError(f"{name!r} is not usable as a name; a name is {kinds.NAME_RULE}")
+
+
+def _check_id(text: str) -> None:
+    if not _ID.fullmatch(text):
+        raise ValueError("an id is not 16 hexadecimal digits")
+
+
+def encode(cluster: Cluster, machine: str = "") -> bytes:
+    """Return the JSON of a cluster, with the name of the machine that the copy is for."""
+    fields = {"format": FORMAT, "machine": machine, "cluster": dataclasses.asdict(cluster)}
+    return (json.dumps(fields, indent=2) + "\n").encode()
+
+
+def decode(data: bytes) -> tuple[Cluster, str]:
+    """The inverse of `encode`. Raises ValueError."""
+    try:
+        fields = json.loads(data)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    match fields:
+        case {"format": int(found)} if found != FORMAT:
+            raise ValueError(f"it has format {found}, and this release reads format {FORMAT}")
+        case {
+            "format": int(),
+            "machine": str(machine),
+            "cluster": {"machines": list(machines), "volumes": list(volumes)} as cluster,
+        }:
+            cluster["machines"] = tuple(_built(Machine, each) for each in machines)
+            cluster["volumes"] = tuple(_built(Volume, each) for each in volumes)
+            return _built(Cluster, cluster), machine
+    raise ValueError("it does not describe a cluster")
+
+
+def _built(kind: type[Any], fields: object) -> Any:
+    """Construct a dataclass from exactly its fields, each of its declared type."""
+    declared = {each.name: str(each.type).partition("[")[0] for each in dataclasses.fields(kind)}
+    if not isinstance(fields, dict) or declared != {
+        name: type(value).__name__ for name, value in fields.items()
+    }:
+        raise ValueError(f"a {kind.__name__.lower()} has wrong fields")
+    return kind(**fields)

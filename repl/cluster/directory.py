@@ -1,0 +1,167 @@
+"""The cluster directory, which the operator keeps: the description, both CAs and the bundles.
+
+    cluster.json    the description
+    nodes/          the CA for replication and NBD clients, as `replctl tls` lays it out
+    voters/         the CA for etcd. Every certificate of it can write there, so it signs no other
+    NAME.tgz        the bundle of each machine
+
+The description is written last. A command that was interrupted can therefore be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+import os
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from shlex import quote
+
+from repl.cluster import bundle, description, files
+from repl.cluster.description import Cluster, Machine, new_id
+from repl.errors import Refused, UsageError
+from repl.tls.ca import Authority, check_issued
+from repl.tls.files import TlsFiles
+
+DESCRIPTION = "cluster.json"
+CERTIFICATE_DAYS = 3650
+#: The directory of the CA behind each installed folder of certificates.
+_AUTHORITIES = {files.NODE_TLS: "nodes", files.VOTER_TLS: "voters"}
+
+
+def bundle_path(folder: Path, machine: Machine) -> Path:
+    return folder / f"{machine.name}.tgz"
+
+
+def create(folder: Path, cluster: Cluster) -> None:
+    """Write a new cluster into `folder`, which must be empty or missing."""
+    with files.reported(folder):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with files.locked(folder):
+            if present := sorted(os.listdir(folder)):
+                holds = "a cluster" if DESCRIPTION in present else repr(present[0])
+                raise Refused(
+                    f"{folder} already holds {holds}.",
+                    "a cluster needs a directory of its own, and its keys are never overwritten",
+                    "name a new directory. To renew one machine:  "
+                    f"replctl cluster replace NAME --dir {quote(str(folder))}",
+                    code="CLUSTER_EXISTS",
+                )
+            made, now = {}, datetime.datetime.now(datetime.UTC)
+            for installed in bundle.subjects(cluster, cluster.machines[0]):
+                name = _AUTHORITIES[installed]
+                authority = Authority.new(now, CERTIFICATE_DAYS, f"repl {name} {cluster.id}")
+                made[f"{name}/ca.crt"], made[f"{name}/ca.key"] = authority.pem()
+            _store(folder, made)
+            _store(folder, _issued(folder, cluster, [each.name for each in cluster.machines]))
+
+
+def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool]:
+    """Renew a lost machine. Return the new description, and whether its address has changed."""
+    with _opened(folder) as old:
+        with _arguments():
+            lost = old.machine(name)
+            new = Machine(name, address or lost.address, new_id(), is_founder=False)
+            machines = tuple(new if each == lost else each for each in old.machines)
+            cluster = dataclasses.replace(old, serial=old.serial + 1, machines=machines)
+        issued = _issued(folder, cluster, [name])
+        if cluster.has_voters:
+            from repl.cluster.membership import replace_member
+
+            # Before etcd is changed, make sure that the result can be stored.
+            files.write(folder / DESCRIPTION, description.encode(old))
+            other = next(each for each in old.machines if each != lost)
+            tls = TlsFiles(*files.tls_names(f"{folder}/voters", other.name))
+            asyncio.run(replace_member(old, lost, new, tls))
+        _store(folder, issued)
+        return cluster, new.address != lost.address
+
+
+def rebuild(folder: Path, addresses: dict[str, str]) -> Cluster:
+    """Write bundles whose voters found an empty etcd cluster. `addresses` has those that change."""
+    with _opened(folder) as old:
+        with _arguments():
+            if not old.has_voters:
+                raise ValueError("this cluster has no witness, and so no voters")
+            for name in addresses:
+                old.machine(name)
+            machines = tuple(
+                Machine(each.name, addresses.get(each.name, each.address), new_id())
+                for each in old.machines
+            )
+            cluster = dataclasses.replace(
+                old, serial=old.serial + 1, token=new_id(), machines=machines
+            )
+        _store(folder, _issued(folder, cluster, addresses))
+        return cluster
+
+
+@contextlib.contextmanager
+def _arguments() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as failure:
+        raise UsageError(
+            "The arguments do not fit this cluster.", str(failure), "replctl cluster --help"
+        ) from failure
+
+
+@contextlib.contextmanager
+def _opened(folder: Path) -> Iterator[Cluster]:
+    with files.reported(folder):
+        if not (folder / DESCRIPTION).exists():
+            raise _unusable(folder, f"it has no {DESCRIPTION}")
+        with files.locked(folder):
+            try:
+                cluster, machine = description.decode((folder / DESCRIPTION).read_bytes())
+            except ValueError as failure:
+                raise _unusable(folder, f"{DESCRIPTION}: {failure}") from failure
+            if machine:
+                raise _unusable(folder, f"it is the installation of {machine}, without CA keys")
+            yield cluster
+
+
+def _unusable(folder: Path, why: str) -> UsageError:
+    return UsageError(
+        f"{folder.absolute()} is no usable cluster directory.",
+        why,
+        "name the directory that  replctl cluster init  wrote, with --dir DIR",
+        code="CLUSTER_DIRECTORY",
+    )
+
+
+def _issued(folder: Path, cluster: Cluster, renewed: Collection[str]) -> dict[str, bytes]:
+    """Return the files to write: certificates for the `renewed`, all bundles, the description."""
+    made: dict[str, bytes] = {}
+    now = datetime.datetime.now(datetime.UTC)
+    for machine in cluster.machines:
+        credentials: dict[str, bytes] = {}
+        for installed, subject in bundle.subjects(cluster, machine).items():
+            place = _AUTHORITIES[installed]
+            certificate_name, key_name, authority_name = files.tls_names(place, machine.name)
+            try:
+                authority = (folder / authority_name).read_bytes()
+                if machine.name in renewed:
+                    signer = Authority.load(authority, (folder / place / "ca.key").read_bytes())
+                    certificate, key = signer.certify(
+                        subject, now, CERTIFICATE_DAYS, [machine.address]
+                    )
+                    made |= {certificate_name: certificate, key_name: key}
+                else:
+                    certificate = (folder / certificate_name).read_bytes()
+                    key = (folder / key_name).read_bytes()
+                check_issued(certificate, key, authority, subject)
+            except (ValueError, TypeError, FileNotFoundError) as failure:
+                raise _unusable(folder, f"{certificate_name}: {failure}") from failure
+            paths = files.tls_names(installed, machine.name)
+            credentials |= dict(zip(paths, (certificate, key, authority), strict=True))
+        packed = bundle.pack(bundle.Bundle(cluster, machine, credentials))
+        made[bundle_path(folder, machine).name] = packed
+    return made | {DESCRIPTION: description.encode(cluster)}
+
+
+def _store(folder: Path, contents: dict[str, bytes]) -> None:
+    for name, data in contents.items():
+        files.write(folder / name, data)

@@ -1,0 +1,157 @@
+"""Installing a bundle on a machine, and starting its units. The checks precede the changes."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import itertools
+import shlex
+import shutil
+import stat
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from repl.cluster import description, files, host
+from repl.cluster.bundle import Bundle
+from repl.cluster.description import REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT
+from repl.cluster.plan import Plan, lost_voter, make_plan
+from repl.errors import Refused
+from repl.tls.ca import validity_of_pem
+from repl.tls.files import TlsFiles
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """The result of a join. Its fields are the command's JSON."""
+
+    machine: str
+    written: list[str]
+    #: Copies of the files that were replaced.
+    backups: list[str]
+    started: list[str]
+    #: What the operator still has to run.
+    commands: list[str]
+    volumes: list[str]
+
+
+def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
+    """Install `bundle` under an absolute `root`. Only the root "/" is ever started."""
+    with files.reported(root):
+        root.mkdir(parents=True, exist_ok=True)
+        with files.locked(root):
+            plan = make_plan(bundle, root)
+            if plan.image is None:
+                _check_machine(plan)
+            if plan.replaced and not overwrite:
+                lost = ", ".join(str(root / each) for each in plan.replaced)
+                raise Refused(
+                    "This machine has another configuration.",
+                    f"joining would replace {lost}",
+                    "run the command again with --overwrite. It keeps the volumes and their data",
+                    code="CLUSTER_CONFLICT",
+                )
+            is_managed = root == Path("/") and host.has_systemd()
+            if files.VOTER_DATA in plan.replaced:
+                if is_managed and (root / files.UNITS / files.VOTER_UNIT).exists():
+                    host.run_all([["systemctl", "stop", files.VOTER_UNIT]])
+                if plan.image is None:
+                    host.check_address(bundle.machine, [VOTER_CLIENT_PORT, VOTER_PEER_PORT])
+            backups = _install(plan)
+            if is_started := start and is_managed:
+                host.run_all(_systemctl_commands(plan))
+    return Joined(
+        machine=bundle.machine.name,
+        written=[str(root / name) for name in plan.writes],
+        backups=backups,
+        started=list(plan.units) if is_started else [],
+        commands=[] if is_started else _commands_left(plan, is_managed),
+        volumes=plan.volumes,
+    )
+
+
+def _check_machine(plan: Plan) -> None:
+    """Raise Refused unless the bundle can run on this machine now."""
+    bundle, machine = plan.bundle, plan.bundle.machine
+    is_first_voter = plan.is_voter_new and not (plan.root / files.VOTER_SCRIPT).exists()
+    ports = [VOTER_CLIENT_PORT, VOTER_PEER_PORT] if is_first_voter else []
+    if bundle.is_for_node and not (plan.root / files.CONFIGURATION).exists():
+        ports.append(REPLICATION_PORT)
+    host.check_address(machine, ports)
+    now = datetime.datetime.now(datetime.UTC)
+    for name, data in bundle.credentials.items():
+        if name.endswith(".crt"):
+            since, until = validity_of_pem(data)
+            if not since <= now <= until:
+                raise Refused(
+                    f"The certificates of {machine.name} are not valid now.",
+                    f"they are valid from {since:%F %R} to {until:%F %R} UTC, and this machine's "
+                    f"clock says {now:%F %R}",
+                    "set the clock, or make a new cluster directory:  replctl cluster init",
+                    code="CLUSTER_BUNDLE",
+                )
+    if plan.is_voter_new and _has_voted(bundle):
+        raise lost_voter(machine.name, "the other voters have seen it run")
+
+
+def _has_voted(bundle: Bundle) -> bool:
+    from repl.cluster.membership import has_voted
+
+    with tempfile.TemporaryDirectory(prefix="repl-") as folder:
+        names = files.tls_names(files.VOTER_TLS, bundle.machine.name)
+        paths = files.tls_names(folder, bundle.machine.name)
+        for name, path in zip(names, paths, strict=True):
+            Path(path).write_bytes(bundle.credentials[name])
+        return asyncio.run(has_voted(bundle.cluster, bundle.machine, TlsFiles(*paths)))
+
+
+def _install(plan: Plan) -> list[str]:
+    """Carry out the plan, and return the backups. An interrupted run can be repeated."""
+    root, backups = plan.root, []
+    for name in plan.folders:
+        (root / name).mkdir(parents=True, exist_ok=True)
+    for name, data in plan.writes.items():
+        path, mode = root / name, None
+        if name in plan.replaced:
+            old_mode = stat.S_IMODE(path.stat().st_mode)
+            backup = _unused(root / files.SETTINGS / "replaced" / path.name)
+            files.write(backup, path.read_bytes(), 0o600)
+            backups.append(str(backup))
+            mode = old_mode if name == files.CONFIGURATION else None
+        files.write(path, data, mode)
+    if plan.is_voter_new:
+        permit = root / files.VOTER_PERMIT
+        if permit.parent.exists():
+            shutil.rmtree(permit.parent)
+        files.write(permit, b"")
+    # Last, because it says that the voter's data and the volumes are those of this bundle.
+    described = description.encode(plan.bundle.cluster, plan.bundle.machine.name)
+    if files.read_if_present(root / files.DESCRIPTION) != described:
+        files.write(root / files.DESCRIPTION, described)
+    return backups
+
+
+def _unused(path: Path) -> Path:
+    numbered = (path.with_name(f"{path.name}.{number}") for number in itertools.count(1))
+    return next(each for each in numbered if not each.exists())
+
+
+def _systemctl_commands(plan: Plan) -> list[list[str]]:
+    commands = [["systemctl", "daemon-reload"], ["systemctl", "enable", *plan.units]]
+    for unit, is_changed in plan.units.items():
+        commands.append(["systemctl", "restart" if is_changed else "start", unit])
+    return commands
+
+
+def _commands_left(plan: Plan, is_managed: bool) -> list[str]:
+    if plan.image is not None:
+        return [shlex.join(["systemctl", f"--root={plan.image}", "enable", *plan.units])]
+    if is_managed:
+        return [shlex.join(each) for each in _systemctl_commands(plan)]
+    commands = []
+    if files.VOTER_UNIT in plan.units:
+        commands.append(["sh", str(plan.root / files.VOTER_SCRIPT)])
+    if files.DAEMON_UNIT in plan.units:
+        program = host.find_program("repld", None)
+        commands.append([program, "--config", str(plan.root / files.CONFIGURATION)])
+    return [f"{shlex.join(each)} &" for each in commands]

@@ -1,0 +1,203 @@
+"""What installing a bundle would change on a machine. Making a plan changes nothing."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import tomllib
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from repl.cluster import configuration, description, files, host, voter
+from repl.cluster.bundle import Bundle
+from repl.cluster.description import Cluster
+from repl.config.files import read_files
+from repl.config.settings import load_config
+from repl.errors import ConfigInvalid, Refused
+
+_DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
+
+
+@dataclass(slots=True)
+class Plan:
+    """All paths are relative to `root`."""
+
+    bundle: Bundle
+    root: Path
+    #: What goes before the absolute paths inside the files. A cluster on loopback runs where it is
+    #: installed, so that its machines can share a host. Any other root is an image.
+    prefix: str
+    #: The description that an earlier join has left.
+    installed: Cluster | None
+    #: The files that are missing or different, with their new content.
+    writes: dict[str, bytes] = field(default_factory=dict)
+    #: The files and data that would be lost.
+    replaced: list[str] = field(default_factory=list)
+    folders: list[str] = field(default_factory=list)
+    #: The units to run, and whether a running one has to be restarted.
+    units: dict[str, bool] = field(default_factory=dict)
+    #: Whether the voter starts without data.
+    is_voter_new: bool = False
+    volumes: list[str] = field(default_factory=list)
+
+    @property
+    def image(self) -> Path | None:
+        """The root, if it is the filesystem of a machine that does not run now."""
+        return None if self.prefix or self.root == Path("/") else self.root
+
+    def want(self, contents: dict[str, bytes]) -> bool:
+        """Add the files that are missing or different. Return whether there is one."""
+        is_changed = False
+        for name, data in contents.items():
+            present = files.read_if_present(self.root / name)
+            if present != data:
+                self.writes[name], is_changed = data, True
+                if present is not None:
+                    self.replaced.append(name)
+        return is_changed
+
+
+def make_plan(bundle: Bundle, root: Path) -> Plan:
+    """Return the plan for an absolute `root`. Raises Refused or ConfigInvalid."""
+    prefix = str(root).rstrip("/") if bundle.cluster.is_on_loopback else ""
+    plan = Plan(bundle, root, prefix, _installed(bundle, root))
+    has_new_keys = plan.want(bundle.credentials)
+    if bundle.cluster.has_voters:
+        plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_keys
+    if bundle.is_for_node:
+        is_changed = [has_new_keys, _plan_configuration(plan), _plan_daemon_units(plan)]
+        plan.units[files.DAEMON_UNIT] = any(is_changed)
+        _check_configuration(plan)
+    return plan
+
+
+def _conflict(what: str, why: str, next_step: str) -> Refused:
+    return Refused(what, f"{why}; nothing was changed", next_step, code="CLUSTER_CONFLICT")
+
+
+def _installed(bundle: Bundle, root: Path) -> Cluster | None:
+    """Return the installed description, if it is one of the bundle's cluster."""
+    path = root / files.DESCRIPTION
+    if (data := files.read_if_present(path)) is None:
+        return None
+    try:
+        cluster, name = description.decode(data)
+    except ValueError as failure:
+        raise _conflict(f"Cannot read {path}.", str(failure), "restore or remove it") from failure
+    if cluster.id != bundle.cluster.id:
+        return None
+    if name != bundle.machine.name:
+        raise _conflict(
+            f"This machine has joined as {name}.",
+            f"the bundle is for {bundle.machine.name}",
+            f"use {name}.tgz. To try a cluster on one host, give each machine its own --root DIR",
+        )
+    if cluster.serial > bundle.cluster.serial:
+        raise _conflict(
+            "This bundle is outdated.",
+            "this machine has joined with a newer one",
+            f"copy {name}.tgz from the cluster directory again",
+        )
+    return cluster
+
+
+def lost_voter(name: str, why: str) -> Refused:
+    """Return the refusal to start a voter without the data that it once had."""
+    return Refused(
+        f"The voter of {name} has lost its data.",
+        f"{why}, and a voter must not forget its votes; nothing was changed",
+        f"make a new bundle in the cluster directory:  replctl cluster replace {name}",
+        code="CLUSTER_VOTER_LOST",
+    )
+
+
+def _plan_voter(plan: Plan) -> bool:
+    cluster, machine = plan.bundle.cluster, plan.bundle.machine
+    etcd = host.find_program("etcd", plan.image)
+    has_data = (plan.root / files.VOTER_LOG).exists()
+    known = plan.installed.machine(machine.name).voter_id if plan.installed else None
+    plan.is_voter_new = known != machine.voter_id
+    if plan.is_voter_new and has_data:
+        plan.replaced.append(files.VOTER_DATA)
+    if not (plan.is_voter_new or has_data or (plan.root / files.VOTER_PERMIT).exists()):
+        raise lost_voter(machine.name, f"{plan.root / files.VOTER_LOG} is gone")
+    is_changed = plan.want(
+        {
+            files.VOTER_SCRIPT: voter.start_script(cluster, machine, plan.prefix, etcd).encode(),
+            f"{files.UNITS}/{files.VOTER_UNIT}": files.shipped_unit(files.VOTER_UNIT).encode(),
+        }
+    )
+    return is_changed or plan.is_voter_new
+
+
+def _plan_daemon_units(plan: Plan) -> bool:
+    programs = {name: host.find_program(name, plan.image) for name in ("repld", "replctl")}
+    texts = {
+        f"{files.UNITS}/{name}": host.with_programs(files.shipped_unit(name), programs)
+        for name in _DAEMON_UNITS
+    }
+    texts[files.GENERATOR] = files.shipped_unit(os.path.basename(files.GENERATOR))
+    return plan.want({name: text.encode() for name, text in texts.items()})
+
+
+def _plan_configuration(plan: Plan) -> bool:
+    cluster, node = plan.bundle.cluster, plan.bundle.machine
+    peer, path = cluster.peer_of(node), plan.root / files.CONFIGURATION
+    if path.exists():
+        everything, existing = read_files(str(path)).values, tomllib.loads(path.read_text("utf-8"))
+        _check_same_pair(path, everything, node.name, peer.name)
+    else:
+        everything = existing = configuration.initial(plan.prefix)
+    texts = {}
+    if configuration.merged(everything, cluster, node) != everything:
+        table = configuration.merged(existing, cluster, node)
+        texts[files.CONFIGURATION] = configuration.main_text(table)
+    plan.folders += [files.FRAGMENTS, files.BACKINGS]
+    if plan.prefix:
+        plan.folders += ["run/repl", "var/lib/repl"]
+    # After the first join the volumes are the operator's, who may have changed or removed them.
+    for volume in cluster.volumes if plan.installed is None else ():
+        name = configuration.fragment_name(volume)
+        if volume.name not in everything.get("volumes", {}) and not (plan.root / name).exists():
+            texts[name] = configuration.fragment_text(volume, peer, plan.prefix)
+            plan.folders += [volume.mount.lstrip("/")] if volume.mount else []
+    return plan.want({name: text.encode() for name, text in texts.items()})
+
+
+def _check_same_pair(path: Path, values: configuration.Table, node: str, peer: str) -> None:
+    """Refuse to rename a node or its peer, because the volumes refer to those names."""
+    for key in ("node", "peers", "volumes", "failover"):
+        if not isinstance(values.get(key, {}), dict):
+            raise ConfigInvalid(
+                f"Cannot use the configuration {path}.",
+                f"{key} must be a table",
+                f"correct it, then:  replctl config check {path}",
+            )
+    name, peers = values.get("node", {}).get("name", node), list(values.get("peers") or [peer])
+    if name != node or peer not in peers:
+        raise _conflict(
+            f"{path} belongs to another pair.",
+            f"it is for {name} with the peer {', '.join(peers)}, and the bundle for {node} with "
+            f"the peer {peer}",
+            "use the existing names in  replctl cluster init,  or move that file away",
+        )
+
+
+def _check_configuration(plan: Plan) -> None:
+    """Load the configuration as it would be, from a copy. Raises ConfigInvalid."""
+    fragments = (plan.root / files.FRAGMENTS).glob("[!.]*.toml")
+    names = {files.CONFIGURATION, *(f"{files.FRAGMENTS}/{each.name}" for each in fragments)}
+    names |= {name for name in plan.writes if name.startswith(files.SETTINGS)}
+    with tempfile.TemporaryDirectory(prefix="repl-") as copy:
+        for name in names | plan.bundle.credentials.keys():
+            path = Path(copy, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(plan.writes.get(name) or (plan.root / name).read_bytes())
+        try:
+            plan.volumes = list(load_config(Path(copy, files.CONFIGURATION)).volumes)
+        except ConfigInvalid as failure:
+            raise ConfigInvalid(
+                "The configuration would be invalid with this bundle; nothing was changed.",
+                failure.why.replace(copy, str(plan.root).rstrip("/")),
+                "correct that, then join again",
+            ) from failure

@@ -1,0 +1,103 @@
+"""The script that starts a machine's etcd voter.
+
+It passes flags, because etcd turns its JSON gateway off when it reads a configuration file.
+"""
+
+from __future__ import annotations
+
+from shlex import quote
+
+from repl.cluster import files
+from repl.cluster.description import Cluster, Machine
+from repl.errors import ConfigInvalid
+
+#: etcd's own default. A longer timeout would gain nothing.
+ELECTION_MS_MAX = 1000
+HEARTBEATS_PER_ELECTION = 10
+
+_SCRIPT = """\
+#!/bin/sh
+# Starts the etcd voter of {name}. `replctl cluster` writes this file.
+set -eu
+
+# A voter that starts empty a second time has forgotten its votes, and two such voters would found
+# a second cluster.
+if [ -d {log} ]; then
+    rm -f {permit}
+    state=existing
+elif [ -e {permit} ]; then
+    state={first_state}
+else
+    echo 'This voter has lost its data. Renew it:  replctl cluster replace {name}' >&2
+    exit {lost_status}
+fi
+chmod 700 {data} {data}/member
+
+# Some builds refuse these processors without the variable.
+case $(uname -m) in
+    aarch64) export ETCD_UNSUPPORTED_ARCH=arm64 ;;
+    arm*) export ETCD_UNSUPPORTED_ARCH=arm ;;
+    riscv64) export ETCD_UNSUPPORTED_ARCH=riscv64 ;;
+esac
+# A machine with several addresses may connect from one that its certificate does not name. The
+# certificate itself is still verified. This is no flag, because an unknown flag is fatal.
+export ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION=true
+
+exec {etcd} \\
+    --initial-cluster-state="$state" \\
+    {flags}
+"""
+
+
+def election_timeout_ms(lease_s: float) -> int:
+    """Return a timeout with which two rounds of an election end before a takeover is due.
+
+    The machine that dies may hold etcd's leader too. A round starts after one to two timeouts, and
+    a split vote needs a second round.
+    """
+    takeover_ms = 1000 * (lease_s + min(1.0, lease_s))
+    return min(ELECTION_MS_MAX, int(takeover_ms / 4))
+
+
+def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str = "etcd") -> str:
+    """Return the script. `prefix` goes before every absolute path."""
+    certificate, key, authority = (
+        f"{prefix}/{name}" for name in files.tls_names(files.VOTER_TLS, machine.name)
+    )
+    election_ms = election_timeout_ms(cluster.lease_s)
+    flags = {
+        "name": machine.name,
+        "data-dir": f"{prefix}/{files.VOTER_DATA}",
+        "listen-client-urls": machine.client_url,
+        "advertise-client-urls": machine.client_url,
+        "listen-peer-urls": machine.peer_url,
+        "initial-advertise-peer-urls": machine.peer_url,
+        "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in cluster.machines),
+        "initial-cluster-token": cluster.token,
+        "heartbeat-interval": election_ms // HEARTBEATS_PER_ELECTION,
+        "election-timeout": election_ms,
+        # A voter that returns must not depose a working leader.
+        "pre-vote": "true",
+        "auto-compaction-mode": "revision",
+        "auto-compaction-retention": 1000,
+        "snapshot-count": 10000,
+        "logger": "zap",
+        "log-outputs": "stderr",
+    }
+    for side in ("", "peer-"):
+        flags |= {
+            f"{side}cert-file": certificate,
+            f"{side}key-file": key,
+            f"{side}trusted-ca-file": authority,
+            f"{side}client-cert-auth": "true",
+        }
+    return _SCRIPT.format(
+        name=machine.name,
+        data=quote(f"{prefix}/{files.VOTER_DATA}"),
+        log=quote(f"{prefix}/{files.VOTER_LOG}"),
+        permit=quote(f"{prefix}/{files.VOTER_PERMIT}"),
+        first_state="new" if machine.is_founder else "existing",
+        lost_status=ConfigInvalid.exit_status,
+        etcd=quote(etcd),
+        flags=" \\\n    ".join(quote(f"--{flag}={value}") for flag, value in flags.items()),
+    )

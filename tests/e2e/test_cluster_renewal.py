@@ -1,0 +1,182 @@
+"""`cluster replace` and `cluster rebuild` with real etcd and real daemons, on loopback.
+
+The machines are roots in one folder, and run the commands that `cluster join --root` prints.
+"""
+
+import contextlib
+import os
+import shlex
+import shutil
+import signal
+import ssl
+import subprocess
+import tempfile
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from repl.api.client import Client
+from repl.cluster import files, membership
+from repl.errors import ReplError
+from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
+from tests.support.daemon import process_group_members, wait_for
+
+NAMES = ("alpha", "beta", "witness")
+DATA = b"written before the loss"
+
+
+class Trial:
+    """A cluster on loopback."""
+
+    def __init__(self, folder):
+        self.folder, self.directory = folder, folder / "cluster"
+        *self.addresses, self.spare_address = loopback_addresses(4)
+        self._processes = {}
+        machines = map("=".join, zip(NAMES, self.addresses, strict=True))
+        done("init", self.directory, *machines, "--volume", "r0=4MiB", "--lease", "1s")
+
+    def joining(self, name, *options):
+        return ("join", self.directory / f"{name}.tgz", "--root", self.folder / name, *options)
+
+    def join(self, name, *options, daemon=True):
+        """Join, and start the voter and the daemon unless they run."""
+        commands = done(*self.joining(name, *options))["commands"]
+        for program, command in zip(("voter", "daemon")[: 1 + daemon], commands, strict=False):
+            if (name, program) not in self._processes:
+                with (self.folder / f"{name}-{program}.log").open("ab") as log:
+                    self._processes[name, program] = subprocess.Popen(
+                        shlex.split(command)[:-1], stdout=log, stderr=log, start_new_session=True
+                    )
+
+    def kill(self, name, programs=("voter", "daemon")):
+        for program in programs:
+            if process := self._processes.pop((name, program), None):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+                wait_for(lambda group=process.pid: not process_group_members(group))
+
+    def lose(self, name):
+        self.kill(name)
+        shutil.rmtree(self.folder / name)
+
+    def post(self, address, certificate="voters/alpha"):
+        """Make a linearizable read at one voter."""
+        context = ssl.create_default_context(cafile=self.directory / "voters/ca.crt")
+        if certificate:
+            context.load_cert_chain(
+                *(self.directory / f"{certificate}.{e}" for e in ("crt", "key"))
+            )
+        opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        )
+        with opener.open(f"https://{address}:7791/v3/kv/range", b'{"key": "AA=="}', 2) as answer:
+            return answer.status == 200
+
+    def wait_voters(self, addresses):
+        wait_for(lambda: all(self.post(each) for each in addresses), what="the voters answer")
+
+    def volume(self, name):
+        try:
+            return Client(str(self.folder / name / "run/repl/repld.sock")).status()["volumes"][0]
+        except ReplError as error:
+            raise AssertionError(error) from error
+
+    def wait_ready(self):
+        def is_ready():
+            states = [self.volume(name).get("failover") for name in NAMES[:2]]
+            assert all(state and not state["blockers"] for state in states), states
+            return any(self.volume(name)["serving"] for name in NAMES[:2])
+
+        wait_for(is_ready, what="a failover would work")
+
+    def uri(self, name):
+        wait_for(lambda: self.volume(name)["serving"], what=f"{name} serves")
+        return f"nbd+unix:///r0?socket={self.folder}/{name}/run/repl/nbd.sock"
+
+    def write(self, name):
+        subprocess.run(["nbdcopy", "--flush", "-", self.uri(name)], input=DATA, check=True)
+
+    def has_data(self, name):
+        return subprocess.check_output(["nbdcopy", self.uri(name), "-"]).startswith(DATA)
+
+
+@pytest.fixture
+def trial(monkeypatch):
+    with tempfile.TemporaryDirectory(prefix="repl-") as name:
+        folder = Path(name)
+        monkeypatch.setenv("PATH", f"{install_programs(folder / 'bin')}:{os.environ['PATH']}")
+        made = Trial(folder)
+        try:
+            yield made
+        finally:
+            for machine in NAMES:
+                made.kill(machine)
+            for log in sorted(folder.glob("*.log")):
+                print(log.name, *log.read_text().splitlines()[-25:], sep="\n")
+
+
+def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial):
+    for name in NAMES:
+        trial.join(name, daemon=False)
+    trial.wait_voters(trial.addresses)
+    for certificate in ("", "nodes/alpha"):
+        with pytest.raises(OSError):  # noqa: PT011 - a TLS alert or a reset, whichever comes first
+            trial.post(trial.addresses[0], certificate)
+    assert refusal("replace", "witness", "--dir", trial.directory) == "CLUSTER_MACHINE_ALIVE"
+
+    trial.lose("witness")
+    assert refusal(*trial.joining("witness")) == "CLUSTER_VOTER_LOST"
+    done("replace", "witness", "--dir", trial.directory)
+    # As after an interruption.
+    done("replace", "witness", "--dir", trial.directory)
+    trial.join("witness")
+    trial.wait_voters(trial.addresses)
+    trial.kill("alpha")
+    trial.wait_voters(trial.addresses[1:])
+
+
+@pytest.mark.slow
+def test_lost_primary_is_replaced_at_a_new_address_and_takes_over(trial):
+    for name in NAMES:
+        trial.join(name)
+    trial.wait_ready()
+    trial.write("alpha")
+    trial.lose("alpha")
+    assert trial.has_data("beta")
+
+    replaced = done("replace", f"alpha={trial.spare_address}", "--dir", trial.directory)
+    assert list(replaced["bundles"]) == ["alpha", "beta"]
+    trial.join("alpha")
+    trial.kill("beta", ["daemon"])
+    trial.join("beta", "--overwrite")
+    trial.wait_ready()
+    trial.kill("beta")
+    assert trial.has_data("alpha")
+
+
+@pytest.mark.slow
+def test_rebuilt_voters_need_no_backup(trial, monkeypatch):
+    for name in NAMES:
+        trial.join(name)
+    trial.wait_ready()
+    trial.write("alpha")
+    trial.lose("witness")
+    trial.kill("beta", ["voter"])
+    shutil.rmtree(trial.folder / "beta" / files.VOTER_DATA)
+    monkeypatch.setattr(membership, "CHANGE_DEADLINE_S", 0)
+    before = contents(trial.directory)
+    assert refusal("replace", "witness", "--dir", trial.directory) == "ARBITER_UNREACHABLE"
+    assert contents(trial.directory) == before
+
+    done("rebuild", "--dir", trial.directory)
+    trial.join("witness")
+    trial.join("beta", "--overwrite")
+    assert refusal(*trial.joining("alpha", "--overwrite")) == "ADDRESS_IN_USE"
+    trial.kill("alpha", ["voter"])
+    trial.join("alpha", "--overwrite")
+    trial.wait_voters(trial.addresses)
+    trial.wait_ready()
+    trial.kill("alpha")
+    assert trial.has_data("beta")
