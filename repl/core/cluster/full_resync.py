@@ -39,8 +39,10 @@ _COMPARABLE = frozenset({Phase.ESTABLISHED, Phase.TARGET, Phase.TARGET_STARTING,
 class FullResyncMethod(enum.Enum):
     """The way in which this replica becomes the target of a full comparison."""
 
-    INVALIDATE = "this copy gives up its claim; it stays the copy that it is"
-    RESET = "this copy becomes a new one; the blocks in its backing stay"
+    #: The replica keeps its node id and lineage, and becomes inconsistent.
+    INVALIDATE = enum.auto()
+    #: The replica gets new metadata. The blocks in its backing stay.
+    RESET = enum.auto()
 
 
 def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
@@ -164,16 +166,19 @@ def start(volume: VolumeState, roles: Roles, number: int, peer: str, by: str) ->
     elif isinstance(found, Verdict):
         volume.answer(number, found)
     else:
-        reason = f"the replicas reconnected and did not recognize each other: {found.value}"
+        reason = "the replicas reconnected and did not recognize each other"
         volume.answer(number, refused("VOLUME_BUSY", reason, "try again"))
 
 
 class _Step(enum.Enum):
     """The progress of the handover that precedes the invalidation."""
 
-    SETTLING = "this copy is still being settled"
-    ASKED = "the release is being stored, or was sent"
-    PARTED = "the other side let go; whether it goes on alone, its hello will show"
+    #: A crash-recovery resync of this replica must end first.
+    SETTLING = enum.auto()
+    #: The handover is being stored, or LEAVE was sent.
+    ASKED = enum.auto()
+    #: The connection has ended. The peer's next HELLO shows whether it continued degraded.
+    DISCONNECTED = enum.auto()
 
 
 class FullResync:
@@ -200,8 +205,8 @@ class FullResync:
         elif self._step is _Step.SETTLING:
             self._hand_over()
         elif self._step is _Step.ASKED and peer.connection_number != self._leave_connection:
-            self._step = _Step.PARTED
-        elif self._step is _Step.PARTED and peer.their_hello is not None:
+            self._step = _Step.DISCONNECTED
+        elif self._step is _Step.DISCONNECTED and peer.their_hello is not None:
             self._check_hello(peer.their_hello)
         elif self._volume.now >= self._until_s:
             self._refuse(f"{peer.name} has not shown in time that it has everything")

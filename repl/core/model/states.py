@@ -51,7 +51,7 @@ class Task(enum.Enum):
     PROMOTING = "becoming primary"
     DEMOTING = "demoting"
     LEAVING = "leaving"
-    COMPARING = "giving up its copy for a full comparison"
+    COMPARING = "handing over for a full resync"
 
 
 class ChangeKind(enum.Enum):

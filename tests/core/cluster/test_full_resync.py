@@ -7,7 +7,7 @@ import pytest
 from repl.core.cluster import full_resync
 from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.states import Phase
+from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
 from repl.errors import CODES
@@ -269,7 +269,7 @@ def test_nobody_is_promoted_while_a_copy_stands_back_for_it() -> None:
     asked, own = pair.alpha.promote(), pair.beta.promote()
     pair.run()
     assert pair.alpha.answers[asked].code == "PROMOTE_PEER_REFUSED"
-    assert "giving up its copy" in pair.alpha.answers[asked].reason
+    assert Task.COMPARING.value in pair.alpha.answers[asked].reason
     assert pair.beta.answers[own].code == "VOLUME_BUSY"
 
 
