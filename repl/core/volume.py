@@ -23,7 +23,7 @@ from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Arming, FailoverPolicy, RegisterResult
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import AGREED, Phase
+from repl.core.model.states import AGREED, Phase, Task
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.verdict import Verdict, refused
@@ -425,6 +425,8 @@ class Volume:
         On a primary that waits for its arbiter, `peer_dead` takes the place of the grant.
         """
         failover = self.parts.failover
+        if failover is not None and self.state.role_task is not Task.DEMOTING:
+            failover.stands_back = False  # even if the promotion is refused now
         if failover is not None and request.peer_dead and failover.wanted_claim() is Claim.CONTINUE:
             failover.confirm_dead(number, request)
         else:

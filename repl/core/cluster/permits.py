@@ -135,10 +135,13 @@ class Permits:
 
     def _without_asking(self, peer: Peer) -> str:
         """Return the permit if dropping the member cannot lead to two primaries, else ""."""
-        demotes = self._volume.role_task in (Task.DEMOTING, Task.LEAVING)
-        # Without the member, reads need no lease. So a primary that goes on serving them must ask.
-        serves_reads = not demotes and (peer.shares_arbiter or self._writes.has_waiting_reads)
-        if not serves_reads and not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+        volume = self._volume
+        demotes = volume.role_task in (Task.DEMOTING, Task.LEAVING)
+        has_stopped_serving = demotes and (volume.replies_suppressed or self._writes.drained)
+        # With a lease, the member may be overdue although no write waits. A primary that can still
+        # reply to any request must ask, because it needs neither lease nor ACK without the member.
+        must_ask = bool(volume.lease_s) and not has_stopped_serving
+        if not must_ask and not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
             return f"{peer.name} did not answer, and no write is acknowledged by this"
         if peer.source is not None and peer.source.target_is_inconsistent:
             return f"{peer.name} has stored that its replica is inconsistent"

@@ -13,7 +13,7 @@ the peer-loss rule applies as for any unreachable peer.
 A primary that is the only member of its set, and has acknowledged a write since that became so,
 does not wait. Any node promoted in its place lacks that write, so only an operator can choose
 between the two. A primary that has acknowledged nothing yet can still discard its generation, so it
-does wait. If it has set the generation's `on_pong` mark but sent no reply under it yet, it clears
+does wait. If it has set the generation's `answered` mark but sent no reply under it yet, it clears
 the mark again.
 """
 
@@ -42,6 +42,12 @@ class ProcessPause:
         self._back_at_s = self._unconfirmed_since_s = volume.now
         #: Length of the longest pause during this node's promotion; 0 if there was none.
         self._promotion_pause_s = 0.0
+        self._follows_long_pause = False
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether this primary still revalidates after a pause long enough for `--peer-dead`."""
+        return self._follows_long_pause and bool(self._volume.unconfirmed_peers)
 
     def on_pause_ended(self, pause_s: float) -> None:
         """Handle a process pause of `pause_s` seconds, at the start of the first turn after it."""
@@ -89,6 +95,7 @@ class ProcessPause:
             self._unconfirmed_since_s += pause_s
         else:
             self._back_at_s = self._unconfirmed_since_s = volume.now
+            self._follows_long_pause = pause_s >= SHORT_PAUSE_S
         for peer in to_confirm:
             volume.await_confirmation(peer, peer.ping() if peer.connected else 0)
         volume.freeze(_FREEZE)
@@ -137,7 +144,7 @@ class ProcessPause:
         # The peer may have closed the old connection long ago and be ready for a new one. It does
         # not count as unreachable until that connection has timed out and been dropped.
         asked = any(volume.unconfirmed_peers.values())
-        # The timer also restarts while a cleared `on_pong` mark is being committed, because this
+        # The timer also restarts while a cleared `answered` mark is being committed, because this
         # node sends no hello before that.
         if self._writes.mark_removals_pending or greeting or asked:
             self._back_at_s = volume.now

@@ -101,6 +101,9 @@ class Failover:
         if volume.failed or volume.is_changing_generation:
             return None
         if volume.is_primary:
+            if self._process_pause.may_be_replaced:
+                # A claimed generation is never rolled back, so the peer gets time to report first.
+                return None
             return Claim.CONTINUE if self._lost_members() else None
         return Claim.TAKE_OVER if self._may_take_over() else None
 
@@ -119,9 +122,9 @@ class Failover:
             return False
         # The lease also lapses when this node was too busy to ping. A peer that was heard lately
         # gets a moment to renew it, within this node's head start.
-        now, lease_s = self._volume.now, self._lease.length_s(peer)
-        if not peer.connected or now - peer.live.received_s >= lease_s / 2:
+        if not (peer.connected and self._was_heard_lately(peer)):
             return True
+        now, lease_s = self._volume.now, self._lease.length_s(peer)
         since_s = self._lapsed_since_s
         return since_s is not None and now - since_s >= min(HEAD_START_S, lease_s) / 2
 
@@ -179,7 +182,7 @@ class Failover:
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
         volume = self._volume
         if volume.is_primary:
-            if self.wanted_claim() is None:
+            if volume.is_changing_generation or not self._lost_members():
                 return  # the peer is back, and the rewrite rule clears its claim
             self._roles.step_down(f"{', '.join(volume.peers)} has claimed the volume")
         record = volume.record
@@ -229,7 +232,7 @@ class Failover:
         if [peer.name for peer in lost] != [request.peer_dead]:
             why = f"{volume.name} does not wait for {request.peer_dead}"
             volume.answer(number, refused("NO_SUCH_PEER", why, f"replctl status {volume.name}"))
-        elif lost[0].their_hello is not None and not self._is_silent(lost[0]):
+        elif lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
             why = f"{request.peer_dead} is connected: it is not dead"
             volume.answer(number, refused("PEER_IS_CONNECTED", why, "try again in a moment"))
         else:
@@ -243,6 +246,9 @@ class Failover:
             )
             self._continue_without(lost, permit)
             volume.answer(number, granted(permit))
+
+    def _was_heard_lately(self, peer: Peer) -> bool:
+        return self._volume.now - peer.live.received_s < self._lease.length_s(peer) / 2
 
     # Promotion without a claim. It is a plain `promote`, so it has the same evidence.
 

@@ -1,7 +1,8 @@
 """The read lease: a primary serves reads only while no member can have replaced it.
 
 A write needs no lease, because it waits for every member. A read is local. Without a lease, a
-primary that is cut off would return old data after its peer has been promoted.
+primary that is cut off would return old data after its peer has been promoted. A flush waits for
+the lease too, because it is local when nothing is left to sync.
 
 The lease comes from the member. A member is not promoted until its `lease_s` have passed since it
 last received a frame (`Peer.promise_ends_s`). So when a member has received a frame that was sent
@@ -61,7 +62,7 @@ class Lease:
             if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
                 self.ping(peer)
         self.update()
-        if volume.is_primary and self._writes.has_waiting_reads:
+        if volume.is_primary and self._writes.awaits_lease:
             for peer in volume.members():
                 if self.has_lapsed(peer) and not peer.is_established:
                     peer.note_needed()
@@ -83,7 +84,7 @@ class Lease:
         waited = volume.reads_wait
         volume.set_lease(ends_s)
         if waited and not volume.reads_wait:
-            self._writes.release_reads()
+            self._writes.on_lease_renewed()
 
     def _renew(self, peer: Peer) -> None:
         pings = self._pings[peer.name]

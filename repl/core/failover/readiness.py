@@ -35,7 +35,7 @@ class Readiness:
         failover = self._failover
         report = {
             "stands_back": failover.stands_back,
-            "paused": failover.arbiter.is_paused,
+            "failover_paused": failover.arbiter.is_paused,
             "blockers": [
                 {key: text[:TEXT_CHARACTERS_MAX] for key, text in _to_json(blocker).items()}
                 for blocker in self._own()
@@ -60,7 +60,7 @@ class Readiness:
         failover.peers_standing_back.discard(peer.name)
         if fields.flag("stands_back"):
             failover.peers_standing_back.add(peer.name)
-        if fields.flag("paused") != failover.arbiter.is_paused:
+        if fields.flag("failover_paused") != failover.arbiter.is_paused:
             failover.arbiter.refresh()
 
     def status(self) -> dict[str, Any]:

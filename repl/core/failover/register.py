@@ -33,6 +33,9 @@ PAUSE_TIMEOUT_S: Final = 8.0
 #: Each claim closes the connection. If claims fail, the wait before the next doubles up to this,
 #: so that a peer that has returned can finish its resync.
 CLAIM_BACKOFF_MAX_S: Final = 30.0
+#: A rewrite raises the serial to at least this multiple of the wall clock. A record that is rebuilt
+#: after a loss thus outranks every backup of the lost one.
+SERIALS_PER_S: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,8 +157,8 @@ class RegisterArbiter:
         self._error = error
 
     def _swap(self, record: ArbiterRecord, then: Callable[[RegisterResult], None]) -> None:
-        """Replace the value last read with `record`, under the next serial and a new nonce."""
-        serial = self._record.serial + 1 if self._record is not None else 1
+        """Replace the value last read with `record`, under a higher serial and a new nonce."""
+        serial = max(record.serial, self._record.serial + 1 if self._record is not None else 1)
         value = encode(replace(record, serial=serial, nonce=self._volume.random_id()))
         self._probe = None
 
@@ -184,6 +187,7 @@ class RegisterArbiter:
             before is not None and before.serial == record.serial and before != record
         ):
             self.disarm(f"the volume's record in {self._name} has gone back in time")
+            self._writer = 0  # a backup names an earlier writer, which is no other cluster
         elif self._has_other_writer(record):
             self._is_shared = True
             self.disarm(f"another cluster writes the volume's record in {self._name}")
@@ -339,10 +343,13 @@ class RegisterArbiter:
         generation, connections = volume.commits.stored.generation, self._connections()
         writer = self._record.writer if self._record is not None else 0
         if volume.is_primary:
-            writer = self._writer or volume.random_id()
+            # A lone survivor names no writer. The primary that it replaced may still count itself
+            # as connected, and would take a new writer for another cluster.
+            writer = (self._writer or volume.random_id()) if volume.members() else 0
         # `is_paused` outlives a lost record, so that a rebuilt one is still paused.
         paused = self.is_paused if pause is None else pause.paused
-        record = ArbiterRecord(generation.counter, generation.id, 0, paused, 0, 0, writer)
+        serial = volume.wall_clock_s * SERIALS_PER_S
+        record = ArbiterRecord(generation.counter, generation.id, 0, paused, serial, 0, writer)
 
         def done(result: RegisterResult) -> None:
             if result.swapped:

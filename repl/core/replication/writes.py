@@ -115,8 +115,8 @@ class ClientWrites:
         self.ranges = Ranges()
         #: Requests that arrived during a freeze, in arrival order: (method, arguments).
         self._held: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
-        #: Reads that wait for the read lease.
-        self._waiting_reads: list[Op] = []
+        #: Reads and flushes that wait for the read lease: (method, request).
+        self._awaiting_lease: list[tuple[Callable[[Op], None], Op]] = []
         #: Writes and reservations that overlap one in flight, or an earlier entry of this list.
         self._blocked: list[Write | Reservation] = []
         self.slots = IntentSlots(volume.intents)
@@ -177,7 +177,7 @@ class ClientWrites:
     @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
-        held = len(self._held) + len(self._waiting_reads) + len(self.slots.waiting)
+        held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
         return len(self.in_flight) + len(self._blocked) + len(self._unacknowledged) + held
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
@@ -197,28 +197,31 @@ class ClientWrites:
         if volume.frozen:
             self._held.append((self.read, (op,)))
         elif volume.reads_wait:
-            self._waiting_reads.append(op)
+            self._awaiting_lease.append((self.read, op))
         else:
             assert volume.now <= volume.lease_ends_s, "lease rule: a read without a lease"
             volume.outbox.reads.append(op)
 
     @property
-    def has_waiting_reads(self) -> bool:
-        """Whether a read waits for the read lease."""
-        return bool(self._waiting_reads)
+    def awaits_lease(self) -> bool:
+        """Whether a request waits for the read lease."""
+        return bool(self._awaiting_lease)
 
-    def release_reads(self) -> None:
-        """Resubmit the reads that waited for the read lease."""
-        waiting, self._waiting_reads = self._waiting_reads, []
-        for op in waiting:
-            self.read(op)
+    def on_lease_renewed(self) -> None:
+        """Resubmit the requests that waited for the read lease."""
+        waiting, self._awaiting_lease = self._awaiting_lease, []
+        for method, op in waiting:
+            method(op)
 
     def flush(self, op: Op) -> None:
         """Accept a flush. Its reply waits until all writes acknowledged before it are durable."""
         if self._volume.frozen:
             self._held.append((self.flush, (op,)))
-            return
-        self._flush(op, Waiter.FLUSH)
+        elif self._volume.reads_wait:
+            # A flush with nothing to sync asks no member. It would not cover a successor's writes.
+            self._awaiting_lease.append((self.flush, op))
+        else:
+            self._flush(op, Waiter.FLUSH)
 
     def refuse(self, op: Op) -> None:
         """Drop a request that arrives while this node is not serving, and close the clients.
@@ -264,9 +267,9 @@ class ClientWrites:
     def drop_held(self) -> None:
         """Drop the requests that have not begun, because their clients were closed."""
         self._volume.outbox.forget += [arguments[0] for _, arguments in self._held]
-        self._volume.outbox.forget += self._waiting_reads
+        self._volume.outbox.forget += [op for _, op in self._awaiting_lease]
         self._held.clear()
-        self._waiting_reads.clear()
+        self._awaiting_lease.clear()
 
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
