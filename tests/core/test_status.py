@@ -95,9 +95,13 @@ def test_a_volume_that_is_not_in_sync_says_why(stage: str) -> None:
         assert shown["next"], shown
 
 
+#: A compiled class has no `__slots__`, so the fields are found by their type.
+_OUTBOX_FIELDS = [n for n in dir(Outbox) if n[0] != "_" and not callable(getattr(Outbox(), n))]
+
+
 def effects_of(outbox: Outbox) -> dict[str, object]:
     """What it asks for."""
-    return {name: getattr(outbox, name) for name in dir(outbox) if not name.startswith("_")}
+    return {name: getattr(outbox, name) for name in _OUTBOX_FIELDS}
 
 
 @pytest.mark.parametrize("stage", STAGES)

@@ -2,7 +2,8 @@
 
 A new kind of fault or order is one function here (or in a file of its own) under `@action`: it gets
 the running scenario, a node and the parameters that `draw` made, and does it if it can be done now.
-`lie=True` marks what only an operator who errs does, `aimed=False` what no aim should use.
+`lie=True` marks what only an operator who errs does, `aimed=False` what no aim should use,
+and `failover=True` what only seeds with an engine use.
 """
 
 from __future__ import annotations
@@ -42,30 +43,38 @@ class Action:
     do: Do
     lie: bool
     aimed: bool
+    failover: bool
 
 
 ACTIONS: dict[str, Action] = {}
 
 
 def action(
-    name: str, draw: Draw = lambda _choice: (), *, lie: bool = False, aimed: bool = True
+    name: str,
+    draw: Draw = lambda _choice: (),
+    *,
+    lie: bool = False,
+    aimed: bool = True,
+    failover: bool = False,
 ) -> Callable[[Do], Do]:
     """Register a function as the action of this name."""
 
     def register(do: Do) -> Do:
         assert name not in ACTIONS, name
-        ACTIONS[name] = Action(name, draw, do, lie, aimed)
+        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover)
         return do
 
     return register
 
 
-def drawn(*, lie: bool, aimed: bool = False) -> list[Drawn]:
+def drawn(*, lie: bool, aimed: bool = False, failover: bool = False) -> list[Drawn]:
     """The actions that a plan draws from."""
     return [
         (known.name, known.draw)
         for known in ACTIONS.values()
-        if known.lie == lie and (known.aimed or not aimed) and known.name not in AIMS
+        if (known.lie, known.failover) == (lie, failover)
+        and (known.aimed or not aimed)
+        and known.name not in AIMS
     ]
 
 

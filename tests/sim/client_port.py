@@ -98,10 +98,9 @@ class ClientPort:
             ledger.given_up(op)
             return
         members = node.laws.answered(op)
-        node.world.check_lone_primary(node)
+        node.world.check_serves(node, op)
         if ledger is not node.ledger:
             raise Violation(Rule.KEPT, f"{node.name}: {op} answered by another line of copies")
-        node.world.check_permitted(node)
         if op.kind in WRITES:
             node.world.lines.answered_under.add(node.laws.record.generation.id)
         was_behind = node.peer in ledger.behind
@@ -117,7 +116,7 @@ class ClientPort:
         A slow one may return what was there when it began, whatever happened since.
         """
         node = self._node
-        node.world.check_lone_primary(node)
+        node.world.check_serves(node, op)
         if node.laws.record.inconsistent:
             raise Violation(Rule.INCONSISTENT, f"{node.name}: {op} from an inconsistent copy")
         before = node.data.image[op.offset : op.offset + op.length]
@@ -143,6 +142,7 @@ class ClientPort:
         client = cast("Client", op.owner)
         if client.holds(op):
             self._check_read(op, before, found)
+            op.acked = True
             client.answered(op)
         op.ledger.given_up(op)
 

@@ -77,6 +77,7 @@ class Lines:
                 # It has everything by then (join rule), even if the other side never hears of that.
                 self._behind_since_s.pop(node.name, None)
             self._generation_stored(node, after.generation)
+            self._world.fencing.on_generation_stored(node, after)
         self._check_choice(node, before, after)
         self._check_time(node, after)
 

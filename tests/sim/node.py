@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.failover import Arming, FailoverPolicy, RegisterRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 VOLUME = "r0"
-TICK_S = 0.2
 LEAVE_TIMEOUT_S = 5.0
 #: How often an unsynced sector of the metadata file tears when power is lost.
 TEAR = 0.15
@@ -45,6 +45,11 @@ TEAR = 0.15
 #: What the checkers and the aimed faults follow: primary, phase, procedures under way.
 Seen = tuple[bool, Phase, ChangeKind | None, Task | None]
 _NOTHING_SEEN: Seen = (False, Phase.DOWN, None, None)
+
+
+def with_engine(lease_s: float = 2.0, prefer: str = "") -> FailoverPolicy:
+    """Return the settings of a node that uses the simulated arbiter."""
+    return FailoverPolicy("etcd", "simulated", lease_s, prefer)
 
 
 class FuseBlown(Exception):
@@ -96,6 +101,15 @@ class Node:
         self.request: PromoteRequest | None = None
         #: Whether what he said of the peer was true when he said it.
         self.vouched_truly = False
+        #: The failover settings in the configuration file, and those of the running daemon.
+        self.configured = self.policy = FailoverPolicy()
+        #: The daemon outlives a crash of its worker, and keeps the arming for the next one.
+        self._has_daemon = False
+        self._arming: Arming | None = None
+        #: An operator has demoted this process.
+        self.was_demoted = False
+        #: The speed of this machine's monotonic clock.
+        self.clock_rate = 1.0
         self.turns = 0
         self.contact_lost_step = 0
         self._answers: dict[int, Callable[[Verdict], None]] = {}
@@ -149,11 +163,13 @@ class Node:
             loaded.maps,
             boot_id=f"{self.name}-{boot_number}",
             random_id=random_id,
-            now_s=world.clock.now_s,
+            now_s=world.clock.now_s * self.clock_rate,
             wall_clock_s=world.clock.wall_clock_s,
             timeouts=world.timeouts,
             provider=world.provider(),
             discarded_id=self.discarded_id,
+            failover=self.policy,
+            arming=self._arming,
         )
 
     def start(self) -> bool:
@@ -169,8 +185,11 @@ class Node:
         for report in loaded.reports:
             self.say(f"metadata: {report}")
         self._notice_what_was_stored(loaded.record)
+        if not self._has_daemon:
+            self._has_daemon, self.policy = True, self.configured
+        self.world.fencing.on_start(self)
         self.incarnation += 1
-        self.running, self.without_cache = True, False
+        self.running, self.without_cache, self.was_demoted = True, False, False
         self.backlog = Backlog()
         self.stopping = False
         self.fuse = None
@@ -197,7 +216,7 @@ class Node:
     def _tick(self) -> None:
         if self.volume is None:
             return
-        self.later(TICK_S, self._tick)
+        self.later(self.volume.tick_s, self._tick)
         self.volume.tick()
         self.work.look_for_room()
 
@@ -235,11 +254,17 @@ class Node:
         if self.running:
             self.note(Event.POWER_LOSS)
         self._end(silent=True, died=True)
+        self.end_daemon()
         self.boot_number += 1
         self.without_cache = True
         self.data.lose_power(loss, choice)
         self.meta.lose_power(loss, choice, tear=TEAR)
         self.world.cache_lost(self)
+
+    def end_daemon(self) -> None:
+        """The supervisor ends too, after its worker."""
+        self._has_daemon, self._arming = False, None
+        self.world.register.on_daemon_ended(self)
 
     def _end(self, *, silent: bool, died: bool) -> None:
         was_running, self.running = self.running, False
@@ -273,6 +298,7 @@ class Node:
 
         def closed() -> None:
             self._end(silent=False, died=False)
+            self.end_daemon()
             then()
 
         def leave(number: int) -> None:
@@ -318,7 +344,7 @@ class Node:
             return
         volume, clock = self.core, self.world.clock
         try:
-            volume.turn(clock.now_s, clock.wall_clock_s)
+            volume.turn(clock.now_s * self.clock_rate, clock.wall_clock_s)
             if not volume.state.outbox.replies:
                 self.laws.watch(volume)
             action()
@@ -379,6 +405,7 @@ class Node:
                     world.check_durable(self, world.other(self))
                 self.ledger.behind -= {self.name, self.peer}
                 self.hidden_failure = False
+                world.fencing.on_established(self)
             elif session.phase is Phase.DOWN:
                 self.contact_lost_step = world.clock.step
             elif session.phase is Phase.SPLIT_BRAIN:
@@ -390,6 +417,12 @@ class Node:
     # Carrying out.
 
     def _carry_out(self, box: Outbox) -> None:
+        for message in box.messages or ():
+            self.effect()
+            if isinstance(message, Arming):
+                self._arming = message
+            elif isinstance(message, RegisterRequest):
+                self.world.register.request(self, message)
         if box.commit is not None:
             self.effect()
             self.work.commit(box.commit)
@@ -472,6 +505,13 @@ class Node:
         self.note(Event.VOUCH if request.peer_dead else event)
 
         def ask(number: int) -> None:
+            if request.lose_data and not self.core.is_primary:
+                verdict = self.core.judge_data_loss()
+                if not verdict.ok:
+                    self.core.state.answer(number, verdict)
+                    return
+            if request.peer_dead and self.core.is_primary and self.policy.arbiter_id:
+                self.world.fencing.on_grant(self)
             if not self.core.state.is_changing_role and not self.core.is_primary:
                 self.request = request
                 self.vouched_truly = self.world.may_vouch(self)
@@ -489,7 +529,13 @@ class Node:
     def demote(self, answer: Callable[[Verdict], None], *, drop_clients: bool = True) -> None:
         """`replctl demote`."""
         self.note(Event.DEMOTE)
+        self.was_demoted = True
         self.admin(lambda number: self.core.demote(number, drop_clients=drop_clients), answer)
+
+    def pause_failover(self, paused: bool, answer: Callable[[Verdict], None]) -> None:
+        """`replctl failover pause` or `resume`."""
+        self.say(f"failover {'pause' if paused else 'resume'}")
+        self.admin(lambda number: self.core.pause_failover(number, paused, "uid 0"), answer)
 
     def adopt(self, answer: Callable[[Verdict], None]) -> None:
         """`replctl volume adopt`."""

@@ -155,8 +155,13 @@ class Operators:
 
     def _discard(self, node: Node) -> None:
         """`volume adopt --discard`, after a demotion where that is needed."""
-        if node.core.is_primary:
+        verdict = node.core.judge_discard()
+        if verdict.code == "ADOPT_PRIMARY":
             node.demote(lambda _verdict: None)
+        elif not verdict.ok:
+            node.say(f"its copy is not discarded: {verdict.reason}")
+        elif node.core.handover_peer():
+            self._world.compare_all(node)
         else:
             node.say("its copy is discarded by an operator")
             node.crash()

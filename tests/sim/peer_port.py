@@ -140,6 +140,7 @@ class PeerPort:
     def _encoded(self, job: SendJob) -> list[bytes]:
         node = self._node
         node.laws.sent(job)
+        node.world.fencing.on_sent(node, job[0])
         kind, seq, offset, length, generation, flags, source = job
         payload = b""
         if kind == Type.WRITE:

@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from repl.core.model.failover import FailoverPolicy
 from repl.core.model.timeouts import Timeouts
 from tests.sim.cells import NEVER_ENTERED, PROCEDURES, STATES, Row
 from tests.sim.client import Load
@@ -70,6 +71,16 @@ class Plan:
     #: Steps that are done before the first process starts: aims.
     opening: tuple[Step, ...]
     rounds: tuple[tuple[Step, ...], ...]
+    #: The failover settings of alpha and beta, and the speeds of their clocks.
+    policies: tuple[FailoverPolicy, FailoverPolicy] = (FailoverPolicy(), FailoverPolicy())
+    clock_rates: tuple[float, float] = (1.0, 1.0)
+    #: With an engine: the fault that ends the run, one of `failover.DRILLS`.
+    drill: str = ""
+
+    @property
+    def has_engine(self) -> bool:
+        """Whether the nodes fail over by themselves."""
+        return bool(self.policies[0].arbiter_id)
 
     @property
     def steps(self) -> list[Step]:
@@ -92,7 +103,7 @@ def make_plan(seed: int, actions: list[Drawn], lies: list[Drawn], aimed: list[Dr
     likely = [drawn for drawn, weight in weighted for _ in range(weight)] or pool
     targets = aimed + lies if lying else aimed
     rounds = tuple(
-        _round(seed * AIMS + number * 104_729, choice, likely, targets)
+        draw_round(seed * AIMS + number * 104_729, choice, likely, targets)
         for number in range(ROUNDS_MAX)
     )
     return Plan(
@@ -138,7 +149,7 @@ def _load(choice: random.Random) -> Load:
     )
 
 
-def _round(
+def draw_round(
     number: int, choice: random.Random, likely: list[Drawn], targets: list[Drawn]
 ) -> tuple[Step, ...]:
     """The steps of one round: aims first, then what happens at any moment."""

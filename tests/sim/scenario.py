@@ -5,10 +5,11 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, orders, unmounted
+from tests.sim import actions, failover, orders, unmounted
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
@@ -23,7 +24,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, orders, unmounted)
+KINDS = (actions, failover, orders, unmounted)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -79,6 +80,11 @@ class Scenario:
         world = self.world
         for node, factor in zip(world.nodes.values(), plan.slow, strict=True):
             world.set_slow(node, factor)
+        for index, node in enumerate(world.nodes.values()):
+            node.configured, node.clock_rate = plan.policies[index], plan.clock_rates[index]
+        if plan.has_engine:
+            probe = partial(failover.probe_replaced_primary, world)
+            world.on_change.append(lambda: world.clock.after(0.0, probe))
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world)
@@ -95,6 +101,8 @@ class Scenario:
                     break
                 self._faults(steps)
                 self._calm()
+            if self.plan.drill:
+                self._drill()
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -183,6 +191,7 @@ class Scenario:
         world = self.world
         world.say("world", "the faults stop")
         self.heal()
+        world.register.heal()
         for node in world.nodes.values():
             world.set_slow(node, 1.0)
         world.network.link = Link(split=self.plan.link.split)
@@ -192,6 +201,18 @@ class Scenario:
         self._quiet()
 
     # covers: field/stuck-resync
+    def _drill(self) -> None:
+        """Cause one fault in a pair that is ready for it, and require the failover in time."""
+        world = self.world
+        self._wait_until_well()
+        primary = world.primary()
+        assert primary is not None
+        world.fault("world", f"drill: {self.plan.drill}")
+        failover.DRILLS[self.plan.drill](self, primary, world.other(primary))
+        for name in world.nodes:
+            world.network.release(name)
+        self._calm()
+
     def _wait_until_well(self) -> None:
         """What was aimed may still strike; the time counts from the last fault."""
         world = self.world
@@ -203,6 +224,9 @@ class Scenario:
                 raise Violation(Rule.CONVERGENCE, text)
             self.heal()
             self.operators.repair()
+            if self.plan.has_engine:
+                world.register.heal()
+                failover.undo_commands(self)
             self.run(1.0)
         # From here on nothing happens that was not ordered; what was aimed strikes no more.
         world.on_seen.clear()
@@ -211,7 +235,9 @@ class Scenario:
 
     def _well(self) -> bool:
         world = self.world
-        return world.established() and not any(
+        if not world.established() or (self.plan.has_engine and not failover.is_ready(world)):
+            return False
+        return not any(
             node.stopping
             or node.unanswered
             or node.core.state.is_changing_role
@@ -332,6 +358,7 @@ class Scenario:
                 f" {session.phase.value} ({rule})"
                 f" changes={volume.state.generation_change} task={volume.state.role_task}"
                 f" pending={volume.parts.writes.pending} freezes={sorted(volume.state._freezes)}"
+                f" blockers={failover.blockers(node)}"
             )
         return "; ".join(parts)
 
@@ -340,6 +367,8 @@ def plan_of(seed: int) -> Plan:
     """Draw the plan of a seed."""
     honest = actions.drawn(lie=False)
     plan = make_plan(seed, honest, actions.drawn(lie=True), actions.drawn(lie=False, aimed=True))
+    if failover.has_engine(seed):
+        return failover.with_failover(plan)
     return forced(plan, honest) if seed % 10 in FORCED_SEEDS else plan
 
 

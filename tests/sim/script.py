@@ -2,7 +2,8 @@
 
     start alpha beta            the processes start (`fresh NODE unknown` before: not known zeroes;
                                 `fresh NODE new-id`: as on another disk)
-    stop NODE | crash NODE      a clean stop | SIGKILL
+    stop NODE | crash NODE      a clean stop | SIGKILL of the worker
+    kill NODE                   SIGKILL of the whole daemon
     power [all|some|none] NODE… the machines lose power, and of the unsynced sectors what is said
     freeze NODE | thaw NODE     SIGSTOP | SIGCONT
     cut | connect               break the link and keep it down | let it be made again
@@ -17,6 +18,10 @@
     NODE demote | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare
     ask                         alone = "ask" for processes that start from now on
+    engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
+    etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
+    etcd wipe | etcd save | etcd restore    the arbiter loses its data | a backup | its restore
+    NODE pause | NODE resume    `replctl failover pause|resume`
     lie                         an operator's next vouching is wrong: two primaries are his doing
     run 2s | count              let time pass | count resync bytes from zero again
     expect …                    let time pass, at most 20 s, until it is so
@@ -26,7 +31,8 @@ What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE 
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`,
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
-`NODE shows-differing BYTES` (in a split-brain).
+`NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
+arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
 
     python -m tests.sim.script FILE…             run these; say which line does not come true
     python -m tests.sim.script --rewrite FILE…   make such lines say what happens instead
@@ -37,17 +43,22 @@ A line that was rewritten is what the code does, not what it should do: read the
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import repl
 from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
+from tests.sim import arbiter, failover
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
 from tests.sim.geometry import Geometry, applied
 from tests.sim.ledger import Op, OpKind, sector_bytes
-from tests.sim.node import Node
+from tests.sim.node import Node, with_engine
+from tests.sim.violation import Violation
 from tests.sim.world import World
 
 EXPECT_S = 20.0
@@ -74,12 +85,17 @@ class Script:
         self.verdicts: list[Verdict] = []
         self._saved: dict[str, tuple[DataDisk, SectorDisk, int]] = {}
         self._made: set[str] = set()
+        self._backup = 0
         self._said_from = 0
         self._shakes_from = 0
 
     def run(self) -> None:
         """Run every line; raise `ScriptError` with the line and what happened before it."""
-        for number, raw in enumerate(self.path.read_text().splitlines(), 1):
+        self.play(*self.path.read_text().splitlines())
+
+    def play(self, *lines: str) -> None:
+        """Run these lines in the script's world."""
+        for number, raw in enumerate(lines, 1):
             self._run_line(number, raw)
 
     def rewritten(self) -> str:
@@ -112,6 +128,10 @@ class Script:
     def _line(self, words: list[str]) -> None:
         if words[0] == "expect":
             self._expect(words[1:])
+        elif words[0] == "etcd":
+            self._arbiter_event(words[1], words[2:])
+        elif words[0] in ("engine", "manual"):
+            self._configure(words[0], words[1:])
         elif words[0] in self.world.nodes:
             self._order(self.world.nodes[words[0]], words[1], words[2:])
         else:
@@ -144,6 +164,25 @@ class Script:
             for node in nodes:
                 self._node_event(verb, node, words, loss)
 
+    def _configure(self, verb: str, words: list[str]) -> None:
+        options = dict(word.split("=") for word in words if "=" in word)
+        policy = with_engine(float(options.get("lease", 2.0)), options.get("prefer", ""))
+        for name in (word for word in words if "=" not in word):
+            self.world.nodes[name].configured = policy if verb == "engine" else FailoverPolicy()
+
+    def _arbiter_event(self, verb: str, names: list[str]) -> None:
+        register = self.world.register
+        if verb == "wipe":
+            register.wipe()
+        elif verb == "save":
+            self._backup = len(register.history) - 1
+        elif verb == "restore":
+            if register.is_undetectable(self._backup) and not self.world.excuses:
+                raise ScriptError("no node could notice this restore")
+            register.restore(self._backup)
+        for name in names:
+            register.set_path(name, arbiter.Path(verb))
+
     def _run(self, seconds: float) -> None:
         self.world.clock.run_until(self.world.clock.now_s + seconds)
 
@@ -164,8 +203,10 @@ class Script:
             self._shakes_from = len(world.log)
             node.data.mend()
             node.start()
-        elif verb == "crash":
+        elif verb in ("crash", "kill"):
             node.crash()
+            if verb == "kill":
+                node.end_daemon()
             self._run(0.02)
         elif verb == "stop":
             node.stop()
@@ -203,6 +244,7 @@ class Script:
             assert not node.running
             node.data, node.meta, node.node_id = self._saved.pop(node.name)
             node.last_known = None
+            node.end_daemon()
             self.world.copy_lost(node)
         else:
             raise ScriptError(f"unknown command {verb!r}")
@@ -231,6 +273,9 @@ class Script:
         elif verb == "continue":
             self.verdicts.clear()
             self.world.let_go_on(node, self.verdicts.append)
+        elif verb in ("pause", "resume"):
+            self.verdicts.clear()
+            node.pause_failover(verb == "pause", self.verdicts.append)
         elif verb == "compare":
             self.world.compare_all(node)
         elif verb == "vanish-client":
@@ -297,7 +342,13 @@ class Script:
         world = self.world
         what = words[0]
         if what == "ack":
-            return lambda: self.ops[words[1]].acked
+            op = self.ops[words[1]]
+            return lambda: op.acked
+        if what == "ready":
+            return lambda: world.established() and failover.is_ready(world)
+        if what == "claim":
+            wanted = 0 if words[1] == "none" else world.nodes[words[1]].node_id
+            return lambda: arbiter.claimant(world.register.value) == wanted
         if what == "granted":
             return lambda: bool(self.verdicts) and self.verdicts[0].ok
         if what == "refused":
@@ -326,6 +377,8 @@ class Script:
             start, length = _size(words[0]), _size(words[1])
             return lambda: node.data.hole_end(start) >= start + length
         assert node.running, f"{node.name} is not running"
+        if what == "blocker":
+            return lambda: words[0] in failover.blockers(node)
         wanted = words[0]
         if what in ("dirty", "shows-differing"):
             wanted = str(_size(wanted))
@@ -378,8 +431,9 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.script")
     parser.add_argument("files", nargs="+", type=Path)
     parser.add_argument("--rewrite", action="store_true", help="write what happens into the files")
+    parser.add_argument("--json", action="store_true", help="print one object, as a swarm does")
     arguments = parser.parse_args(argv)
-    failed = 0
+    failures = []
     for path in arguments.files:
         with applied(Geometry()):
             try:
@@ -388,9 +442,14 @@ def main(argv: list[str] | None = None) -> int:
                 else:
                     Script(path).run()
             except ScriptError as error:
-                failed += 1
-                print(error)
-    return 1 if failed else 0
+                cause = error.__cause__
+                rule = cause.rule.value if isinstance(cause, Violation) else type(error).__name__
+                failures.append({"rule": rule, "failure": str(error)})
+    if arguments.json:
+        print(json.dumps({"seeds": 0, "failures": failures, "product": repl.__file__}))
+    for failure in () if arguments.json else failures:
+        print(failure["failure"])
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim import failover
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.swarm import Totals, run_batch
 from tests.sim.unreachable import wrongly_unreachable
@@ -46,6 +47,19 @@ def test_no_fixed_seed_breaks_a_promise(group: int) -> None:
 @pytest.mark.parametrize("group", range(8))
 def test_no_seed_of_the_large_set_breaks_a_promise(group: int) -> None:
     _run(100_000 + group * 100, 100)
+
+
+def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
+    assert _run(failover.FIRST_SEED, 6).counted >= 4
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("group", range(2))
+def test_no_seed_of_the_large_set_with_an_engine_breaks_a_promise(group: int) -> None:
+    first = failover.FIRST_SEED + group * 200
+    assert failover.has_engine(first) and failover.has_engine(first + 99)
+    _run(first, 100)
 
 
 def test_a_seed_replays_exactly() -> None:

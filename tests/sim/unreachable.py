@@ -149,22 +149,9 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "elsewhere it is refused (full_compare.py)",
     ),
     (
-        (Type.PING, Type.PONG),
+        (Type.PING, Type.PONG, Type.STATUS),
         _both(*_CONNECTED),
         "frames of an ended connection are discarded",
-    ),
-    (
-        (Type.STATUS,),
-        _both(
-            Phase.HANDSHAKE,
-            Phase.SOURCE_STARTING,
-            Phase.ESTABLISHED,
-            Phase.REFUSED,
-            Phase.SPLIT_BRAIN,
-        )
-        | _rows(_SECONDARY, Phase.TARGET_STARTING, Phase.TARGET),
-        "a copy that is being made speaks of itself before READY and once it is established; in "
-        "between only an order to hold copies back would make it, which the simulator never gives",
     ),
 )
 
@@ -231,6 +218,11 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _rows(_PRIMARY, Phase.IDLE),
         (Type.PONG,),
         "a primary that both sides let wait does so for a moment",
+    ),
+    (
+        _both(Phase.IDLE),
+        (Type.STATUS,),
+        "a role that changes in the moment in which both sides wait",
     ),
     (
         (ChangeKind.CREATE,),

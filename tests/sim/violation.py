@@ -35,6 +35,12 @@ class Rule(enum.Enum):
     BOUND = "intents-bound"
     #: A replica that lacks acknowledged writes is served, or in sync, without a confirmation.
     STALE = "stale-served"
+    #: Under an engine, a node serves without its peer, and has no consent, operator or grant.
+    CLAIM = "claim"
+    #: A primary serves a read after its peer has taken over.
+    LEASE = "lease"
+    #: A pair without blockers does not fail over in time, or the arbiter's outage stops it.
+    LIVENESS = "liveness"
 
 
 class Violation(AssertionError):

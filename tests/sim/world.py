@@ -16,10 +16,12 @@ from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
+from tests.sim.arbiter import Register
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
 from tests.sim.dice import Dice
 from tests.sim.disk import Loss
+from tests.sim.fencing import Fencing
 from tests.sim.geometry import Geometry
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.lines import Lines
@@ -53,6 +55,10 @@ class World:
         self.network = Network(self.clock, self.dice.link, link or Link())
         self.ledger = Ledger(self.geometry.size_bytes)
         self.lines = Lines(self, self.ledger)
+        self.register = Register(self, self.dice.arbiter)
+        self.fencing = Fencing(self)
+        #: An operator has paused failover at some time.
+        self.was_paused = False
         #: `alone = "ask"` on both nodes, and the generations (by node) that an operator let go on.
         self.alone_asks = alone_asks
         self.continued: set[tuple[str, int]] = set()
@@ -266,7 +272,15 @@ class World:
             look()
 
     # covers: drbd/two-primaries-reject
-    def check_lone_primary(self, node: Node) -> None:
+    def check_serves(self, node: Node, op: Op) -> None:
+        """The node replies to a request, or performs a read: it must have the right to."""
+        self.check_lone_primary(node, op)
+        if node.policy.arbiter_id:
+            self.fencing.check_alone(node)
+        else:
+            self.check_permitted(node)
+
+    def check_lone_primary(self, node: Node, op: Op | None = None) -> None:
         """Nobody else is primary of this line of copies."""
         other = self.other(node)
         if other.ledger is not node.ledger or other.volume is None:
@@ -274,7 +288,9 @@ class World:
         if other.backlog.frozen or other.volume.is_revalidating:
             # It was stopped, and answers nobody before it has met this node again.
             return
-        if other.volume.is_primary:
+        if other.volume.is_primary and node.policy.arbiter_id and other.policy.arbiter_id:
+            self.fencing.check_beside_primary(node, op)
+        elif other.volume.is_primary:
             text = f"{node.name} answers while {other.name} is primary too"
             raise Violation(Rule.TWO_PRIMARIES, text)
 
@@ -303,6 +319,7 @@ class World:
     def became_primary(self, node: Node) -> None:
         """The node serves from now on: what it holds is what was promised."""
         self.say(node.name, "is primary")
+        self.fencing.on_primary(node)
         if len(node.core.record.lineage) > 1:
             # Whoever promotes a node that is alone already has said that it may go on so.
             self.continued.add((node.name, node.core.record.lineage[1].id))
@@ -394,6 +411,7 @@ class World:
             return not other.running
         # Alone it waits as long as nobody was answered; the mark of that may be on its way.
         waits = other.core.is_primary and not self.lines.answered_alone(other)
+        waits = waits and not self.fencing.has_grant(other)
         # If this disk fails before they have met, the other one finds nobody, and goes on.
         fails = node.data.failing or node.meta.failing
         return (

@@ -468,6 +468,13 @@ def test_pong_that_nobody_asked_for_breaks_the_protocol() -> None:
         pair.alpha.feed(Type.PONG)
 
 
+def test_a_long_pause_is_reported_with_its_length() -> None:
+    pair = established_pair()
+    after_absence(pair)
+    pair.run()
+    assert pair.alpha.event("NODE_WAS_ABSENT").fields == {"away_s": LONG_PAUSE_S}
+
+
 def test_ordinary_pause_is_no_absence() -> None:
     pair = established_pair()
     pair.beta.hold_incoming = True

@@ -12,6 +12,7 @@ import ast
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from tests.sim.violation import Rule
 
@@ -31,6 +32,10 @@ class Mutant:
     killed_by: frozenset[Rule]
     #: In `make test`; the others are slow tests.
     quick: bool = False
+    #: The script of `tests/scripts` that leads to the bug, where random seeds would take too long.
+    script: str = ""
+    #: Without a script: the bug needs seeds with a failover engine.
+    needs_engine: bool = False
 
     def apply(self, root: Path) -> tuple[Path, str]:
         """Return the file under `root` that gets the bug, and its new text.
@@ -63,14 +68,14 @@ class Mutant:
             yield "".join(lines[:first]), "".join(lines[first:end]), "".join(lines[end:])
 
 
-def _mutant(
-    name: str, function: str, old: str, new: str, *rules: Rule, quick: bool = False
-) -> Mutant:
-    return Mutant(name, function, old, new, frozenset(rules), quick)
+def _mutant(name: str, function: str, old: str, new: str, *rules: Rule, **options: Any) -> Mutant:
+    return Mutant(name, function, old, new, frozenset(rules), **options)
 
 
 #: Whoever loses track of where the copies differ is found by one of these.
 _DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
+#: Two nodes that both continue are found by one of these.
+_FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
@@ -446,7 +451,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "give-up-a-copy-as-soon-as-the-connection-ends",
         "FullResync.poll",
-        "self._step = _Step.PARTED",
+        "self._step = _Step.DISCONNECTED",
         "self._invalidate()",
         Rule.LEDGER,
     ),
@@ -465,6 +470,135 @@ MUTANTS: tuple[Mutant, ...] = (
         "tokens=(self._offered, *known.tokens)",
         "tokens=(self._offered,)",
         Rule.CONVERGENCE,
+    ),
+    # Claims.
+    _mutant(
+        "no-serial-check",
+        "RegisterArbiter._observe",
+        "elif record.serial < self._serial or (",
+        "elif (",
+        *_FORK,
+        script="failover-restore-erases-a-claim",
+    ),
+    _mutant(
+        "count-serials-from-one-after-a-wipe",
+        "RegisterArbiter._rewrite",
+        "serial = volume.wall_clock_s * SERIALS_PER_S",
+        "serial = 0",
+        *_FORK,
+        script="failover-restore-after-a-wipe",
+    ),
+    _mutant(
+        "own-claim-reused",
+        "RegisterArbiter._claim",
+        "handshakes = volume.handshakes_decided",
+        "handshakes = volume.handshakes_decided\n"
+        "        if record.claimed_by:\n"
+        "            return self._claimant.on_claim_granted(claim, self._name)",
+        *_FORK,
+        script="failover-own-claim-is-written-again",
+    ),
+    _mutant(
+        "claim-outlives-a-handshake",
+        "RegisterArbiter._on_claimed",
+        "is_void = volume.handshakes_decided != handshakes",
+        "is_void = False",
+        *_FORK,
+        script="failover-handshake-voids-a-claim",
+        quick=True,
+    ),
+    _mutant(
+        "rewrite-without-a-pong",
+        "RegisterArbiter._act",
+        "self._send_probe()",
+        "self._rewrite() if self._is_rewrite_due() else self._send_probe()",
+        *_FORK,
+        script="failover-primary-thawed",
+    ),
+    _mutant(
+        "armed-at-start",
+        "RegisterArbiter.__init__",
+        "self.is_armed = self.is_paused = False",
+        "self.is_armed, self.is_paused = True, False",
+        *_FORK,
+        script="failover-unarmed-after-a-start",
+    ),
+    _mutant(
+        "armed-after-leave",
+        "Parts.on_record_stored",
+        "if self.failover is not None and new.released:",
+        "if False:",
+        *_FORK,
+        script="failover-unarmed-after-a-leave",
+    ),
+    _mutant(
+        "continue-without-a-claim",
+        "Permits.permit",
+        "if permit or peer.shares_arbiter:",
+        "if permit:",
+        *_FORK,
+        needs_engine=True,
+    ),
+    _mutant(
+        "claim-over-the-peers-claim",
+        "RegisterArbiter._may_claim",
+        "return record.claimed_by in (0, me)",
+        "return True",
+        *_FORK,
+        Rule.KEPT,
+        needs_engine=True,
+    ),
+    _mutant(
+        "claim-right-after-a-long-pause",
+        "Failover.wanted_claim",
+        "if self._process_pause.may_be_replaced:",
+        "if False:",
+        *_FORK,
+        Rule.KEPT,
+        script="failover-operator-replaces-a-frozen-primary",
+    ),
+    _mutant(
+        "take-over-too-late",
+        "Failover._is_silent",
+        "return silent_s >= wait_s",
+        "return silent_s >= wait_s + volume.timeouts.peer_timeout_s",
+        Rule.LIVENESS,
+        needs_engine=True,
+    ),
+    # The lease.
+    _mutant(
+        "read-without-a-lease",
+        "ClientWrites.read",
+        "elif volume.reads_wait:",
+        "elif False:",
+        Rule.LEASE,
+        script="failover-primary-isolated",
+        quick=True,
+    ),
+    _mutant(
+        "flush-without-a-lease",
+        "ClientWrites.flush",
+        "elif self._volume.reads_wait:",
+        "elif False:",
+        Rule.TWO_PRIMARIES,
+        script="failover-primary-isolated",
+    ),
+    _mutant(
+        "count-the-pong-of-a-handshake",
+        "Lease.ping",
+        "if peer.phase in AGREED and",
+        "if peer.connected and",
+        Rule.LEASE,
+        script="failover-pong-of-a-handshake",
+    ),
+    _mutant(
+        "take-over-without-waiting",
+        "Failover._is_silent",
+        "return silent_s >= wait_s",
+        "return silent_s >= wait_s or not peer.connected",
+        Rule.LEASE,
+        Rule.TWO_PRIMARIES,
+        needs_engine=True,
     ),
     # The metadata file.
     _mutant(

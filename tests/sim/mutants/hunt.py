@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from repl.errors import Refused
+from tests.sim import failover
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
 from tests.sim.violation import Rule
 
@@ -41,16 +42,17 @@ class Kill:
 
 
 def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
-    """Run seeds on the mutated product until one fails."""
+    """Run the mutant's script, or seeds until one fails, on the mutated product."""
+    first_seed = failover.FIRST_SEED if mutant.needs_engine else FIRST_SEED
+    command = ["tests.sim", "--seeds", f"{first_seed}..{first_seed + seeds - 1}"]
+    if mutant.script:
+        command = ["tests.sim.script", str(ROOT / "tests/scripts" / f"{mutant.script}.txt")]
     with tempfile.TemporaryDirectory(prefix="repl-mutant-") as folder:
         shutil.copytree(ROOT / "repl", Path(folder, "repl"), ignore=_caches)
         path, text = mutant.apply(Path(folder))
         path.write_text(text)
         done = subprocess.run(
-            [
-                *(sys.executable, "-O", "-m", "tests.sim", "--json"),
-                *("--seeds", f"{FIRST_SEED}..{FIRST_SEED + seeds - 1}"),
-            ],
+            [sys.executable, "-O", "-m", *command, "--json"],
             cwd=folder,
             env=os.environ | {"PYTHONPATH": f"{folder}:{ROOT}", "PYTHONDONTWRITEBYTECODE": "1"},
             capture_output=True,
@@ -70,7 +72,7 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     if rule == Refused.__name__ and any(place in failure for place in _READING):
         # The simulator reads the record of a stopped node as a start of that node would.
         rule = Rule.METADATA.value
-    return Kill(rule, failure, first["seed"] - FIRST_SEED + 1)
+    return Kill(rule, failure, 0 if mutant.script else first["seed"] - first_seed + 1)
 
 
 def _caches(_folder: str, names: list[str]) -> set[str]:
@@ -92,7 +94,8 @@ def main(names: list[str]) -> int:
             continue
         expected = kill.rule in {rule.value for rule in mutant.killed_by}
         away += not expected
-        verdict = f"{kill.rule} after {kill.seeds} seeds" if kill.rule else "got away"
+        where = f"in {mutant.script}" if mutant.script else f"after {kill.seeds} seeds"
+        verdict = f"{kill.rule} {where}" if kill.rule else "got away"
         print(f"{'' if expected else '!! '}{mutant.name}: {verdict}", flush=True)
         if not expected and kill.failure:
             print(f"     {kill.failure[:300]}", flush=True)

@@ -1,0 +1,65 @@
+"""The reasons why a failover would not work now."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.sim.failover import blockers
+from tests.sim.script import Script
+
+
+def shown(node):
+    found = node.core.status()["failover"]["blockers"]
+    assert all(blocker["why"] and blocker["next"] for blocker in found)
+    return {f"{blocker['node']} {blocker['code']}" for blocker in found}
+
+
+@pytest.mark.parametrize(
+    ("lines", "node", "expected"),
+    [
+        ("", "alpha", ""),
+        ("", "beta", ""),
+        ("etcd down beta", "alpha", "beta ARBITER_UNREACHABLE"),
+        ("etcd silent beta; run 5s", "beta", "beta ARBITER_UNREACHABLE"),
+        ("etcd garbage beta", "alpha", "beta RECORD_MISSING, beta NOT_ARMED"),
+        ("beta pause", "alpha", "alpha PAUSED"),
+        ("beta pause; run 1s; alpha resume", "beta", ""),
+        ("crash beta", "alpha", "alpha PEER_NOT_IN_SYNC"),
+        ("beta demote; alpha demote", "beta", "alpha DEMOTED, beta DEMOTED"),
+        ("cut", "beta", "beta PEER_NOT_IN_SYNC, beta RECORD_FOREIGN, beta NOT_PROMOTABLE"),
+        ("hold alpha syncs; cut", "beta", "beta PEER_NOT_IN_SYNC, beta PEER_HAS_CLAIM"),
+        (
+            "manual beta; stop beta; start beta",
+            "alpha",
+            "alpha PEER_WITHOUT_ARBITER, alpha NOT_ARMED",
+        ),
+    ],
+)
+def test_status_names_each_blocker_and_its_node(ready, lines, node, expected):
+    ready.play(*lines.split(";"), "run 5s")
+    assert shown(ready.world.nodes[node]) == set(filter(None, expected.split(", ")))
+
+
+def test_nodes_with_different_arbiters_do_not_arm(script):
+    script.play("engine alpha beta")
+    beta = script.world.beta
+    beta.configured = replace(beta.configured, arbiter_id="another")
+    script.play("start alpha beta", "run 10s", "expect not alpha role primary")
+    for node in script.world.nodes.values():
+        assert {"PEER_WITHOUT_ARBITER", "NOT_ARMED"} <= set(blockers(node))
+
+
+def test_a_cloned_cluster_with_the_same_record_is_noticed(ready):
+    # The same seed gives the same node, volume and generation ids.
+    clone = Script(Path("clone"))
+    clone.play("engine alpha beta", "start alpha beta", "expect ready")
+    clone.world.dice.ids.seed("a clone draws its own random numbers")
+    clone.world.register.values = ready.world.register.values
+    clone.play("kill alpha beta", "start alpha beta")
+    for _ in range(50):
+        for cluster in (ready, clone):
+            cluster.play("run 0.5s")
+    (noticed,) = [each for each in (ready, clone) if "RECORD_SHARED" in blockers(each.world.beta)]
+    assert {"alpha RECORD_SHARED", "alpha NOT_ARMED"} <= shown(noticed.world.alpha)
+    noticed.play("alpha write 0 4k v1", "expect ack v1")

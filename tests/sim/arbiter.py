@@ -1,0 +1,199 @@
+"""The simulated arbiter: a linearizable register, each node's path to it, and its loss of data.
+
+A request takes effect at one instant between its sending and its reply. A swap whose reply is an
+error, or never comes, may take effect at any later time.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from repl.core.model.failover import RegisterRequest, RegisterResult
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.world import World
+
+GARBAGE = ("", "{}", "[1]", "\x00", '{"generation":{"counter":1,"id":1},"claim":7,"serial":1}')
+
+
+class Path(enum.Enum):
+    """What happens to a node's requests."""
+
+    UP = "up"
+    #: Each direction takes up to 1.5 s.
+    SLOW = "slow"
+    #: An error at once, without effect.
+    DOWN = "down"
+    #: No effect and no reply.
+    SILENT = "silent"
+    #: Reads work. A swap gets an error, without effect.
+    READ_ONLY = "read-only"
+    #: Reads work. A swap takes effect, and its reply is lost.
+    UNCONFIRMED = "unconfirmed"
+    #: Reads work. A swap gets an error, and takes effect when the path is up again.
+    LATE_SWAPS = "late-swaps"
+    #: Reads work. A swap takes effect, and its reply waits until the path is up again.
+    LATE_REPLIES = "late-replies"
+    #: A read returns something that is not a record. A swap gets an error.
+    GARBAGE = "garbage"
+
+
+def parse(value: str | None) -> dict | None:
+    """Return the fields of a record, without the core's decoder; None for anything else."""
+    return None if value is None or value in GARBAGE else json.loads(value)
+
+
+def claimant(value: str | None) -> int:
+    """Return the node id that holds the claim in this value, or 0."""
+    record = parse(value)
+    return record["claim"]["by"] if record and record["claim"] else 0
+
+
+class Register:
+    """The register of one volume. A volume with another id has another key."""
+
+    def __init__(self, world: World, choice: random.Random) -> None:
+        self._world = world
+        self._choice = choice
+        self.values: dict[str, str] = {}
+        #: Every value that was ever stored, oldest first: (key, value).
+        self.history: list[tuple[str, str]] = []
+        self.paths = {"alpha": Path.UP, "beta": Path.UP}
+        self._path_changes = {"alpha": 0, "beta": 0}
+        self._delayed: dict[str, list[Callable[[], None]]] = {"alpha": [], "beta": []}
+        #: The serial that each daemon was told last. A daemon that found no record has none.
+        self._seen: dict[str, int] = {}
+        #: Counts the losses of data. Each restarts the arbiter, which ends the requests under way.
+        self._epoch = 0
+
+    @property
+    def value(self) -> str | None:
+        """The value of the key that was written last."""
+        return self.values.get(self.history[-1][0]) if self.history else None
+
+    # Requests.
+
+    def request(self, node: Node, request: RegisterRequest) -> None:
+        """Carry a request to the register, and its result back to the same process."""
+        path, incarnation, epoch = self.paths[node.name], node.incarnation, self._epoch
+        clock, is_swap = self._world.clock, request.value is not None
+
+        def reply(result: RegisterResult) -> None:
+            if node.incarnation == incarnation:
+                node.later(self._delay_s(path), lambda: self._deliver(node, request, result))
+
+        def land() -> RegisterResult:
+            if epoch != self._epoch:
+                return RegisterResult(request.number, error="connection reset")
+            return self._apply(node, request)
+
+        def arrive() -> None:
+            if path is Path.GARBAGE and not is_swap:
+                reply(RegisterResult(request.number, self._choice.choice(GARBAGE)))
+            elif path is Path.DOWN or (is_swap and path in (Path.READ_ONLY, Path.GARBAGE)):
+                reply(RegisterResult(request.number, error="refused"))
+            elif is_swap and path is Path.LATE_SWAPS:
+                reply(RegisterResult(request.number, error="timed out"))
+                self._when_up(node, land)
+            elif is_swap and path is Path.LATE_REPLIES:
+                result = land()
+                self._when_up(node, lambda: reply(result))
+            elif is_swap and path is Path.UNCONFIRMED:
+                land()
+            else:
+                reply(land())
+
+        if path is not Path.SILENT:
+            clock.after(self._delay_s(path), arrive)
+
+    def _delay_s(self, path: Path) -> float:
+        return self._choice.uniform(0.001, 1.5 if path is Path.SLOW else 0.01)
+
+    def _when_up(self, node: Node, event: Callable[[], object]) -> None:
+        if self.paths[node.name] is Path.UP:
+            event()
+        else:
+            self._delayed[node.name].append(event)
+
+    def _apply(self, node: Node, request: RegisterRequest) -> RegisterResult:
+        stored = self.values.get(request.key)
+        if request.value is None:
+            return RegisterResult(request.number, stored)
+        if stored != request.expected:
+            return RegisterResult(request.number)
+        self.values[request.key] = request.value
+        self.history.append((request.key, request.value))
+        self._world.say("etcd", f"{node.name} stores {request.value}")
+        return RegisterResult(request.number, swapped=True)
+
+    def _deliver(self, node: Node, request: RegisterRequest, result: RegisterResult) -> None:
+        if result.swapped or (request.value is None and not result.error):
+            record = parse(request.value or result.value)
+            self._seen[node.name] = record["serial"] if record else _NEVER
+        if result.swapped and claimant(request.value) == node.node_id:
+            self._world.fencing.on_grant(node)
+        node.core.register_done(result)
+
+    def on_daemon_ended(self, node: Node) -> None:
+        """Forget what the node has seen."""
+        self._seen.pop(node.name, None)
+
+    # Faults.
+
+    def set_path(self, name: str, path: Path) -> None:
+        """Change what happens to the node's requests from now on."""
+        self.paths[name] = path
+        self._path_changes[name] += 1
+        if path is Path.UP:
+            delayed, self._delayed[name] = self._delayed[name], []
+            for event in delayed:
+                self._world.clock.after(self._delay_s(path), event)
+
+    def set_path_for(self, name: str, path: Path, seconds: float) -> None:
+        """Change the path, and bring it up after that time unless it has changed again."""
+        self.set_path(name, path)
+        changes = self._path_changes[name]
+
+        def end() -> None:
+            if self._path_changes[name] == changes:
+                self.set_path(name, Path.UP)
+
+        self._world.clock.after(seconds, end)
+
+    def heal(self) -> None:
+        """Let both nodes reach the register."""
+        for name in self.paths:
+            self.set_path(name, Path.UP)
+
+    def wipe(self, garbage: str | None = None) -> None:
+        """Lose all values, or overwrite them with something that is not a record."""
+        self._epoch += 1
+        self.values = {} if garbage is None else dict.fromkeys(self.values, garbage)
+
+    def restore(self, index: int) -> None:
+        """Restore the backup that was taken when `history[index]` was the stored value."""
+        self._epoch += 1
+        self.values = dict([self.history[index]])
+
+    def is_undetectable(self, index: int) -> bool:
+        """Whether that restore is the known hole.
+
+        It is if it removes a node's claim, and the other node has seen nothing newer than the
+        backup. That node then has no means to notice the restore.
+        """
+        backup = self.history[index][1]
+        erased = {claimant(value) for _, value in self.history[index + 1 :]} - {claimant(backup)}
+        return any(
+            self._world.other(node).node_id in erased
+            and self._seen.get(node.name, _NEVER) <= parse(backup)["serial"]
+            for node in self._world.nodes.values()
+        )
+
+
+#: Higher than any serial.
+_NEVER = 1 << 64

@@ -1,0 +1,290 @@
+"""Seeds with a failover engine: their faults, their plans, and the drills that check liveness.
+
+Most of these seeds have no operator. Machines restart and disks are mended, but no command promotes
+a node. The others also have an operator, who may switch the engine on and off node by node.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+from repl.core.model.failover import FailoverPolicy
+from tests.sim import actions
+from tests.sim.actions import ACTIONS, Values, action
+from tests.sim.arbiter import GARBAGE, Path
+from tests.sim.client import Client, Load
+from tests.sim.ledger import Op, OpKind
+from tests.sim.node import Node, with_engine
+from tests.sim.plan import NODE_NAMES, Plan, draw_round
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.scenario import Scenario
+    from tests.sim.world import World
+
+#: From this seed on, every other hundred has an engine. Lower seeds have manual failover.
+FIRST_SEED = 1_000_000
+#: Steps that only an attending operator takes.
+_COMMANDS = frozenset(
+    {"promote", "promote-both", "switch", "vouch", "come-back", "compare-all", "continue"}
+    | {"resolve", "adopt", "new-disk", "unmounted", "freeze", "engine"}
+)
+#: What a failover may take beyond the wait for the lease: ticks, the arbiter, a sync and a commit.
+MARGIN_S = 1.0
+OUTAGE_S = 8.0
+
+
+def has_engine(seed: int) -> bool:
+    """Whether this seed runs with a failover engine."""
+    return seed >= FIRST_SEED and seed // 100 % 2 == 0
+
+
+def with_failover(plan: Plan) -> Plan:
+    """Return the plan with an engine on both nodes, and with steps that suit it."""
+    choice = random.Random(f"failover {plan.seed}")
+    is_attended = choice.random() < 0.3
+    own = actions.drawn(lie=False, failover=True)
+    pool = [*actions.drawn(lie=False), *own, *own]
+    pool = [drawn for drawn in pool if is_attended or drawn[0] not in _COMMANDS]
+    likely = [drawn for drawn in pool for _ in range(choice.choice((0, 1, 1, 3)))]
+    targets = [drawn for drawn in pool if ACTIONS[drawn[0]].aimed]
+    lease_s = choice.choice((0.5, 0.5, 1.0, 2.0))
+    prefer = choice.choice(("", "", *NODE_NAMES))
+    return replace(
+        plan,
+        policies=(
+            with_engine(lease_s, prefer),
+            with_engine(choice.choice((lease_s, lease_s, 0.5, 3.0)), prefer),
+        ),
+        clock_rates=(choice.uniform(0.98, 1.02), choice.uniform(0.98, 1.02)),
+        alone_asks=plan.alone_asks and is_attended,
+        attention=plan.attention if is_attended else 0.0,
+        load=replace(plan.load, depth=min(plan.load.depth, 4), pause_s=0.1, read=0.3, roams=True),
+        clients=2,
+        rounds=tuple(draw_round(choice.getrandbits(30), choice, likely, targets) for _ in range(5)),
+        drill=choice.choice(sorted(DRILLS)),
+    )
+
+
+# Faults of the arbiter.
+
+
+def _draw_path(choice: random.Random) -> Values:
+    path = choice.choice([path.value for path in Path if path is not Path.UP])
+    return (path, choice.random() < 0.4, choice.choice((0.5, 3.0, 7.0, 15.0)))
+
+
+@action("arbiter", _draw_path, failover=True)
+def arbiter(scenario: Scenario, node: Node, values: Values) -> None:
+    """The arbiter misbehaves for a while, towards one node or both."""
+    world = scenario.world
+    for name in NODE_NAMES if values[1] else (node.name,):
+        world.fault("etcd", f"is {values[0]} for {name}")
+        world.register.set_path_for(name, Path(values[0]), cast(float, values[2]))
+
+
+@action("wipe", lambda choice: (choice.randrange(-5, len(GARBAGE)),), failover=True)
+def wipe(scenario: Scenario, _node: Node, values: Values) -> None:
+    """The arbiter loses the record, or another program overwrites it."""
+    index = cast(int, values[0])
+    scenario.world.fault("etcd", "is wiped")
+    scenario.world.register.wipe(GARBAGE[index] if index >= 0 else None)
+
+
+@action("restore", lambda choice: (choice.choice((1, 2, 2, 3, 4, 6, 20)),), failover=True)
+def restore(scenario: Scenario, _node: Node, values: Values) -> None:
+    """The arbiter is restored from a backup, unless no node could notice that."""
+    register = scenario.world.register
+    index = max(0, len(register.history) - cast(int, values[0]))
+    if register.history and not register.is_undetectable(index):
+        scenario.world.fault("etcd", f"is restored to {register.history[index][1]}")
+        register.restore(index)
+
+
+# Faults that last long enough for a takeover.
+
+
+def _draw_partition(choice: random.Random) -> Values:
+    return (choice.randrange(4), choice.choice(list(Path)).value, choice.uniform(0.5, 6.0))
+
+
+@action("partition", _draw_partition, aimed=False, failover=True)
+def partition(scenario: Scenario, node: Node, values: Values) -> None:
+    """The link breaks or goes silent, and one node may lose the arbiter with it."""
+    world = scenario.world
+    world.fault("link", f"is partitioned, and etcd is {values[1]} for {node.name}")
+    world.register.set_path(node.name, Path(values[1]))
+    if values[0]:
+        world.network.stall(*[NODE_NAMES, (node.name,), (node.peer,)][cast(int, values[0]) - 1])
+    else:
+        world.network.cut = True
+        world.network.reset()
+    scenario.run(cast(float, values[2]))
+
+
+@action("reach", aimed=False, failover=True)
+def reach(scenario: Scenario, node: Node, _values: Values) -> None:
+    """A node reaches the arbiter again."""
+    scenario.world.register.set_path(node.name, Path.UP)
+
+
+def _draw_loss(choice: random.Random) -> Values:
+    return (choice.choice(("crash", "kill", "power", "stop")), choice.uniform(0.5, 5.0))
+
+
+@action("lose-primary", _draw_loss, aimed=False, failover=True)
+def lose_primary(scenario: Scenario, node: Node, values: Values) -> None:
+    """The primary goes away, and stays away for a while."""
+    ACTIONS[cast(str, values[0])].do(scenario, scenario.world.primary() or node, ())
+    scenario.run(cast(float, values[1]))
+
+
+@action("kill", failover=True)
+def kill(scenario: Scenario, node: Node, values: Values) -> None:
+    """The whole daemon dies, so that its next worker inherits nothing."""
+    actions.crash(scenario, node, values)
+    node.end_daemon()
+
+
+# Commands.
+
+
+@action("pause-failover", lambda choice: (choice.random() < 0.6,), failover=True)
+def pause_failover(scenario: Scenario, node: Node, values: Values) -> None:
+    """`replctl failover pause` or `resume`."""
+    if node.running and not node.stopping:
+        scenario.world.was_paused |= cast(bool, values[0])
+        node.pause_failover(cast(bool, values[0]), lambda _verdict: None)
+
+
+@action("engine", lambda choice: (choice.choice(("stop", "kill")),), aimed=False, failover=True)
+def engine(scenario: Scenario, node: Node, values: Values) -> None:
+    """An operator switches the engine off or on at one node, and ends its daemon."""
+    planned = scenario.plan.policies[NODE_NAMES.index(node.name)]
+    node.configured = FailoverPolicy() if node.configured.arbiter_id else planned
+    node.say(f"is configured with the engine {node.configured.engine}")
+    ACTIONS[cast(str, values[0])].do(scenario, node, ())
+
+
+# The calm after the faults.
+
+
+def undo_commands(scenario: Scenario) -> None:
+    """Undo what an operator did to prevent a failover. This is due every second of a calm."""
+    world = scenario.world
+    for node, planned in zip(world.nodes.values(), scenario.plan.policies, strict=True):
+        node.configured = planned
+        if node.running and node.policy != planned and not node.stopping:
+            node.stop()
+    if not world.established() or any(n.stopping or n.unanswered for n in world.nodes.values()):
+        return
+    if world.primary() is None and all(node.was_demoted for node in world.nodes.values()):
+        world.promote(world.alpha)
+    if world.was_paused:
+        # A restored backup, or a late swap, can bring a pause back.
+        for node in world.nodes.values():
+            if node.running and "PAUSED" in blockers(node):
+                node.pause_failover(False, lambda _verdict: None)
+
+
+def blockers(node: Node) -> list[str]:
+    """Return the codes of the failover blockers that the node's status shows."""
+    failover = node.core.status()["failover"]
+    return [blocker["code"] for blocker in failover["blockers"]] if failover else ["MANUAL"]
+
+
+def is_ready(world: World) -> bool:
+    """Whether the pair has a primary, and both nodes say that a failover would work."""
+    return world.primary() is not None and not any(map(blockers, world.nodes.values()))
+
+
+def probe_replaced_primary(world: World) -> None:
+    """If two nodes have the primary role, send a read and a flush to each."""
+    if not all(node.serving for node in world.nodes.values()):
+        return
+    for node in world.nodes.values():
+        for kind, length in ((OpKind.READ, 512), (OpKind.FLUSH, 0)):
+            if node.serving:
+                client = Client(world, Load())
+                client.attach_to(node)
+                client.submit(Op(world.next_version(), kind, 0, length, False))
+
+
+# Drills: one fault in a pair that is ready, with a deadline.
+
+
+def _expect_write(scenario: Scenario, nodes: list[Node], what: str) -> None:
+    """Require that one of the nodes acknowledges a write in time, without its peer."""
+    world = scenario.world
+    longest_s = max(node.policy.lease_s for node in world.nodes.values())
+    limit_s = longest_s + min(1.0, longest_s) + MARGIN_S
+    writers: list[str] = []
+
+    def on_answer(node: Node) -> None:
+        if node in nodes and node.laws.record.alone:
+            writers.append(node.name)
+
+    world.on_answer.append(on_answer)
+    deadline_s, client = world.clock.now_s + limit_s, Client(world, Load())
+    scenario.run_until(limit_s, lambda: any(node.serving for node in nodes))
+    if serving := [node for node in nodes if node.serving]:
+        client.attach_to(serving[0])
+        client.submit(Op(world.next_version(), OpKind.WRITE, 0, 512, False))
+    scenario.run_until(deadline_s - world.clock.now_s, lambda: bool(writers))
+    world.on_answer.remove(on_answer)
+    client.leave()
+    if not writers:
+        raise Violation(Rule.LIVENESS, f"no write is acknowledged {limit_s:g} s after {what}")
+
+
+def _silence_link(world: World) -> None:
+    """Hold both directions. Unlike a stall, that is not ended by the timer of an earlier one."""
+    for name in NODE_NAMES:
+        world.network.hold(name)
+
+
+def _primary_loses_power(scenario: Scenario, primary: Node, secondary: Node) -> None:
+    scenario.world.power_loss(primary)
+    _expect_write(scenario, [secondary], "the primary lost power")
+
+
+def _primary_is_isolated(scenario: Scenario, primary: Node, secondary: Node) -> None:
+    _silence_link(scenario.world)
+    scenario.world.register.set_path(primary.name, Path.SILENT)
+    _expect_write(scenario, [secondary], "the primary was isolated")
+
+
+def _secondary_loses_power(scenario: Scenario, primary: Node, secondary: Node) -> None:
+    scenario.world.power_loss(secondary)
+    _expect_write(scenario, [primary], "the secondary lost power")
+
+
+def _link_goes_silent(scenario: Scenario, primary: Node, _secondary: Node) -> None:
+    _silence_link(scenario.world)
+    _expect_write(scenario, [primary], "the link went silent")
+
+
+def _arbiter_is_away(scenario: Scenario, primary: Node, _secondary: Node) -> None:
+    world, generation_id = scenario.world, primary.laws.record.generation.id
+    for name in NODE_NAMES:
+        world.register.set_path(name, world.dice.arbiter.choice(list(Path)[1:]))
+    for _ in range(4):
+        answered = world.answered_ops
+        scenario.run(OUTAGE_S / 4)
+        is_same = primary.serving and primary.laws.record.generation.id == generation_id
+        if not is_same or world.answered_ops == answered:
+            raise Violation(Rule.LIVENESS, "an outage of the arbiter alone stopped the volume")
+
+
+DRILLS = {
+    drill.__name__.strip("_"): drill
+    for drill in (
+        _primary_loses_power,
+        _primary_is_isolated,
+        _secondary_loses_power,
+        _link_goes_silent,
+        _arbiter_is_away,
+    )
+}

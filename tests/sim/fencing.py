@@ -1,0 +1,108 @@
+"""The checkers of automatic failover. They watch frames, commits and the simulated arbiter.
+
+With a lease, a replaced primary keeps its role for a while. So these checkers judge what a node
+does for its clients, and not what it believes about its role or its rights.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from repl.core.model.lineage import Origin
+from repl.core.model.record import VolumeRecord
+from repl.core.wire import Type
+from tests.sim.ledger import Op, OpKind
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.world import World
+
+#: Generations that only an operator's command creates.
+_BY_OPERATOR = frozenset({Origin.ADOPTED, Origin.PEER_DEAD, Origin.DATA_LOST})
+
+
+class Fencing:
+    """The evidence that lets each node serve without its peer."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        #: Nodes that got a grant, or an operator's `--peer-dead`, since their last DECISION.
+        self._granted: set[str] = set()
+        #: Nodes that sent LEAVE and have not been in sync since.
+        self._left: set[str] = set()
+        #: A node has run without the engine since the two were last in sync with it.
+        self._is_manual = False
+        #: Generations with one member that had evidence.
+        self._justified: set[int] = set()
+        #: The ledger's moment at which each node last became primary.
+        self._primary_since: dict[str, int] = {}
+
+    # What happens.
+
+    def on_start(self, node: Node) -> None:
+        self._is_manual |= not node.policy.arbiter_id
+
+    def on_grant(self, node: Node) -> None:
+        self._granted.add(node.name)
+
+    def has_grant(self, node: Node) -> bool:
+        return node.name in self._granted
+
+    def on_sent(self, node: Node, kind: int) -> None:
+        if kind == Type.DECISION:
+            self._granted.discard(node.name)
+        elif kind == Type.LEAVE:
+            self._left.add(node.name)
+
+    def on_established(self, node: Node) -> None:
+        self._left.discard(node.name)
+        world = self._world
+        if world.established() and all(each.policy.arbiter_id for each in world.nodes.values()):
+            self._is_manual = False
+
+    def on_primary(self, node: Node) -> None:
+        self._primary_since[node.name] = node.ledger.moment
+
+    def on_generation_stored(self, node: Node, record: VolumeRecord) -> None:
+        if record.alone and node.policy.arbiter_id and self._has_evidence(node, record):
+            self._justified.add(record.generation.id)
+
+    # The claim rule.
+
+    def check_alone(self, node: Node) -> None:
+        """A node serves a request. If it is the only member, it must have evidence for that."""
+        record = node.laws.record
+        if not record.alone or record.generation.id in self._justified:
+            return
+        if not self._has_evidence(node, record):
+            text = f"{node.name} serves without {node.peer}: no consent, operator or grant"
+            raise Violation(Rule.CLAIM, text)
+        self._justified.add(record.generation.id)
+
+    def _has_evidence(self, node: Node, record: VolumeRecord) -> bool:
+        if self._is_manual or self.has_grant(node) or node.peer in self._left:
+            return True
+        parents = [entry.id for entry in record.lineage[1:2]]
+        if record.generation.origin in _BY_OPERATOR or self._justified.intersection(parents):
+            return True
+        other = self._world.other(node)
+        if other.ledger is not node.ledger or not other.started:
+            return True  # an operator has forced a second history
+        theirs = other.stored_facts()
+        return theirs.fresh or theirs.inconsistent
+
+    # The lease rule, and one primary.
+
+    def check_beside_primary(self, node: Node, op: Op | None) -> None:
+        """`node` serves `op`, or becomes primary, while its peer has the primary role too."""
+        other = self._world.other(node)
+        if node.laws.record.alone:
+            # The other one needs this node's lease and ACKs, or is closing its clients.
+            if not other.laws.record.alone or other.core.state.is_changing_role:
+                return
+        elif op is not None and op.kind is OpKind.READ:
+            raise Violation(Rule.LEASE, f"{node.name} serves {op} after {other.name} took over")
+        elif op is not None and op.submitted <= self._primary_since[other.name]:
+            return  # the peer had acknowledged it before the takeover, and the ACK was slow
+        raise Violation(Rule.TWO_PRIMARIES, f"{node.name} serves while {other.name} does too")
