@@ -93,6 +93,20 @@ VERBS: Final[Mapping[str, Verb]] = {
         needs_caller=True,
     ),
     "demote": Verb("demote", 60.0, {"drop_clients": Field(bool, False, "true or false")}),
+    # The time limits of the volume's services apply to these three, in addition to `timeout_s`.
+    "switch": Verb(
+        "switch",
+        120.0,
+        {
+            "to": Field(str, None, "the new primary, or null for the node that is secondary"),
+            "drop_clients": Field(bool, False, "true or false"),
+        },
+        needs_caller=True,
+    ),
+    "services-start": Verb("services-start", 10.0),
+    "services-stop": Verb(
+        "services-stop", 10.0, {"closing": Field(bool, False, "true if the daemon stops next")}
+    ),
     "connect": Verb("connect", 10.0, _PEER),
     "disconnect": Verb("disconnect", 10.0, _PEER),
     "splitbrain-resolve": Verb(

@@ -1,9 +1,10 @@
 """The health verdict of a volume and of a node: OK, DEGRADED or CRITICAL, with the reason.
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
-frozen or does not serve, or clients that wait for a volume without a primary. DEGRADED is lost
-redundancy, a silent worker, a slow peer, any other waiting client, an automatic failover that would
-not work, or a listener that waits for its address.
+frozen or does not serve, services that have failed on the primary, or clients that wait for a
+volume without a primary. DEGRADED is lost redundancy, a silent worker, a slow peer, any other
+waiting client, services that are held or would not start, an automatic failover that would not
+work, or a listener that waits for its address.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -16,7 +17,7 @@ from enum import Enum
 
 from repl import units
 from repl.api.schema import HealthStatus
-from repl.api.status import Node, Peer, Slow, Volume
+from repl.api.status import Blocker, Node, Peer, Slow, Volume
 
 #: The disk states of a replica whose data cannot be used.
 UNUSABLE = frozenset({"failed", "inconsistent", "diskless"})
@@ -76,7 +77,33 @@ def _critical(volume: Volume) -> Finding | None:
     clients = volume.waiting_clients
     if clients is not None and (clients.no_primary or (clients.device and not volume.serving)):
         return Finding(Level.CRITICAL, clients.why)
+    if _primary_services(volume) == "failed" and (blocker := services_blocker(volume)):
+        return Finding(Level.CRITICAL, blocker.why)
     return None
+
+
+def _primary_services(volume: Volume) -> str:
+    """Return the state of the services on the primary; "" if there is none, or it is not known."""
+    if volume.services is None:
+        return ""
+    if volume.role == "primary":
+        return volume.services.state
+    has_primary = any(peer.role == "primary" for peer in volume.peers)
+    return volume.services.peer_state if has_primary else ""
+
+
+def services_blocker(volume: Volume) -> Blocker | None:
+    """Return the most urgent reason why the services do not run, or would not on the other node."""
+    state = _primary_services(volume)
+    if state == "held":
+        retry = f"replctl services start {volume.name}"
+        return Blocker("SERVICES_HELD", "an operator has stopped its services", retry)
+    blockers = () if volume.services is None else volume.services.blockers
+    peers = [peer.name for peer in volume.peers]
+    # The primary's reasons come first.
+    return min(
+        blockers, key=lambda b: (b.node in peers) == (volume.role == "primary"), default=None
+    )
 
 
 def _has_no_usable_peer(volume: Volume) -> bool:
@@ -110,6 +137,8 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(
             Level.DEGRADED, f"little space under its backing: {free} free, and it may need more"
         )
+    if (blocker := services_blocker(volume)) is not None:
+        return Finding(Level.DEGRADED, blocker.why)
     if volume.peers and volume.failover is not None and volume.failover.blockers:
         return Finding(Level.DEGRADED, f"no failover now: {volume.failover.blockers[0].why}")
     return None

@@ -244,6 +244,29 @@ class FailoverStatus(TypedDict):
     blockers: Annotated[list[BlockerStatus], "Empty if a failover would work now."]
 
 
+class ServiceStatus(TypedDict):
+    """An entry of the volume's `start` list."""
+
+    service: Annotated[str, "The entry, such as `mount:/srv/data`."]
+    state: Annotated[str, "`stopped`, `starting`, `running`, `stopping`, `failed` or `unknown`."]
+    start_timeout_s: Annotated[float, "The time limit of its start."]
+    stop_timeout_s: Annotated[float, "The time limit of its stop."]
+
+
+class ServicesStatus(TypedDict):
+    """The services that follow a volume's primary."""
+
+    state: Annotated[
+        str,
+        "On this node: `stopped`, `starting`, `running`, `stopping`, `failed`, `unformatted`, "
+        "`held` by `replctl services stop`, or `none` without a `start` list.",
+    ]
+    peer_state: Annotated[str | None, "The same on the peer; null while it is not known."]
+    error: Annotated[ErrorStatus | None, "The last failure on this node, until it is mended."]
+    entries: Annotated[list[ServiceStatus], "The services on this node, in their order."]
+    blockers: Annotated[list[BlockerStatus], "Why they fail or would fail, on either node."]
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
@@ -301,6 +324,7 @@ class VolumeStatus(TypedDict):
     waiting_clients: NotRequired[
         Annotated[WaitingClientsStatus | None, "Null while no client on this node waits for it."]
     ]
+    services: NotRequired[Annotated[ServicesStatus | None, "Null if neither node has any."]]
     health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
 
 

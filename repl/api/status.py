@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from repl.api.schema import NodeStatus, PeerStatus, RemovedMemberStatus, VolumeStatus, conform
+from repl.api.schema import (
+    BlockerStatus,
+    NodeStatus,
+    PeerStatus,
+    RemovedMemberStatus,
+    VolumeStatus,
+    conform,
+)
 
 UNKNOWN = "unknown"
 
@@ -130,6 +137,8 @@ class Blocker:
     code: str
     why: str
     next_step: str
+    #: The node that reports it.
+    node: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +146,19 @@ class Failover:
     """A volume's automatic failover."""
 
     engine: str
+    blockers: tuple[Blocker, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """The services that follow a volume's primary. `peer_state` is "" while it is not known."""
+
+    state: str
+    peer_state: str
+    #: Each service on this node, with its state.
+    entries: tuple[tuple[str, str], ...]
+    #: The sum of their time limits, for one start and one stop.
+    timeouts_s: float
     blockers: tuple[Blocker, ...]
 
 
@@ -170,6 +192,8 @@ class Volume:
     waiting_clients: WaitingClients | None = None
     #: None if failover is manual.
     failover: Failover | None = None
+    #: None if neither node has a `start` list.
+    services: Services | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -243,17 +267,32 @@ def _volume(volume: VolumeStatus) -> Volume:
         next_step=volume.get("next", ""),
         waiting_clients=_waiting_clients(volume),
         failover=_failover(volume),
+        services=_services(volume),
     )
 
 
 def _failover(volume: VolumeStatus) -> Failover | None:
     if (found := volume.get("failover")) is None:
         return None
-    blockers = tuple(
-        Blocker(each.get("code") or UNKNOWN, each.get("why", ""), each.get("next", ""))
-        for each in found.get("blockers", ())
+    return Failover(found.get("engine") or UNKNOWN, tuple(map(_blocker, found.get("blockers", ()))))
+
+
+def _blocker(found: BlockerStatus) -> Blocker:
+    code = found.get("code") or UNKNOWN
+    return Blocker(code, found.get("why", ""), found.get("next", ""), found.get("node", ""))
+
+
+def _services(volume: VolumeStatus) -> Services | None:
+    if (found := volume.get("services")) is None:
+        return None
+    entries = found.get("entries", ())
+    return Services(
+        state=found.get("state") or UNKNOWN,
+        peer_state=found.get("peer_state") or "",
+        entries=tuple((e.get("service") or UNKNOWN, e.get("state") or UNKNOWN) for e in entries),
+        timeouts_s=sum(e.get("start_timeout_s", 0) + e.get("stop_timeout_s", 0) for e in entries),
+        blockers=tuple(map(_blocker, found.get("blockers", ()))),
     )
-    return Failover(found.get("engine") or UNKNOWN, blockers)
 
 
 def _problem(volume: VolumeStatus) -> Problem | None:

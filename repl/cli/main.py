@@ -26,6 +26,7 @@ from repl.cli.commands.resync import resync
 from repl.cli.commands.role import continue_, demote, promote
 from repl.cli.commands.splitbrain import splitbrain
 from repl.cli.commands.status import status
+from repl.cli.commands.switch import services, switch
 from repl.cli.commands.tls import tls
 from repl.cli.commands.version import version
 from repl.cli.commands.volume import volume
@@ -72,6 +73,8 @@ for _verb in (
     status,
     promote,
     demote,
+    switch,
+    services,
     continue_,
     wait,
     connect,

@@ -23,6 +23,7 @@ from repl.config.backing_checks import identities
 from repl.config.failover import FailoverSettings, check_failover
 from repl.config.files import FileContents, KeyPath, read_files
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
+from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.errors import ConfigInvalid
 from repl.tls.files import TlsFiles, problem_of
 
@@ -261,6 +262,17 @@ class VolumeSettings:
         ),
         default="",
     )
+    start: tuple[ServiceSettings, ...] = setting(
+        Key(
+            "start",
+            SERVICES,
+            "The [services](../operations/services.md) that run where the volume is primary: "
+            '`"mount:DIR"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and `"command:PROGRAM"`. They '
+            "start in this order and stop in reverse.",
+            default_text="none",
+        ),
+        default=(),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,6 +389,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
+    check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         raise ConfigInvalid(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 
+from nbdserver.net.event_loop import new_event_loop as preferred_event_loop
 from repl.errors import UsageError
 
 VARIABLE = "REPL_EVENT_LOOP"
@@ -23,10 +24,4 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
             "it selects the event loop and is 'uvloop' (the default) or 'asyncio'",
             f"unset {VARIABLE}",
         )
-    if choice == "uvloop":
-        try:
-            import uvloop
-        except ImportError:
-            return asyncio.new_event_loop()
-        return uvloop.new_event_loop()
-    return asyncio.new_event_loop()
+    return preferred_event_loop() if choice == "uvloop" else asyncio.new_event_loop()

@@ -2,7 +2,8 @@
 
 A monitor runs in a scope of its own, so it outlives the login that started it. The
 scope is ordered after the daemon's unit. At shutdown systemd therefore stops the scope first, and
-the monitor unmounts its filesystems while the daemon still serves them.
+the monitor unmounts its filesystems while the daemon still serves them. For a volume with services
+the order is the opposite: the daemon stops the services first, and unmounts in their order.
 
 On a machine that systemd does not run, nothing here starts a program.
 """
@@ -61,24 +62,33 @@ def unit_in(cgroups: str) -> str:
     return ""
 
 
-def scope_options(volume: str, daemon_unit: str, caller_unit: str) -> list[str]:
+def scope_options(
+    volume: str, daemon_unit: str, caller_unit: str, *, has_services: bool = False
+) -> list[str]:
     """Return the properties of a monitor's scope, as options of systemd-run."""
     # A service that mounts the volume, and whatever needs that service, must stop first.
     before = {f"{MOUNT_PREFIX}{volume}.service"}
     if caller_unit.endswith(".service") and caller_unit != daemon_unit:
         before.add(caller_unit)
+    if has_services and daemon_unit:
+        before.add(daemon_unit)
     properties = [
         f"Description=Block device of the replicated volume {volume}",
         f"KillSignal={RELEASE_SIGNAL.name}",
         f"TimeoutStopSec={SCOPE_STOP_TIMEOUT}",
         *(f"Before={unit}" for unit in sorted(before)),
-        *([f"After={daemon_unit}"] if daemon_unit else []),
+        *([f"After={daemon_unit}"] if daemon_unit and not has_services else []),
     ]
     return [f"--property={each}" for each in properties]
 
 
 def start_in_scope(
-    spawn: Spawn, command: Sequence[str], volume: str, daemon_pid: int
+    spawn: Spawn,
+    command: Sequence[str],
+    volume: str,
+    daemon_pid: int,
+    *,
+    has_services: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a monitor in a scope of its own, or as a plain child if systemd provides none.
 
@@ -87,7 +97,9 @@ def start_in_scope(
     if not is_running():
         return spawn(command)
     unit = f"{SCOPE_PREFIX}{volume}-{os.getpid()}.scope"
-    options = scope_options(volume, unit_of(daemon_pid), unit_of(os.getpid()))
+    options = scope_options(
+        volume, unit_of(daemon_pid), unit_of(os.getpid()), has_services=has_services
+    )
     try:
         process = spawn([*in_scope(), f"--unit={unit}", *options, "--", *command])
     except FileNotFoundError:

@@ -13,15 +13,18 @@ from typing import Any
 
 import click
 
+from repl.api.client import Client
+from repl.api.status import read_node
 from repl.attach.attachments import Attachments, not_primary
 from repl.attach.drivers.driver import NAMES
 from repl.attach.host import partitions, systemd
 from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
 from repl.cli import names
+from repl.cli.commands.switch import act_on_services
 from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
-from repl.cli.output import Session, pass_session
+from repl.cli.output import Session, pass_session, write_words
 from repl.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.sanitize import one_line
 from repl.spawn import own_environment, own_program
@@ -59,13 +62,24 @@ def absolute(path: str) -> str:
 def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
     command = own_program("repl.cli.guardian")
+    volume = settings["volume"]
+    has_services = systemd.is_running() and volume in _with_services(Client(str(control)))
     process = systemd.start_in_scope(
-        _spawn, command, settings["volume"], listener_pid(str(control))
+        _spawn, command, volume, listener_pid(str(control)), has_services=has_services
     )
     assert process.stdin is not None
     process.stdin.write(json.dumps({**settings, "control": str(control)}).encode() + b"\n")
     process.stdin.close()
     return process
+
+
+def _with_services(client: Client) -> list[str]:
+    """Return the volumes that have services on this node; none if the daemon does not answer."""
+    try:
+        volumes = read_node(client.status()).volumes
+    except ReplError:
+        return []
+    return [each.name for each in volumes if each.services is not None and each.services.entries]
 
 
 def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
@@ -172,20 +186,36 @@ def _check_known(session: Session, volume: str) -> None:
 def detach_all(session: Session, unit: str | None) -> None:
     """Unmount and detach every volume of this node; run it before the daemon stops.
 
-    A device that is still in use after 10 s is synced and then force-detached.
+    The volumes' services are stopped first. A device that is still in use after 10 s is synced and
+    then force-detached.
     """
     here = attachments(session)
     here.check_allowed()
+    if unit is not None and systemd.job_of(unit) != "stop":
+        # systemd also runs ExecStop= after the daemon has exited. A sync would then hang.
+        if os.environ.get("MAINPID"):
+            here.sync_filesystems()
+        session.done({"detached": []}, f"{unit} is not being stopped; the volumes stay.")
+        return
+    _stop_services(session.client)
     if unit is not None:
-        if systemd.job_of(unit) != "stop":
-            # systemd also runs ExecStop= after the daemon has exited. A sync would then hang.
-            if os.environ.get("MAINPID"):
-                here.sync_filesystems()
-            session.done({"detached": []}, f"{unit} is not being stopped; the volumes stay.")
-            return
         systemd.stop_attachments_of(unit)
     volumes = _release_all(here)
     session.done({"detached": volumes}, "No volume is attached on this node any more.")
+
+
+def _stop_services(client: Client) -> None:
+    """Stop the services of all volumes side by side. The daemon then starts none of them again."""
+
+    def stop(volume: str) -> None:
+        try:
+            act_on_services(client, volume, "services-stop", closing=True)
+        except ReplError as error:  # the devices have to go in any case
+            write_words(error.lines())
+
+    volumes = _with_services(client)
+    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
+        list(pool.map(stop, volumes))
 
 
 def _release_all(here: Attachments) -> list[str]:

@@ -6,11 +6,13 @@ import contextlib
 import dataclasses
 import os
 import signal
+import time
 from collections.abc import Iterator
 from types import FrameType
 
 import click
 
+from repl.api.status import read_volume
 from repl.attach.host.host import ENDING_SIGNALS, Host
 from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
@@ -21,8 +23,11 @@ from repl.cli.commands.attach import absolute, attachments, dead_after_option, d
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import UsageError
+from repl.errors import ReplError, UsageError
 from repl.sanitize import printable
+
+SERVICES_WAIT_S = 60.0
+POLL_PAUSE_S = 0.1
 
 
 class Directory(click.ParamType[str]):
@@ -98,6 +103,8 @@ def mount(
         )
     if peer_dead is not None:
         write_words(peer_dead_statement(session, volume, peer_dead))
+    attachments(session).check_allowed()
+    _await_own_services(session, volume)
     with _ended_by_signals():
         done = _mounting(session).mount(request)
     session.done(
@@ -126,6 +133,19 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     if done.lost:
         sentence += f" Unflushed writes are lost: {done.lost}."
     session.done(dataclasses.asdict(done), printable(sentence))
+
+
+def _await_own_services(session: Session, volume: str) -> None:
+    """Wait briefly while the daemon starts the volume's services, which may hold its lock."""
+    if os.environ.get("REPL_VOLUME") == volume:
+        return  # this command is one of them
+    deadline_s = time.monotonic() + SERVICES_WAIT_S
+    with contextlib.suppress(ReplError):  # the mount itself reports it
+        while time.monotonic() < deadline_s:
+            services = read_volume(session.client.volume(volume)).services
+            if services is None or services.state not in ("starting", "stopping"):
+                return
+            time.sleep(POLL_PAUSE_S)
 
 
 def _mounting(session: Session) -> Mounting:

@@ -23,7 +23,7 @@ from repl.cli import names
 from repl.cli.output import Session, pass_session, write
 from repl.cli.render import progress
 from repl.cli.render.status import is_unicode
-from repl.errors import DaemonUnreachable, NoSuchThing, TimedOut
+from repl.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
 from repl.sanitize import one_line
 
 POLL_INTERVAL_S = 0.25
@@ -61,7 +61,7 @@ class Outcome:
 @click.option(
     "--for",
     "state",
-    type=click.Choice(["connected", "in-sync", "promotable", "primary"]),
+    type=click.Choice(["connected", "in-sync", "promotable", "primary", "services"]),
     required=True,
     help="The state to wait for.",
 )
@@ -71,7 +71,8 @@ class Outcome:
 def wait(session: Session, name: str, state: str, timeout_s: float | None, plain: bool) -> None:
     """Wait until VOL is in a state.
 
-    Exit status 6 if that takes longer than --timeout.
+    "services" means that all its services run on this node. Exit status 6 if that takes longer
+    than --timeout.
     """
     started_s = time.monotonic()
     with _ProgressLine(plain) as line:
@@ -80,7 +81,11 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     if session.as_json:
         session.object({"volume": volume.name, "reached": state, "waited_s": waited_s})
     else:
-        session.say(f"{name} is {state}.")
+        session.say(f"{name} is {_in_words(state)}.")
+
+
+def _in_words(state: str) -> str:
+    return "running its services" if state == "services" else state
 
 
 def _wait(
@@ -109,8 +114,9 @@ def _wait(
             line.show(volume)
         now_s = time.monotonic()
         if deadline_s is not None and now_s >= deadline_s:
+            waited = units.format_duration(timeout_s or 0.0)
             raise TimedOut(
-                f"{name} is not {state} after {units.format_duration(timeout_s or 0.0)}.",
+                f"{name} is not {_in_words(state)} after {waited}.",
                 outcome.why if outcome else "",
                 (outcome.next_step if outcome else "") or f"replctl status {name}",
             )
@@ -120,11 +126,13 @@ def _wait(
 
 
 def judge(volume: Volume, state: str) -> Outcome:
-    """Return whether `volume` is in `state`. Raises NoSuchThing if it never can be."""
+    """Return whether `volume` is in `state`. Raises ReplError if it never can be."""
     finding = health.judge_volume(volume)
     why, next_step = volume.why or f"{volume.name}: {finding.sentence}", volume.next_step
     if volume.problem is not None:
         return Outcome(False, volume.problem.what, volume.problem.next_step)
+    if state == "services":
+        return _judge_services(volume)
     promotable = volume.promotable
     if state == "primary":
         if promotable is not None and not volume.resume_pending:
@@ -146,6 +154,21 @@ def judge(volume: Volume, state: str) -> Outcome:
             all(peer.connection_state == "connected" for peer in volume.peers), why, next_step
         )
     return Outcome(volume.is_in_sync, why, next_step)
+
+
+def _judge_services(volume: Volume) -> Outcome:
+    if volume.services is None or not volume.services.entries:
+        raise Refused(
+            f"{volume.name} has no services on this node, so they can never run.",
+            "its configuration has no `start` list",
+            f"replctl wait {volume.name} --for primary",
+            code="NO_SERVICES",
+        )
+    if volume.services.state == "running" and volume.serving:
+        return Outcome(True)
+    if (blocker := health.services_blocker(volume)) is not None:
+        return Outcome(False, blocker.why, blocker.next_step)
+    return Outcome(False, f"they are {volume.services.state}, and its role is {volume.role}")
 
 
 class _ProgressLine:

@@ -1,4 +1,4 @@
-"""The remarks below the status table: a peer's absence, resync throttling, and permits.
+"""The remarks below the status table: failover, services, absences, throttling and permits.
 
 Each remark is a clause without a full stop. Times are shown in local time. They come from a daemon
 and may have any value, so one that is out of range is treated as unknown.
@@ -43,6 +43,28 @@ def permits(volume: Volume, now_s: float | None = None) -> Iterator[str]:
         when = moment(permit.at_s, now_s) or "at an unknown time"
         kind = _KINDS.get(permit.kind, permit.kind)
         yield f"{when}: {kind}" + (f" ({permit.source})" if permit.source else "")
+
+
+def failover(volume: Volume) -> str:
+    """Return the engine and whether a failover would work now; "" if failover is manual."""
+    if volume.failover is None or volume.worker_silent:
+        return ""
+    engine, blockers = volume.failover.engine, volume.failover.blockers
+    if not blockers:
+        return f"{engine}, ready"
+    more = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
+    return f"{engine}, blocked by {blockers[0].code}{more}: {blockers[0].why}"
+
+
+def services(volume: Volume) -> str:
+    """Return the state of the services on both nodes; "" if the volume has none."""
+    if (found := volume.services) is None:
+        return ""
+    is_uniform = all(state == found.state for _, state in found.entries)
+    names = [name if is_uniform else f"{name} ({state})" for name, state in found.entries]
+    places = [f"{found.state} here"]
+    places += [f"{found.peer_state} on {peer.name}" for peer in volume.peers if found.peer_state]
+    return ", ".join(places) + (f": {', '.join(names)}" if names else "")
 
 
 def _contact(peer: Peer, now_s: float | None) -> Iterator[str]:

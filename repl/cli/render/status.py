@@ -16,7 +16,7 @@ from repl.api import health
 from repl.api.health import Finding, Level
 from repl.api.status import Node, Peer, Volume
 from repl.cli.render import progress
-from repl.cli.render.remarks import permits, remarks
+from repl.cli.render.remarks import failover, permits, remarks, services
 from repl.sanitize import one_line
 
 if TYPE_CHECKING:
@@ -60,6 +60,7 @@ def render_status(node: Node, stream: TextIO) -> str:
             lines.append(next(remaining))
             if peer is not None and peer.resync is not None:
                 lines.append("   " + one_line(progress.line(peer, peer.resync, unicode)))
+    lines += [f" {word:<8} {sentence}" for word, sentence in _summaries(node)]
     lines += [f" {word:<5} {sentence}" for word, sentence in _explanations(node)]
     return "\n".join(lines)
 
@@ -177,6 +178,15 @@ def _peer_state(peer: Peer) -> str:
     return _REPLICATION_WORDS.get(peer.replication_state, peer.replication_state)
 
 
+def _summaries(node: Node) -> Iterator[tuple[str, str]]:
+    """Yield the state of each volume's failover and services, if it has them."""
+    for volume in node.volumes:
+        prefix = f"{volume.name}: " if len(node.volumes) > 1 else ""
+        for word, sentence in (("Failover", failover(volume)), ("Services", services(volume))):
+            if sentence:
+                yield word, one_line(prefix + sentence)
+
+
 def _explanations(node: Node) -> Iterator[tuple[str, str]]:
     """Yield the lines below the table: for each volume what is wrong, why, and what to run."""
     for listener in node.waiting_listeners:
@@ -190,6 +200,9 @@ def _explanations(node: Node) -> Iterator[tuple[str, str]]:
             yield "What", f"{prefix}{one_line(problem.what)}  [{one_line(problem.code)}]"
             why = problem.why or (why if why != problem.what else "")
             next_step = problem.next_step or next_step
+        elif (blocker := health.services_blocker(volume)) and blocker.why == finding.sentence:
+            why = f"{blocker.why}; {why}" if why else f"{blocker.why}."
+            next_step = blocker.next_step
         elif not why and finding.level is not Level.OK:
             why = f"{finding.sentence}."
         if not next_step and finding.level is not Level.OK:
@@ -213,4 +226,6 @@ def _default_next_step(volume: Volume) -> str:
         return volume.promotable.next_step
     if volume.space_low_bytes is not None:
         return f"free some space under the backing of {volume.name} on this node"
+    if volume.is_in_sync and volume.failover is not None and volume.failover.blockers:
+        return volume.failover.blockers[0].next_step
     return ""

@@ -8,12 +8,14 @@ Start order: lock, listening sockets, control server, workers, peer and NBD list
 come first so that an address in use stops the daemon before anything runs. A TCP address that the
 machine lacks is waited for in the background.
 
-Stop order: NBD and peer listeners, all workers in parallel, control server, sockets, lock.
+Stop order: the volumes' services, NBD and peer listeners, all workers in parallel, control server,
+sockets, lock.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -26,6 +28,7 @@ import repl
 from nbdserver.admission import TlsMode
 from nbdserver.tls import TlsServerFiles
 from repl import build
+from repl.api.commands import caller_gone
 from repl.api.health import judge_node, judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
 from repl.api.status import read_node, read_volume
@@ -36,12 +39,14 @@ from repl.control.events import EventStreams
 from repl.control.server import ControlServer
 from repl.errors import NoSuchThing
 from repl.events import ERROR, INFO, WARNING, event
+from repl.node.caller import Caller
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.peer_listener import PeerListener
+from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.sockets import Listener, listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.tcp_listener import Serve, TcpListener
@@ -75,6 +80,10 @@ class Supervisor:
                 times=times,
                 on_event=partial(self._record, name),
             )
+            for name, volume in config.volumes.items()
+        }
+        self._services = {
+            name: VolumeServices(config, volume, self.workers[name], partial(self._emit_for, name))
             for name, volume in config.volumes.items()
         }
         self._arbiter: EtcdArbiter | None = None
@@ -152,6 +161,9 @@ class Supervisor:
             name = f"accept on {nbd_unix.text}"
             task = spawn(asyncio.get_running_loop(), serving, name, essential=True)
             self._stack.callback(task.cancel)
+        self._stack.push_async_callback(self._stop_services)
+        for services in self._services.values():
+            services.open()
 
     def _make_nbd_listener(self) -> NbdListener:
         config = self._config
@@ -210,6 +222,9 @@ class Supervisor:
         await server.start()
         self._serve_tcp(listener, server.serve)
 
+    async def _stop_services(self) -> None:
+        await asyncio.gather(*(services.close() for services in self._services.values()))
+
     async def _stop_workers(self) -> None:
         await asyncio.gather(*(worker.stop() for worker in self.workers.values()))
 
@@ -222,7 +237,10 @@ class Supervisor:
             self._emit("DAEMON_STOPPED", "The node has stopped.")
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
-        self._record("", event(code, text, fields)._asdict())
+        self._emit_for("", code, text, **fields)
+
+    def _emit_for(self, volume: str, code: str, text: str, **fields: Any) -> None:
+        self._record(volume, event(code, text, fields)._asdict())
 
     def _record(self, volume: str, entry: dict[str, Any]) -> None:
         """Record an event or log line from a worker, or from the supervisor if `volume` is "".
@@ -265,14 +283,19 @@ class Supervisor:
         caller_fd: int | None = None,
     ) -> Message:
         worker = self._worker(name)
-        # A node name in the arguments must be a configured peer, with two exceptions. `keep` and
-        # `source` may name this node. `peer_dead` may name a member that was removed from the
+        # A node name in the arguments must be a configured peer, with two exceptions. `keep`, `to`
+        # and `source` may name this node. `peer_dead` may name a member that was removed from the
         # configuration, because that node may still be primary.
         own = [self._config.node.name]
         removed = [member["name"] for member in worker.last_volume().get("removed_members", ())]
-        for key, known in (("peer", []), ("peer_dead", removed), ("keep", own), ("source", own)):
+        exceptions = {"peer": [], "peer_dead": removed, "keep": own, "to": own, "source": own}
+        for key, known in exceptions.items():
             if args.get(key) not in known:
                 self._check_peer(self._config.volumes[name], args.get(key))
+        if self._services[name].handles(verb, args):
+            if caller_fd is not None and not Caller(caller_fd, math.inf).is_waiting():
+                raise caller_gone(verb)
+            return await self._services[name].request(verb, args)
         result = await worker.request(verb, args, timeout_s, caller_fd)
         if verb in THROTTLE_VERBS:
             # A restarted worker must get the same resync pause and rate limit.
@@ -306,11 +329,12 @@ class Supervisor:
         return status | {"health": judge_node(read_node(status)).to_json()}
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
-        """Add what the worker does not see, refused peers and waiting clients, then the health."""
+        """Add what the worker does not see, such as services and waiting clients, then health."""
         if self._peer_listener is not None:
             volume = self._peer_listener.with_mismatch(volume)
         if self._arbiter is not None:
             volume = self._arbiter.with_blockers(volume)
+        volume = self._services[volume["name"]].with_services(volume)
         if (nbd := self._nbd_listener) is not None:
             run = Path(self._config.node.control).parent
             held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)

@@ -151,6 +151,8 @@ class WorkerProcess:
         self._stop_asked = asyncio.Event()
         self._numbers = count(1)
         self._pending: dict[int, asyncio.Future[Message]] = {}
+        #: The pending requests whose result is the volume's status.
+        self._status_requests: set[int] = set()
         #: An ordered set, so that waiting commands reach the worker in their order of arrival. A
         #: promotion must not run after the demotion that was meant to undo it.
         self._waiters: dict[asyncio.Future[None], None] = {}
@@ -160,6 +162,10 @@ class WorkerProcess:
         self.serve_register: ServeRegister | None = None
         #: Called with the peer's name and the text of each notice from its supervisor.
         self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
+        #: Called whenever `last_volume` may have changed.
+        self.on_status: Callable[[], None] = lambda: None
+        #: Whether a primary asks for its role again after a clean stop, even without clients.
+        self.resumes_after_stop = False
         self._log = logger("worker").bind(volume=self.name)
 
     # State that a restarted worker inherits.
@@ -230,8 +236,7 @@ class WorkerProcess:
         """
         if self.is_responsive:
             try:
-                result = await self.request("status", {}, STATUS_TIMEOUT_S)
-                self._last_volume = cast(VolumeStatus, result)
+                await self.request("status", {}, STATUS_TIMEOUT_S)
             except TimedOut:
                 if self.state is WorkerState.RUNNING:
                     self._mark_silent()
@@ -271,6 +276,8 @@ class WorkerProcess:
         number = next(self._numbers)
         reply: asyncio.Future[Message] = loop.create_future()
         self._pending[number] = reply
+        if verb == "status":
+            self._status_requests.add(number)
         try:
             message = {"kind": "request", "id": number, "verb": verb, "args": args}
             # Either process may be paused from here on, and resume after the caller has turned to
@@ -293,6 +300,7 @@ class WorkerProcess:
             raise self._silent_error(f"its worker did not respond within {timeout_s:g} s") from None
         finally:
             self._pending.pop(number, None)
+            self._status_requests.discard(number)
 
     def pass_socket(self, message: Message, *sockets: socket.socket) -> bool:
         """Send `message` with duplicates of `sockets` to the worker. Return False on failure."""
@@ -363,6 +371,10 @@ class WorkerProcess:
         match message:
             case {"ok": True, "result": dict(result)}:
                 reply.set_result(result)
+                if number in self._status_requests:
+                    # Take it now: by the time its caller resumes, a newer one may have arrived.
+                    self._last_volume = cast(VolumeStatus, escaped_strings(result))
+                    self.on_status()
             case {"ok": False, "error": dict(error)}:
                 reply.set_exception(errors.from_json(escaped_strings(error)))
             case _:
@@ -485,7 +497,7 @@ class WorkerProcess:
 
     async def _stop_run(self, run: _Run) -> str:
         self._enter(WorkerState.STOPPING)
-        run.channel.send({"kind": "stop"})
+        run.channel.send({"kind": "stop", "resume": self.resumes_after_stop})
         if not await _set_within(run.exited, self._times.stop_s):
             self._log.error("The worker did not stop in time.", waited_s=self._times.stop_s)
         return await self._end_run(run)
@@ -524,6 +536,7 @@ class WorkerProcess:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        self.on_status()
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
         self._on_event(event(code, text, fields)._asdict())

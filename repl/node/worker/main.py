@@ -18,7 +18,6 @@ import contextlib
 import gc
 import logging
 import os
-import select
 import socket
 import sys
 import threading
@@ -33,7 +32,7 @@ from repl.api.commands import caller_gone
 from repl.errors import Refused, ReplError
 from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
-from repl.node.clock import volume_now_s
+from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, MessageTooBig
 from repl.node.worker.clients import NegotiatedClient
@@ -50,30 +49,6 @@ YOUNG_OBJECTS_MAX = 20_000
 LINE_CHARACTERS_MAX = 16_000
 EXIT_BUG = 70
 EXIT_METADATA = 71
-
-
-class Caller:
-    """The caller of one command. Owns the descriptor of its connection until `close`.
-
-    A node can be paused while a command is queued in a socket or partly done. The caller then gets
-    no result and may turn to the other node. The command must not run when this node resumes.
-    """
-
-    def __init__(self, fd: int, until_s: float) -> None:
-        """`fd` is the caller's connection. `until_s` is its deadline on the volume's clock."""
-        self._fd = fd
-        self._until_s = until_s
-
-    def is_waiting(self) -> bool:
-        """Return whether the caller is still connected and its deadline has not passed."""
-        poll = select.poll()
-        poll.register(self._fd, 0)
-        hung_up = any(happened & select.POLLHUP for _, happened in poll.poll(0))
-        return volume_now_s() <= self._until_s and not hung_up
-
-    def close(self) -> None:
-        """Close the descriptor."""
-        os.close(self._fd)
 
 
 class Worker:
@@ -115,7 +90,7 @@ class Worker:
         elif kind == "register":
             volume.take_register_result(message)
         elif kind == "stop":
-            self._spawn(self._stop(volume))
+            self._spawn(self._stop(volume, resume=bool(message.get("resume"))))
         else:
             raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
 
@@ -185,8 +160,8 @@ class Worker:
                         raise
             raise caller_gone(verb)
 
-    async def _stop(self, volume: ServedVolume) -> None:
-        await volume.stop()
+    async def _stop(self, volume: ServedVolume, *, resume: bool) -> None:
+        await volume.stop(resume=resume)
         self._channel.send({"kind": "status", "volume": volume.status()})
         await self._channel.drained()
         if not self.finished.done():

@@ -182,8 +182,11 @@ class ServedVolume:
                 f"preallocate: {backing.path}: its filesystem does not support it",
             )
 
-    async def stop(self) -> None:
-        """Stop cleanly: hand over, sync, and record the clean close in the metadata."""
+    async def stop(self, *, resume: bool = False) -> None:
+        """Stop cleanly: hand over, sync, and record the clean close in the metadata.
+
+        resume: the volume's services count as a client, although they were stopped already.
+        """
         self._stopping = True
         if self._dialer is not None:
             self._dialer.stop()
@@ -193,7 +196,7 @@ class ServedVolume:
         left: asyncio.Future[Verdict] = self._loop.create_future()
         # Refresh the client list, which `DataPath` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
-        engine.volume.set_clients(engine.client_names)
+        engine.volume.set_clients(engine.client_names or (["its services"] if resume else []))
         engine.leave(lambda verdict: _resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)

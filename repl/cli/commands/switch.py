@@ -1,0 +1,73 @@
+"""`replctl switch` and `replctl services`: move a volume with its services; stop or retry them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from repl.api.client import ACTION_TIMEOUT_S, Client
+from repl.api.status import read_volume
+from repl.cli import names
+from repl.cli.output import Session, pass_session
+from repl.sanitize import one_line
+
+
+@click.command()
+@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@click.option("--to", metavar="NODE", type=names.NODE, help="The new primary.")
+@click.option("--drop-clients", is_flag=True, help="Disconnect the NBD clients of the old primary.")
+@pass_session
+def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
+    """Move VOL and its services to the other node.
+
+    Run it on either node. Without --to, the secondary becomes primary; if neither node is primary,
+    this one does. If the new primary cannot be promoted or its services fail, VOL moves back.
+    """
+    reply = act_on_services(session.client, volume, "switch", to=to, drop_clients=drop_clients)
+    primary = one_line(str(reply.get("primary")))
+    sentence = f"{volume} is primary on {primary}{'' if reply.get('switched') else ' already'}."
+    if reply.get("unformatted"):
+        sentence += f" Its services wait for a filesystem:  replctl status {volume}"
+    session.done(reply, sentence)
+
+
+@click.group()
+def services() -> None:
+    """Stop or retry the services in a volume's `start` list."""
+
+
+@services.command()
+@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@pass_session
+def start(session: Session, volume: str) -> None:
+    """Start the services of VOL on its primary, after a failure or `services stop`.
+
+    Run it on either node. Both nodes forget their failures.
+    """
+    reply = act_on_services(session.client, volume, "services-start")
+    found = read_volume(reply.get("volume", {})).services
+    if found is not None and "running" in (found.state, found.peer_state):
+        session.done(reply, f"The services of {volume} are running.")
+    else:
+        session.done(reply, f"The services of {volume} will start where it becomes primary.")
+
+
+@services.command()
+@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@pass_session
+def stop(session: Session, volume: str) -> None:
+    """Stop the services of VOL on this node, which stays primary.
+
+    They stay stopped until `services start`, a change of the primary, or a restart of the daemon.
+    """
+    reply = act_on_services(session.client, volume, "services-stop")
+    session.done(reply, f"The services of {volume} are stopped on this node.")
+
+
+def act_on_services(client: Client, volume: str, verb: str, **arguments: Any) -> dict[str, Any]:
+    """Run a command that starts or stops services, and wait as long as they may take."""
+    found = read_volume(client.volume(volume)).services
+    # A failed switch stops the services twice and starts them twice.
+    timeout_s = ACTION_TIMEOUT_S + (0 if found is None else 2 * found.timeouts_s)
+    return client.act(volume, verb, arguments, timeout_s)

@@ -1,0 +1,169 @@
+"""The entries of a volume's `start` list: the services that run where the volume is primary."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from repl.config.files import FileContents
+from repl.config.schema import Kind, Place, expect, shown
+
+SERVICES_MAX: Final = 32
+START_TIMEOUT_S: Final = 90.0
+#: A filesystem may need a check after a crash.
+MOUNT_TIMEOUT_S: Final = 600.0
+STOP_TIMEOUT_S: Final = 60.0
+FORMS: Final = '"mount:DIR", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
+
+_TABLE_KEYS: Final = ("service", "start_timeout_s", "stop_timeout_s", "options")
+_UNIT_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}", re.ASCII)
+_UNIT_TYPES: Final = (".service", ".target", ".socket", ".timer", ".path", ".mount", ".automount")
+_INTERFACE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceSettings:
+    """One service."""
+
+    #: The entry as it was written, such as "unit:nfs-server".
+    name: str
+    kind: str
+    #: The directory; the full name of the unit; the address and perhaps its interface; or the
+    #: program and its arguments.
+    words: tuple[str, ...]
+    start_timeout_s: float = START_TIMEOUT_S
+    stop_timeout_s: float = STOP_TIMEOUT_S
+    #: For a mount: the options for mount(8).
+    options: str = ""
+
+    def to_entry(self) -> dict[str, Any]:
+        """Return the table that `parse_service` reads as these settings."""
+        values = (self.name, self.start_timeout_s, self.stop_timeout_s, self.options)
+        return dict(zip(_TABLE_KEYS, values, strict=True))
+
+
+def parse_service(entry: Any) -> ServiceSettings:
+    """Read one entry, which is a text or a table. Raises ValueError."""
+    table = entry if isinstance(entry, dict) else {"service": entry}
+    for key in table:
+        if key not in _TABLE_KEYS:
+            raise ValueError(f"unknown key {shown(key)}; the keys are {', '.join(_TABLE_KEYS)}")
+    name, options = table.get("service"), table.get("options", "")
+    if not isinstance(name, str):
+        raise ValueError(f"must be {FORMS}, or a table with one of these as `service`")
+    kind, _, target = name.partition(":")
+    if kind not in _TARGETS or not target.strip() or not name.isprintable():
+        raise ValueError(f"must be {FORMS}")
+    if not isinstance(options, str) or not options.isprintable() or (options and kind != "mount"):
+        raise ValueError('options must be text like "noatime", and only a mount has them')
+    start_s = MOUNT_TIMEOUT_S if kind == "mount" else START_TIMEOUT_S
+    return ServiceSettings(
+        name,
+        kind,
+        _TARGETS[kind](target.strip()),
+        _timeout(table, "start_timeout_s", start_s),
+        _timeout(table, "stop_timeout_s", STOP_TIMEOUT_S),
+        options,
+    )
+
+
+def _timeout(table: Mapping[str, Any], key: str, default_s: float) -> float:
+    value = table.get(key, default_s)
+    if type(value) not in (int, float) or not 0.1 <= value <= 86400:
+        raise ValueError(f"{key} must be 0.1 to 86400 seconds, not {shown(value)}")
+    return float(value)
+
+
+def _directory(target: str) -> tuple[str, ...]:
+    directory = os.path.normpath(target)
+    if not os.path.isabs(directory) or not directory.strip("/"):
+        raise ValueError("needs an absolute directory other than /, as in mount:/srv/data")
+    return (directory,)
+
+
+def _unit(target: str) -> tuple[str, ...]:
+    if not _UNIT_NAME.fullmatch(target):
+        raise ValueError("needs the name of one systemd unit, as in unit:nfs-server")
+    unit = target if target.endswith(_UNIT_TYPES) else f"{target}.service"
+    if unit == "repld.service":
+        raise ValueError("the daemon cannot be a service of its own volume")
+    if unit.startswith("repl-mount@"):
+        raise ValueError('write "mount:DIR" instead, and disable that unit')
+    return (unit,)
+
+
+def _address(target: str) -> tuple[str, ...]:
+    text, *rest = target.split()
+    if rest and not (len(rest) == 2 and rest[0] == "dev" and _INTERFACE_NAME.fullmatch(rest[1])):
+        raise ValueError("only an interface may follow the address, as in ip:10.0.0.9/24 dev eth0")
+    try:
+        address = ipaddress.ip_interface(text)
+    except ValueError:
+        address = None
+    if address is None or "/" not in text or "%" in text:
+        raise ValueError("needs a numeric address and its prefix length, as in ip:10.0.0.9/24")
+    host, network = address.ip, address.network
+    edges = (network.network_address, network.broadcast_address)
+    is_edge = address.version == 4 and network.prefixlen < 31 and host in edges
+    if is_edge or host.is_multicast or host.is_loopback or host.is_unspecified:
+        raise ValueError(f"{host} cannot be the address of a machine in {network}")
+    if not network.prefixlen:
+        raise ValueError("needs the prefix length of its subnet, which is not 0")
+    return (str(address), *rest[1:])
+
+
+def _command(target: str) -> tuple[str, ...]:
+    try:
+        words = shlex.split(target)
+    except ValueError:
+        raise ValueError("has a quote that is not closed, or ends with a backslash") from None
+    if not os.path.isabs(words[0]):
+        raise ValueError("needs the absolute path of a program, as in command:/usr/local/bin/app")
+    return tuple(words)
+
+
+_TARGETS: Final[Mapping[str, Callable[[str], tuple[str, ...]]]] = {
+    "mount": _directory,
+    "unit": _unit,
+    "ip": _address,
+    "command": _command,
+}
+
+
+def _services(value: Any, place: Place) -> tuple[ServiceSettings, ...]:
+    expect(value, list, "a list")
+    if len(value) > SERVICES_MAX:
+        raise ValueError(f"has {len(value)} entries; a volume has at most {SERVICES_MAX}")
+    found = []
+    for number, entry in enumerate(value, 1):
+        try:
+            found.append(parse_service(entry))
+        except ValueError as problem:
+            place.report(f"entry {number} ({shown(entry)}): {problem}")
+    return tuple(found)
+
+
+SERVICES: Final = Kind("a list of services", _services)
+
+
+def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: FileContents) -> None:
+    """Report services that get in each other's way. `lists` has each volume's `start`."""
+    owners: dict[tuple[str, ...], str] = {}
+    for volume, services in lists.items():
+        path = ("volumes", volume, "start")
+        if sum(service.kind == "mount" for service in services) > 1:
+            contents.report(path, "has more than one mount; a volume is mounted in one place")
+        for service in services:
+            identity = (service.kind, service.words[0])
+            if service.kind == "ip":
+                identity = (service.kind, service.words[0].partition("/")[0])
+            # A command is told its volume, so several volumes may share it.
+            claim = (volume, *service.words) if service.kind == "command" else identity
+            if claim in owners:
+                contents.report(path, f"{service.name!r} is already a service of {owners[claim]}")
+            owners.setdefault(claim, volume)

@@ -1,0 +1,49 @@
+"""`command:PROGRAM [ARGUMENT...]`: a program that is called with `start` or `stop` appended."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+from repl.background import in_thread
+from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds.service import Service
+
+
+class CommandService(Service):
+    """A service in the style of an init script. No shell interprets its arguments."""
+
+    async def check(self) -> None:
+        program, directory = self.settings.words[0], self._site.directory
+        if directory and Path(program).is_relative_to(directory):
+            return  # it exists only while the volume is mounted
+
+        def is_executable() -> bool:
+            return os.path.isfile(program) and os.access(program, os.X_OK)
+
+        if not await in_thread(is_executable, "check a program"):
+            why = f"{program} is not an executable file"
+            raise self._unavailable(why, f"ls -l {shlex.quote(program)}")
+
+    async def start(self) -> None:
+        await self._call("start")
+
+    async def stop(self) -> None:
+        await self._call("stop")
+
+    async def has_client(self, pid: int) -> bool:
+        def read_environment() -> set[bytes]:
+            return set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"))
+
+        ours = {os.fsencode(f"{key}={value}") for key, value in self._site.variables.items()}
+        try:
+            return ours <= await in_thread(read_environment, "read an environment")
+        except OSError:
+            return False
+
+    async def _call(self, verb: str) -> None:
+        site = self._site
+        ran = await programs.run_on_host([*self.settings.words, verb], site.variables, site.run)
+        if ran.status:
+            raise self.failure(verb, ran.last_line)

@@ -1,0 +1,111 @@
+"""The state of a volume's services in words: for the peer, and for the status."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Final, TypedDict, cast
+
+from repl.api.placeholders import error_status
+from repl.api.schema import BlockerStatus, ServicesStatus
+from repl.errors import ReplError
+from repl.node.ipc import Message
+from repl.node.supervisor.services.peer_calls import shortened
+from repl.node.supervisor.services.runner import Runner, State
+from repl.node.supervisor.services.site import Site
+from repl.sanitize import escaped_strings
+
+#: The state of a node whose volume has no `start` list.
+NONE: Final = "none"
+#: A report must fit into one notice.
+BLOCKERS_MAX: Final = 3
+TEXT_CHARACTERS_MAX: Final = 500
+_CODES: Final = ("SERVICE_FAILED", "SERVICE_UNAVAILABLE", "UNFORMATTED")
+_STATES: Final = (NONE, *(state.value for state in State))
+
+
+class Report(TypedDict):
+    """What one node tells the other about its services."""
+
+    state: str
+    #: Each has `code`, `why` and `next`.
+    blockers: list[Message]
+
+
+def report_of(runner: Runner, site: Site) -> Report:
+    """Return this node's report."""
+    blockers = _own_blockers(runner, site)[:BLOCKERS_MAX]
+    return {
+        "state": runner.state.value if runner.services else NONE,
+        "blockers": [shortened(each, TEXT_CHARACTERS_MAX) for each in blockers],
+    }
+
+
+def read_report(fields: Message) -> Report:
+    """Return the peer's report, without the parts that are not understood."""
+    state, listed = fields.get("state"), fields.get("blockers")
+    blockers = []
+    for each in listed[:BLOCKERS_MAX] if isinstance(listed, list) else ():
+        match each:
+            case {"code": str(code), "why": str(why), "next": str(step)} if code in _CODES:
+                blockers.append({"code": code, "why": why, "next": step})
+    return {"state": str(state) if state in _STATES else State.UNKNOWN.value, "blockers": blockers}
+
+
+def status_of(
+    runner: Runner, site: Site, peer: str, theirs: Report | None
+) -> ServicesStatus | None:
+    """Return `services` of the volume's status; None if neither node has any."""
+    peer_state = None if theirs is None else theirs["state"]
+    if not runner.services and peer_state in (None, NONE):
+        return None
+    blockers = [{"node": site.node, **each} for each in _own_blockers(runner, site)]
+    blockers += [{"node": peer, **each} for each in (theirs["blockers"] if theirs else ())]
+    if not runner.services or peer_state == NONE:
+        lacking = peer if runner.services else site.node
+        blockers.append(
+            {
+                "node": lacking,
+                "code": "SERVICES_MISSING",
+                "why": f"{lacking} has no `start` list for {site.volume}, and would run no service",
+                "next": f"add it to [volumes.{site.volume}] on {lacking}, and restart repld there",
+            }
+        )
+    status: ServicesStatus = {
+        "state": runner.state.value if runner.services else NONE,
+        "peer_state": peer_state,
+        "error": None if runner.error is None else error_status(runner.error),
+        "entries": [
+            {
+                "service": service.name,
+                "state": runner.state_of(service).value,
+                "start_timeout_s": service.settings.start_timeout_s,
+                "stop_timeout_s": service.settings.stop_timeout_s,
+            }
+            for service in runner.services
+        ],
+        "blockers": cast(list[BlockerStatus], blockers),
+    }
+    return cast(ServicesStatus, escaped_strings(status))
+
+
+def _own_blockers(runner: Runner, site: Site) -> list[Message]:
+    """Return the last failure and the obstacles, each with the command that helps."""
+    found, error = [], runner.error
+    if error is not None and error.code == "UNFORMATTED":
+        command = f"replctl mount {site.volume} {shlex.quote(site.directory)} --mkfs ext4"
+        is_blank = "--mkfs" in error.next_step
+        step = command if is_blank else 'use "command:PROGRAM" for it in place of "mount:DIR"'
+        found.append(_blocker("UNFORMATTED", error, f"on {site.node}:  {step}"))
+    elif error is not None:
+        step = f"on {site.node}:  {error.next_step}" if error.next_step else "remove the cause"
+        retry = f"{step}; then:  replctl services start {site.volume}"
+        found.append(_blocker("SERVICE_FAILED", error, retry))
+    return found + [
+        _blocker("SERVICE_UNAVAILABLE", each, f"on {site.node}:  {each.next_step}")
+        for each in runner.obstacles
+        if error is None or each.why != error.why
+    ]
+
+
+def _blocker(code: str, error: ReplError, next_step: str) -> Message:
+    return {"code": code, "why": f"{error.what.rstrip('.')}: {error.why}", "next": next_step}

@@ -1,0 +1,44 @@
+"""What the services of one volume know about their node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from repl.attach.registry import Folder, Record
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A volume on this node, as its services see it."""
+
+    volume: str
+    node: str
+    control: Path
+    #: The `valid_lft` of a floating address, in whole seconds.
+    address_lifetime_s: int
+    #: The directory of the volume's `mount:` service, or "".
+    directory: str
+    #: Whether the worker has just confirmed that this node serves the volume and has its lease.
+    is_confirmed: Callable[[], bool]
+    #: Whether the daemon is about to stop.
+    is_closing: Callable[[], bool]
+
+    @property
+    def run(self) -> Path:
+        """The directory of the control socket, which also holds the records of attachments."""
+        return self.control.parent
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment variables for the programs of services."""
+        return {
+            "REPL_VOLUME": self.volume,
+            "REPL_NODE": self.node,
+            "REPL_SOCKET": str(self.control),
+        }
+
+    def attachment(self) -> Record | None:
+        """Return the record of the volume's local block device, if it has one."""
+        return Folder(self.run, self.volume).load()

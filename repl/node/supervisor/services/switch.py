@@ -1,0 +1,294 @@
+"""The planned switch of a volume and its services to the other node.
+
+The primary leads it, wherever the command was given:
+
+1. It checks its clients, and calls `check` on the peer. A refusal here has changed nothing.
+2. It stops its services, calls `check` again, and demotes.
+3. It calls `take`. The peer promotes and starts its services. If they fail, the peer demotes.
+4. After a failure in step 2 or 3, it promotes and starts its services again.
+
+A secondary calls `give` to ask the primary for this. Every role change is a plain `promote` or
+`demote`, so no lost or late call can make two primaries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from repl import errors
+from repl.api.commands import VERBS
+from repl.api.schema import VolumeStatus
+from repl.attach.drivers.driver import CLIENTS
+from repl.errors import NoSuchThing, Refused, ReplError
+from repl.node.ipc import Message
+from repl.node.supervisor.services.peer_calls import PeerCalls
+from repl.node.supervisor.services.runner import Emit, Hold, Runner, State
+from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.worker_process import WorkerProcess
+
+#: How long the worker may take to notice that the client of a stopped service has gone.
+CLIENT_LEAVES_S: Final = 3.0
+CLIENT_PAUSE_S: Final = 0.02
+_LOCAL_CLIENT: Final = re.compile(r"unix pid (\d+)")
+
+
+class Switch:
+    """Both sides of a switch on this node. `peer` is "" for a volume without one."""
+
+    def __init__(
+        self,
+        site: Site,
+        peer: str,
+        worker: WorkerProcess,
+        runner: Runner,
+        calls: PeerCalls,
+        emit: Emit,
+    ) -> None:
+        #: This node is changing its role for a switch or a demotion.
+        self.is_busy = False
+        self._site = site
+        self._volume = site.volume
+        self._peer = peer
+        self._worker = worker
+        self._runner = runner
+        self._calls = calls
+        self._emit = emit
+
+    async def run(self, to: str | None, drop_clients: bool, by: str) -> Message:
+        """Make `to` the primary, and return the command's result. Raises ReplError.
+
+        Without `to`, that is the node which is not primary now. If neither is, it is this node.
+        """
+        node = self._site.node
+        primary = (await self._status())["export"]["primary"]
+        to = to or (self._peer if primary == node else node)
+        if not to:
+            why, advice = "it has no peer", f"replctl status {self._volume}"
+            raise NoSuchThing(f"Cannot switch {self._volume}.", why, advice, code="NO_SUCH_PEER")
+        args = {"drop_clients": drop_clients, "by": by}
+        if to == primary:
+            self._check_idle()
+            result: Message = {}
+        elif primary == node:
+            result = await self.give(drop_clients, by)
+        elif primary is not None:
+            result = await self._calls.call("give", args)
+        elif to == node:
+            result = await self.on_take(args)
+        else:
+            result = await self._calls.call("take", args)
+        return {
+            "primary": to,
+            "former_primary": primary,
+            "switched": to != primary,
+            "unformatted": result.get("unformatted") is True,
+        }
+
+    async def demote(self, by: str) -> Message:
+        """Stop the services and demote. Raises ReplError, with the services started again."""
+        with self._exclusive():
+            status = await self._status()
+            if not await self._foreign_clients(status):
+                return await self._step_back(False, by, asks_peer=False)
+            # The worker words the refusal.
+            return await self._request("demote", drop_clients=False, by=by)
+
+    # The primary's side.
+
+    async def on_give(self, args: Message) -> Message:
+        """Handle the secondary's request for the volume."""
+        return await self.give(args.get("drop_clients") is True, self._giver(args))
+
+    async def give(self, drop_clients: bool, by: str, *, or_back: bool = True) -> Message:
+        """Hand the volume to the peer. Raises ReplError.
+
+        or_back: take the volume back if the peer's services fail.
+        """
+        volume, node, peer = self._volume, self._site.node, self._peer
+        with self._exclusive():
+            await self._check_movable(drop_clients)
+            await self._calls.call("check")
+            self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
+            try:
+                await self._step_back(drop_clients, by, asks_peer=True)
+                result = await self._calls.call("take", {"by": by, "or_back": or_back})
+            except ReplError as error:
+                outcome = await self._go_back(by)
+                why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
+                self._emit("SWITCH_FAILED", f"{why}; {outcome}", peer=peer, error=error.code)
+                what = f"The switch of {volume} to {peer} failed; {outcome}."
+                advice = error.next_step or f"replctl status {volume}"
+                raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
+            self._emit("SWITCHED", f"{volume} has moved from {node} to {peer}", peer=peer, by=by)
+            return {"unformatted": result.get("unformatted") is True}
+
+    async def _check_movable(self, drop_clients: bool) -> None:
+        volume, node, status = self._volume, self._site.node, await self._status()
+        what, advice = f"Cannot switch {volume} to {self._peer}.", f"replctl status {volume}"
+        if status["role"] != "primary":
+            raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
+        if not is_peer_in_sync(status):
+            advice = f"replctl wait {volume} --for in-sync"
+            raise Refused(what, f"{self._peer} is not in sync", advice, code="PEER_NOT_IN_SYNC")
+        record = self._site.attachment()
+        if record is not None and not await self._is_of_service(record.guardian.pid):
+            raise self._device_in_use(record.device)
+        if not drop_clients and (clients := await self._foreign_clients(status)):
+            raise Refused(
+                what,
+                f"NBD clients hold it on {node}: {', '.join(clients[:8])}",
+                f"detach them, or: replctl switch {volume} --drop-clients",
+                code="DEMOTE_CLIENTS",
+            )
+
+    def _device_in_use(self, device: str) -> Refused:
+        volume, node = self._volume, self._site.node
+        return Refused(
+            f"Cannot switch {volume} to {self._peer}.",
+            f"it is attached on {node} as {device}, and no service in `start` removes that device",
+            f"on {node}:  replctl umount DIR   (if it is not mounted:  replctl detach {volume})",
+            code="DEVICE_IN_USE",
+        )
+
+    async def _foreign_clients(self, status: VolumeStatus) -> list[str]:
+        """Return the NBD clients that will remain when the services have stopped."""
+        foreign = []
+        for name in status["client_names"]:
+            local = _LOCAL_CLIENT.match(name)
+            if local is None or not await self._is_of_service(int(local[1])):
+                foreign.append(name)
+        record = self._site.attachment()
+        is_over_tcp = record is not None and not any(
+            map(_LOCAL_CLIENT.match, status["client_names"])
+        )
+        if record is not None and is_over_tcp and await self._is_of_service(record.guardian.pid):
+            # Without an NBD socket, the device's connections cannot be told from others.
+            return foreign[CLIENTS.get(record.way, 1) :]
+        return foreign
+
+    async def _is_of_service(self, pid: int) -> bool:
+        started = [
+            s for s in self._runner.services if self._runner.state_of(s) is not State.STOPPED
+        ]
+        return any([await service.has_client(pid) for service in started])
+
+    async def _step_back(self, drop_clients: bool, by: str, *, asks_peer: bool) -> Message:
+        """Stop the services and demote. After a failure they start again, if still primary."""
+        had_services = self._runner.has_started
+        try:
+            await self._runner.stop(Hold.DEMOTION)
+            if had_services and asks_peer:
+                if (record := self._site.attachment()) is not None:
+                    raise self._device_in_use(record.device)
+                # The stop may have taken long. Without the peer, there is no way back after this.
+                await self._calls.call("check")
+            deadline_s = time.monotonic() + (CLIENT_LEAVES_S if had_services else 0)
+            while not drop_clients and time.monotonic() < deadline_s:
+                if not (await self._status())["clients"]:
+                    break
+                await self._worker.changed(CLIENT_PAUSE_S)
+            return await self._request("demote", drop_clients=drop_clients, by=by)
+        finally:
+            self._runner.release(Hold.DEMOTION)
+
+    async def _go_back(self, by: str) -> str:
+        """Serve here again if the core allows it. Return the outcome in words."""
+        node = self._site.node
+        try:
+            await self._request("promote", by=by)
+        except ReplError as error:
+            if (await self._worker.ask_volume())["export"]["primary"] == self._peer:
+                return f"{self._peer} is primary, but its services may not be running"
+            return f"{node} is not primary either ({error.why})"
+        try:
+            await self._runner.await_start()
+        except ReplError as error:
+            return f"{node} is primary, but {error.what.rstrip('.')}"
+        return f"{node} is primary"
+
+    # The secondary's side.
+
+    async def on_check(self, _args: Message) -> Message:
+        """Refuse if this node could not take the volume now."""
+        self._check_idle()
+        if obstacles := await self._runner.check():
+            error = obstacles[0]
+            advice = f"on {self._site.node}:  {error.next_step}"
+            raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
+        return {}
+
+    async def on_peer_take(self, args: Message) -> Message:
+        """Handle the peer's request that this node become primary."""
+        return await self.on_take(args | {"by": self._giver(args)})
+
+    async def on_take(self, args: Message) -> Message:
+        """Promote, and wait for the services. With `or_back`, demote again if they fail."""
+        with self._exclusive():
+            await self._request("promote", by=args["by"])
+            try:
+                await self._runner.await_start()
+            except ReplError as error:
+                if error.code == "UNFORMATTED":
+                    return {"unformatted": True}
+                if args.get("or_back") is True and is_peer_in_sync(await self._status()):
+                    with contextlib.suppress(ReplError):  # the peer finds this node still primary
+                        await self._step_back(True, args["by"], asks_peer=False)
+                raise
+            if not (await self._status())["serving"] or self._runner.holds:
+                what = f"{self._site.node} was promoted, but has stopped serving {self._volume}."
+                why = "its daemon is stopping, or another command has intervened"
+                raise ReplError(what, why, f"replctl status {self._volume}", code="SWITCH_FAILED")
+        return {}
+
+    # Shared.
+
+    def _giver(self, args: Message) -> str:
+        """Return who gave the command that the peer passes on."""
+        by = args.get("by")
+        by = by[:80] if isinstance(by, str) and by else "an operator"
+        return by if " on " in by else f"{by} on {self._peer}"
+
+    def _check_idle(self) -> None:
+        what, node = f"Cannot change the role of {self._volume} now.", self._site.node
+        if Hold.CLOSING in self._runner.holds:
+            why, advice = f"the daemon on {node} is stopping", "start it again"
+            if self._runner.services:
+                advice += f"; if it still runs, on {node}:  replctl services start {self._volume}"
+            raise Refused(what, why, advice, code="SHUTTING_DOWN")
+        if self.is_busy:
+            why = f"a switch or a demotion is in progress on {node}"
+            raise Refused(what, why, f"replctl status {self._volume}", code="VOLUME_BUSY")
+
+    @contextlib.contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        self._check_idle()
+        self.is_busy = True
+        try:
+            yield
+        finally:
+            self.is_busy = False
+
+    async def _status(self) -> VolumeStatus:
+        """Return the worker's current status. Raises ReplError if the volume is not open."""
+        status = await self._worker.ask_volume()
+        if status["problem"] is not None:
+            raise errors.from_json(dict(status["problem"]))
+        return status
+
+    async def _request(self, verb: str, **args: object) -> Message:
+        """Change the role. The runner and the NBD listener know the new one on return."""
+        try:
+            return await self._worker.request(verb, args, VERBS[verb].timeout_s)
+        finally:
+            await self._worker.ask_volume()
+
+
+def is_peer_in_sync(status: VolumeStatus) -> bool:
+    """Return whether the volume has a peer that is connected and has every write."""
+    return any(
+        peer.get("in_sync") and peer["connection_state"] == "connected" for peer in status["peers"]
+    )

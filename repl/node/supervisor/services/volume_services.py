@@ -1,0 +1,268 @@
+"""One volume's services and switches, wired to its worker and to the peer's supervisor.
+
+`VolumeServices` derives the runner's duty from the worker's status, exchanges the services' state
+with the peer, and hands the volume over after a failed start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.config.settings import Config, VolumeSettings
+from repl.core.failover.controller import HEAD_START_S
+from repl.errors import Refused, ReplError
+from repl.node.clock import volume_now_s
+from repl.node.ipc import Message
+from repl.node.supervisor.services import reports
+from repl.node.supervisor.services.peer_calls import PeerCalls
+from repl.node.supervisor.services.reports import Report
+from repl.node.supervisor.services.runner import Duty, Emit, Hold, Runner, State
+from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.switch import Switch, is_peer_in_sync
+from repl.node.supervisor.worker_process import WorkerProcess
+
+#: A status confirms the role for this long. The worker sends one every 0.5 s.
+CONFIRMED_S: Final = 0.8
+#: The bounds of a floating address's lifetime. A shorter one would expire on a busy machine.
+LIFETIME_S_MIN: Final = 2
+MANUAL_LIFETIME_S: Final = 3
+NOTICE_TIMEOUT_S: Final = 5.0
+#: A report may be lost, so it is repeated: seldom, or often while the peer's is missing.
+REPORT_PAUSE_S: Final = 5.0
+ASK_PAUSE_S: Final = 0.4
+HANDOVER_PAUSE_S: Final = 5.0
+#: After this many handovers that began and failed, the volume stays until an operator acts.
+FAILED_HANDOVERS_MAX: Final = 3
+
+T = TypeVar("T")
+
+
+class VolumeServices:
+    """The services and switches of one volume. Call `open` in a running loop, later `close`."""
+
+    def __init__(
+        self, config: Config, volume: VolumeSettings, worker: WorkerProcess, emit: Emit
+    ) -> None:
+        self._worker = worker
+        self._peer = volume.peers[0] if volume.peers else ""
+        lease_s = config.failover.lease_s
+        lifetime_s = max(int(lease_s + min(HEAD_START_S, lease_s)), LIFETIME_S_MIN)
+        self._site = site = Site(
+            volume=volume.name,
+            node=config.node.name,
+            control=Path(config.node.control).absolute(),
+            address_lifetime_s=MANUAL_LIFETIME_S
+            if config.failover.engine == "manual"
+            else lifetime_s,
+            directory=next((each.words[0] for each in volume.start if each.kind == "mount"), ""),
+            is_confirmed=lambda: volume_now_s() < self._confirmed_until_s,
+            is_closing=lambda: Hold.CLOSING in self._runner.holds,
+        )
+        self._runner: Runner = Runner(
+            volume.start, site, emit, self._on_change, self._was_disturbed
+        )
+        self._calls = PeerCalls(volume.name, self._peer, self._send_notice)
+        self._switch = Switch(site, self._peer, worker, self._runner, self._calls, emit)
+        self._confirmed_until_s: float = 0.0
+        #: The last time at which the volume was not served, or was frozen.
+        self._disturbed_s = 0.0
+        #: The peer's last report on the current connection.
+        self._theirs: Report | None = None
+        self._sent: Report | None = None
+        self._sent_s = 0.0
+        self._hand_over_at_s = 0.0
+        self._failed_handovers = 0
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def open(self) -> None:
+        """Start to follow the worker."""
+        self._calls.handlers = {
+            "check": self._switch.on_check,
+            "give": self._switch.on_give,
+            "take": self._switch.on_peer_take,
+            "retry": self._on_retry,
+        }
+        self._calls.on_report = self._on_report
+        self._worker.on_notice = lambda _peer, text: self._calls.on_notice(text)
+        self._worker.on_status = self._on_status
+        self._runner.open()
+
+    async def close(self) -> None:
+        """Stop the services. Call it while the worker still serves the volume."""
+        await self._runner.close()
+        # The services were the volume's clients, so their absence must not cost it the role.
+        # With an active engine the peer takes over instead.
+        self._worker.resumes_after_stop = bool(self._runner.services) and not self._has_engine()
+        self._worker.on_status = lambda: None
+        self._worker.on_notice = lambda _peer, _text: None
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, self._calls.close(), return_exceptions=True)
+
+    def with_services(self, volume: VolumeStatus) -> VolumeStatus:
+        """Return the volume's status with `services`, and with their failover blockers."""
+        status = reports.status_of(self._runner, self._site, self._peer, self._theirs)
+        failover = volume.get("failover")
+        if status is not None and failover is not None:
+            blockers: list[BlockerStatus] = [*failover["blockers"], *status["blockers"]]
+            volume = volume | {"failover": failover | {"blockers": blockers}}
+        return volume | {"services": status}
+
+    # Commands.
+
+    def handles(self, verb: str, args: Message) -> bool:
+        """Return whether `request` runs this command, and not the worker."""
+        if verb == "demote":
+            return self._runner.has_started and not args.get("drop_clients")
+        return verb in ("switch", "services-start", "services-stop")
+
+    async def request(self, verb: str, args: Message) -> Message:
+        """Run a command and return its result. It runs to its end even if the caller leaves."""
+        task = self._spawn(self._run_command(verb, args))
+        await asyncio.wait([task])
+        if task.cancelled():
+            what, advice = f"{verb} was interrupted.", f"replctl status {self._site.volume}"
+            raise Refused(what, "the daemon is stopping", advice, code="SHUTTING_DOWN")
+        return task.result()
+
+    async def _run_command(self, verb: str, args: Message) -> Message:
+        by = args.get("by") or "an operator"
+        if verb == "demote":
+            return await self._switch.demote(by)
+        result: Message = {}
+        if verb == "switch":
+            result = await self._switch.run(args["to"], args["drop_clients"], by)
+        elif not self._runner.services:
+            raise Refused(
+                f"{self._site.volume} has no services on {self._site.node}.",
+                "its configuration has no `start` list",
+                f"add one to [volumes.{self._site.volume}], and restart repld",
+                code="NO_SERVICES",
+            )
+        elif verb == "services-start":
+            await self._retry_on_both()
+        elif args["closing"] or self._runner.duty is not Duty.LEAVE or self._runner.has_started:
+            await self._runner.stop(Hold.CLOSING if args["closing"] else Hold.OPERATOR)
+        return result | {"volume": self.with_services(await self._worker.ask_volume())}
+
+    async def _retry_on_both(self) -> None:
+        """Forget the failures of both nodes, and wait for the primary's new attempt."""
+        is_primary = (await self._worker.ask_volume())["role"] == "primary"
+        await self._on_retry({})
+        if self._theirs is not None:
+            try:
+                await self._calls.call("retry")
+            except ReplError:
+                if not is_primary:
+                    raise
+
+    async def _on_retry(self, _args: Message) -> Message:
+        self._failed_handovers = 0
+        self._runner.retry()
+        await self._runner.check()
+        await self._runner.await_start()
+        return {}
+
+    # The worker.
+
+    def _on_status(self) -> None:
+        status = self._worker.last_volume()
+        duty = _duty_of(status)
+        failover = status.get("failover")
+        is_confirmed = duty is Duty.RUN and (failover is None or failover["has_lease"])
+        self._confirmed_until_s = volume_now_s() + CONFIRMED_S if is_confirmed else 0.0
+        if not is_confirmed or status.get("alone"):
+            self._disturbed_s = time.monotonic()
+        if not _is_connected(status):
+            self._theirs = self._sent = None
+        self._runner.follow(duty)
+        self._on_change()
+
+    async def _was_disturbed(self, since_s: float) -> bool:
+        await self._worker.ask_volume()
+        return self._disturbed_s >= since_s
+
+    def _has_engine(self) -> bool:
+        """Return whether an engine fails the volume over, and is not paused."""
+        failover = self._worker.last_volume().get("failover")
+        return failover is not None and not failover["paused"]
+
+    async def _send_notice(self, text: str) -> None:
+        await self._worker.request("notice", {"peer": self._peer, "text": text}, NOTICE_TIMEOUT_S)
+
+    # The peer.
+
+    def _on_change(self) -> None:
+        if self._runner.services and _is_connected(self._worker.last_volume()):
+            pause_s = ASK_PAUSE_S if self._theirs is None else REPORT_PAUSE_S
+            is_due = time.monotonic() - self._sent_s > pause_s
+            if is_due or self._sent != reports.report_of(self._runner, self._site):
+                self._send_report(asks=self._theirs is None)
+            self._hand_over_if_failed()
+
+    def _send_report(self, *, asks: bool) -> None:
+        self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
+        self._calls.report({**self._sent, "asks": asks})
+
+    def _on_report(self, fields: Message) -> None:
+        self._theirs = reports.read_report(fields)
+        if fields.get("asks") is True:
+            self._send_report(asks=False)
+        self._on_change()
+
+    def _hand_over_if_failed(self) -> None:
+        """Give the volume to a peer whose services are not known to fail.
+
+        A node reports its failure until its services have started or an operator asks for a retry.
+        So the volume moves at most once between two nodes that both fail.
+        """
+        runner, theirs = self._runner, self._theirs
+        if runner.state is State.RUNNING:
+            self._failed_handovers = 0
+        if runner.state is not State.FAILED or runner.duty is not Duty.RUN or runner.holds:
+            return
+        if theirs is None or theirs["state"] != State.STOPPED.value or theirs["blockers"]:
+            return
+        if not self._has_engine() or not is_peer_in_sync(self._worker.last_volume()):
+            return
+        is_due = time.monotonic() >= self._hand_over_at_s and not self._switch.is_busy
+        if is_due and self._failed_handovers < FAILED_HANDOVERS_MAX:
+            self._hand_over_at_s = time.monotonic() + HANDOVER_PAUSE_S
+            self._spawn(self._hand_over())
+
+    async def _hand_over(self) -> None:
+        try:
+            await self._switch.give(True, f"a failed service on {self._site.node}", or_back=False)
+        except ReplError as error:
+            self._failed_handovers += error.code == "SWITCH_FAILED"
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_end)
+        return task
+
+    def _on_task_end(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, ReplError):
+            context = {"message": f"A switch of {self._site.volume} failed", "exception": error}
+            task.get_loop().call_exception_handler(context)
+
+
+def _duty_of(status: VolumeStatus) -> Duty:
+    if (problem := status["problem"]) is not None:
+        # A killed worker holds the backing until its last write has ended.
+        return Duty.WAIT if problem["code"] in ("WORKER_SILENT", "BACKING_IN_USE") else Duty.LEAVE
+    if status["serving"]:
+        return Duty.RUN
+    return Duty.WAIT if status.get("resume_pending") else Duty.LEAVE
+
+
+def _is_connected(status: VolumeStatus) -> bool:
+    return any(peer["connection_state"] == "connected" for peer in status["peers"])
