@@ -15,11 +15,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.meta.test_tables import exists
 from tests.syncs import PROOFS, ROOT, Place, places
 
 #: Real time that a proof may take, on a busy machine.
 TIMEOUT_S = 280
+
+
+def exists(proof: str) -> bool:
+    path, _, name = proof.partition("::")
+    return f"def {name}(" in (ROOT / "tests" / path).read_text()
 
 
 def test_every_sync_has_its_proof() -> None:
