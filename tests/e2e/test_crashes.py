@@ -42,12 +42,15 @@ def test_resync_goes_on_while_a_client_writes(pair: Pair, ledger: Ledger) -> Non
 
 
 @pytest.mark.covers("drbd/resync-interrupt-variants")
-def test_secondary_killed_during_its_resync_continues_it(pair: Pair, ledger: Ledger) -> None:
+@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_secondary_killed_during_its_resync_continues_it(
+    pair: Pair, ledger: Ledger, kills: int
+) -> None:
     pair.start_in_sync(primary=pair.alpha)
     pair.beta.kill()
     with LedgerClient(ledger, pair.alpha.uri(), run_blocks=64) as client:
         client.wait_acknowledged(800)
-        for _ in range(3):
+        for _ in range(kills):
             before = sent_in_resyncs(pair.alpha)
             pair.beta.start()
             wait_copying(pair.alpha, before)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import tempfile
@@ -121,8 +122,9 @@ def test_dead_tls_process_costs_connections_and_nothing_else(
     counted = node.status()["nbd"]
     assert (counted["tls_proxies_lost"], counted["tls_proxies"]) == (1, 2)
     assert counted["encrypted"] >= 4
-    events = node.ctl_ok("--json", "events").splitlines()
-    assert any("TLS_PROXY_ENDED" in line and str(killed) in line for line in events)
+    events = json.loads(node.ctl_ok("--json", "events"))["events"]
+    (ended,) = [event for event in events if event["code"] == "TLS_PROXY_ENDED"]
+    assert str(killed) in ended["text"]
     assert node.worker_pid() == worker
 
 

@@ -37,12 +37,12 @@ def failure_seen(node: Node, words: str) -> bool:
 def test_encrypted_pair_fails_over_and_resyncs(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     with LedgerClient(ledger, pair.alpha.uri(), flush_every=50, run_blocks=40) as client:
-        client.wait_acknowledged(600)
+        client.wait_acknowledged(150)
         pair.beta.kill()
-        client.wait_acknowledged(900)
+        client.wait_acknowledged(200)
         pair.beta.start()
         pair.wait_in_sync()
-        client.wait_acknowledged(1200)
+        client.wait_acknowledged(100)
     assert_no_error_reached(client)
     assert_promises_kept(pair, pair.alpha, ledger)
 

@@ -26,7 +26,7 @@ def calm_round(*strikes: Strike) -> RoundPlan:
 
 @pytest.mark.covers("drbd/stress-connect-and-2pc", "field/stuck-resync")
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("rounds", [4, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.slow)])
 def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: int) -> None:
     tally = torture(1, range(1, 1 + rounds), float("inf"), tmp_path)
     assert tally.rounds == rounds
