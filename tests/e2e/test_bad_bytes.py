@@ -5,11 +5,13 @@ from __future__ import annotations
 import random
 import socket
 import struct
+from collections.abc import Iterator
 
 import pytest
 
+from tests.e2e.conftest import BLOCK_BYTES, SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.support.daemon import Node, wait_for
+from tests.support.daemon import Node, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
@@ -52,9 +54,26 @@ NBD_NONSENSE = {
 }
 
 
+@pytest.fixture(scope="module")
+def shared() -> Iterator[tuple[Pair, Ledger]]:
+    """One pair for the tests that leave it in sync, with the history of all their writes."""
+    with Pair.make((VolumeSpec("r0", SMALL_BYTES),)) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        yield pair, Ledger(SMALL_BYTES // BLOCK_BYTES, seed=22, block_bytes=BLOCK_BYTES)
+
+
+@pytest.fixture
+def pair(shared: tuple[Pair, Ledger]) -> Pair:
+    return shared[0]
+
+
+@pytest.fixture
+def ledger(shared: tuple[Pair, Ledger]) -> Ledger:
+    return shared[1]
+
+
 @pytest.fixture
 def serving(pair: Pair) -> Node:
-    pair.start_in_sync(primary=pair.alpha)
     return pair.alpha
 
 
@@ -110,7 +129,10 @@ def test_garbage_on_the_peer_port_leaves_the_pair_in_sync(
     assert_promises_kept(pair, serving, ledger)
 
 
-def test_garbage_leaves_its_reason_in_the_log_without_a_traceback(serving: Node) -> None:
+def test_garbage_leaves_its_reason_in_the_log_without_a_traceback(small_pair: Pair) -> None:
+    # A pair of its own, because a daemon logs repeated refusals at a limited rate.
+    serving = small_pair.alpha
+    small_pair.start_in_sync(primary=serving)
     before = len(serving.log_text())
     with connect(serving.nbd_port) as sock:
         sock.sendall(NBD_NONSENSE["a web request"])

@@ -18,9 +18,11 @@ from tests.support.certificates import make_certificates, server_folder
 HABITUAL = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE)
 
 
-def handles_sighup(pid):
-    masks = re.findall(r"Sig(?:Ign|Cgt):\s(\w+)", Path(f"/proc/{pid}/status").read_text())
-    return any(int(mask, 16) & 1 for mask in masks)
+def handles_all(pid):
+    """Whether the process ignores or catches them all. Under `nohup` it inherits one of them."""
+    ignored, caught = re.findall(r"Sig(?:Ign|Cgt):\s(\w+)", Path(f"/proc/{pid}/status").read_text())
+    handled = int(ignored, 16) | int(caught, 16)
+    return all(handled >> (number - 1) & 1 for number in HABITUAL)
 
 
 @pytest.mark.covers("nbd/signals")
@@ -44,8 +46,7 @@ def test_signals_to_the_whole_group_end_nothing_from_start_to_stop(disk, tmp_pat
 
     try:
         # No program can protect the start of its interpreter.
-        wait_for(lambda: handles_sighup(process.pid), "it has begun to run")
-        time.sleep(0.01)
+        wait_for(lambda: handles_all(process.pid), "it has begun to run")
         signal_until(lambda: "ready" in log.read_text())
         context = client_context(certificates / "ca.crt")
         with start_tls(RawClient.to_unix(path).greet(), context) as client:

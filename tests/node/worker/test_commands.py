@@ -39,6 +39,9 @@ class CoreWithAnswers:
     def continue_degraded(self, number: int, by: str) -> None:
         self.asked.append(by)
 
+    def pause_failover(self, number: int, paused: bool, by: str) -> None:
+        self.asked.append(paused)
+
     def resolve(self, number: int, keep: str) -> None:
         self.asked.append(keep)
 
@@ -149,6 +152,7 @@ def test_a_refusal_that_stays_is_given_out_with_its_code(verb: str) -> None:
 
 def test_a_refusal_that_never_passes_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "TRANSIENT_WAIT_S", 0.02)
+    monkeypatch.setattr(CoreWithAnswers, "timeouts", Timeouts(peer_timeout_s=0.2, meeting_s=0.2))
     with pytest.raises(Refused) as caught:
         carried_out("promote", EngineWithAnswers(BUSY))
     assert "another change" in caught.value.why and caught.value.next_step

@@ -50,7 +50,10 @@ def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None, 
     )
 
 
-def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(tmp_path: Path) -> None:
+def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("repl.store.backing.LOCK_WAIT_S", 0.1)
     notes: list[Note] = []
 
     async def follow() -> None:
