@@ -63,7 +63,7 @@ def test_error_of_the_reconnector_is_the_callers(runtime: Path) -> None:
     assert refused.value.why == "nobody serves it"
 
 
-def test_reconnector_that_dies_without_a_word_is_an_error(runtime: Path) -> None:
+def test_reconnector_that_dies_silently_is_an_error(runtime: Path) -> None:
     with raises_code("ATTACH_FAILED") as failure:
         kernel_nbd._start_reconnector(reconnector_that("raise SystemExit('no module')"))
     assert failure.value.code == "ATTACH_FAILED"

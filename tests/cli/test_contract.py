@@ -122,7 +122,9 @@ def test_every_verb_arrives_as_it_was_meant(
     assert backend.requests == [("r0", verb, meant | by)]
 
 
-def test_a_choice_looks_first_and_then_orders(backend: RecordingBackend, replctl: Operator) -> None:
+def test_a_resolution_reads_the_status_before_it_sends_the_command(
+    backend: RecordingBackend, replctl: Operator
+) -> None:
     result = replctl("splitbrain", "resolve", "r0", "--keep", "beta", "--confirm", "r0")
     assert result.exit_status == 0, result.err
     assert backend.requests == [

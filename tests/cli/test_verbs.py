@@ -31,7 +31,7 @@ def test_link_verbs_name_the_peer(
     assert posted(daemon) == [{"peer": peer}]
 
 
-def test_adopting_a_copy_as_it_is_asks_nothing(daemon: FakeDaemon, replctl: Operator) -> None:
+def test_adopting_a_replica_as_it_is_asks_nothing(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.on("POST", ADOPT, (200, {}))
     assert replctl("volume", "adopt", "r0").exit_status == 0
     assert posted(daemon) == [{"discard": False}]

@@ -132,7 +132,9 @@ def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
         ('resync_rate_limit = "2EiB/s"', "volumes.r0.resync_rate_limit: must be 1 to 2**60 "),
     ],
 )
-def test_odd_orders_for_a_volume_are_refused(tmp_path: Path, line: str, sentence: str) -> None:
+def test_malformed_commands_for_a_volume_are_refused(
+    tmp_path: Path, line: str, sentence: str
+) -> None:
     [problem] = problems(tmp_path, NODE + NBD + PEER + VOLUME + line)
     assert problem.startswith(sentence)
 

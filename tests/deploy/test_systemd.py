@@ -114,7 +114,7 @@ def test_only_a_secondary_is_skipped(tmp_path: Path, waited: int, condition: int
     assert cli.commands["wait"].make_context("wait", said[1:]).params["timeout_s"] == 90.0
 
 
-def test_main_process_of_a_mount_is_its_guardian() -> None:
+def test_main_process_of_a_mount_is_its_monitor() -> None:
     folder = Folder(Path(CONTROL_DEFAULT).parent, "%i")
     assert settings(MOUNT, "PIDFile") == [str(folder.path / "guardian.pid")]
     assert settings(DAEMON, "RuntimeDirectory") == ["repl"]
@@ -160,7 +160,7 @@ def test_daemon_may_open_block_devices() -> None:
     assert not settings(DAEMON, "ProtectClock")
 
 
-def test_daemon_is_not_started_again_where_that_mends_nothing() -> None:
+def test_daemon_is_not_restarted_where_that_fixes_nothing() -> None:
     hopeless = {errors.UsageError, errors.ConfigInvalid, errors.PermissionRefused}
     (statuses,) = settings(DAEMON, "RestartPreventExitStatus")
     assert {int(status) for status in statuses.split()} == {

@@ -134,9 +134,7 @@ def test_both_killed_and_back_need_no_operator(
 
 @pytest.mark.covers("hazards/lonely-restarts")
 @pytest.mark.slow
-def test_survivor_that_went_on_alone_resumes_alone_after_its_own_crash(
-    pair: Pair, ledger: Ledger
-) -> None:
+def test_degraded_survivor_resumes_alone_after_its_own_crash(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     pair.beta.kill()
     with LedgerClient(ledger, pair.alpha.uri()) as client:
@@ -154,7 +152,7 @@ def test_survivor_that_went_on_alone_resumes_alone_after_its_own_crash(
     "drbd/outdate-early", "field/generation-not-delivered", "hazards/fenced-but-stale"
 )
 @pytest.mark.slow
-def test_copy_left_behind_is_not_promoted_by_a_plain_command(pair: Pair, ledger: Ledger) -> None:
+def test_replica_left_behind_is_not_promoted_by_a_plain_command(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     pair.beta.kill()
     with LedgerClient(ledger, pair.alpha.uri()) as client:

@@ -68,7 +68,7 @@ def read_somewhere(node: Node) -> str:
     "kind",
     ["write", *(pytest.param(other, marks=pytest.mark.slow) for other in ("sync", "read"))],
 )
-def test_primary_whose_disk_fails_hands_over_without_vouching(
+def test_primary_whose_disk_fails_hands_over_without_manual_fencing(
     faulty: Faulty, small_ledger: Ledger, kind: str
 ) -> None:
     pair, disk = faulty
@@ -121,7 +121,7 @@ def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
 @pytest.mark.covers("hazards/failed-sync-then-crash")
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_failed_copy_stays_marked_when_both_nodes_are_killed(
+def test_failed_replica_stays_marked_when_both_nodes_are_killed(
     faulty: Faulty, small_ledger: Ledger, role: str
 ) -> None:
     pair, disk = faulty
@@ -212,7 +212,7 @@ def test_hung_predecessor_writes(faulty: Faulty, small_ledger: Ledger) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_metadata_that_cannot_be_synced_stops_that_copy_and_loses_nothing(
+def test_metadata_that_cannot_be_synced_stops_that_replica_and_loses_nothing(
     small_pair: Pair, small_ledger: Ledger, role: str
 ) -> None:
     pair = small_pair
@@ -295,7 +295,7 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
 
 @pytest.mark.covers("drbd/quorum-lost-uuid", "hazards/interrupted-announcement")
 @pytest.mark.slow
-def test_interrupted_announcement_costs_no_copy(
+def test_interrupted_announcement_costs_no_resync(
     announced_in_vain: Pair, small_ledger: Ledger
 ) -> None:
     """beta is neither copied to anew nor in a split-brain with what it never heard of."""

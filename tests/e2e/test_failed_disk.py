@@ -80,7 +80,7 @@ def test_a_full_comparison_finds_what_the_cache_hides() -> None:
         pair.assert_copies_equal()
 
 
-def test_a_copy_that_failed_is_compared_by_what_its_disk_holds() -> None:
+def test_a_replica_that_failed_is_compared_by_what_its_disk_holds() -> None:
     with written_pair(SIZE_BYTES) as (pair, pool):
         beta = pair.beta
         beta.wait_volume(lambda v: v["disk_state"] == "failed", "has failed")

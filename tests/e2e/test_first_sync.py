@@ -34,7 +34,7 @@ def make_image_with_holes(path: Path, regions: list[tuple[int, int]]) -> None:
 
 
 @pytest.mark.covers("drbd/connect", "drbd/initial-uuid-uptodate")
-def test_two_fresh_volumes_are_in_sync_without_a_copy(pair: Pair) -> None:
+def test_two_fresh_volumes_are_in_sync_without_a_resync(pair: Pair) -> None:
     pair.start()
     pair.wait_in_sync()
     for node in pair.nodes:
@@ -59,7 +59,7 @@ def test_fresh_pair_mirrors_every_acknowledged_write(pair: Pair, ledger: Ledger)
 
 
 @pytest.mark.covers("drbd/unusual-bios")
-def test_writes_smaller_than_a_block_and_overlapping_leave_equal_copies(pair: Pair) -> None:
+def test_writes_smaller_than_a_block_and_overlapping_leave_equal_replicas(pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     ledger = Ledger(DEFAULT_SIZE_BYTES // 512, seed=21, block_bytes=512)
     with LedgerClient(
@@ -104,7 +104,7 @@ def test_adopted_image_is_copied_and_its_holes_stay_holes(pair: Pair) -> None:
 
 
 @pytest.mark.covers("drbd/force-resync", "drbd/invalidate")
-def test_discarded_copy_is_overwritten_by_the_adopted_one(pair: Pair) -> None:
+def test_discarded_replica_is_overwritten_by_the_adopted_one(pair: Pair) -> None:
     make_image_with_holes(pair.alpha.backing(), [(0, MIB)])
     make_image_with_holes(pair.beta.backing(), [(30 * MIB, 3 * MIB)])
     pair.start()

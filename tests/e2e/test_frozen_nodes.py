@@ -127,7 +127,7 @@ def test_frozen_primary_acknowledges_nothing_that_its_successor_lacks(
         zombie = heir
 
 
-def test_promotion_that_was_given_up_is_not_carried_out_by_a_node_that_runs_again(
+def test_abandoned_promotion_is_not_run_after_a_process_pause(
     hasty: Pair,
 ) -> None:
     """It would be a second primary, if the one whose death was vouched for is started instead."""

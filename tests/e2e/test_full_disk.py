@@ -46,7 +46,7 @@ def refuses(node: Node, code: str) -> bool:
 
 
 @pytest.mark.covers("drbd/process-wakeup", "field/quorum-errors")
-def test_full_primary_freezes_and_goes_on_when_there_is_room(pair: Pair, ledger: Ledger) -> None:
+def test_full_primary_freezes_and_continues_when_there_is_space(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     fill(pair.alpha)
     with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
@@ -64,7 +64,7 @@ def test_full_primary_freezes_and_goes_on_when_there_is_room(pair: Pair, ledger:
 
 
 @pytest.mark.covers("drbd/quorum-suspended-cancel")
-def test_full_primary_is_demoted_and_the_peer_promoted_without_vouching(
+def test_full_primary_is_demoted_and_the_peer_promoted_without_manual_fencing(
     pair: Pair, ledger: Ledger
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -103,7 +103,7 @@ def test_full_secondary_is_left_behind_and_comes_back_by_itself(pair: Pair, ledg
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
-def test_reserved_backing_never_runs_out_of_room(pair: Pair, ledger: Ledger) -> None:
+def test_reserved_backing_never_runs_out_of_space(pair: Pair, ledger: Ledger) -> None:
     for node in pair.nodes:
         node.write_config(node.config_text() + "preallocate = true\n")
     pair.start_in_sync(primary=pair.alpha)
@@ -140,7 +140,7 @@ def test_both_disks_full_at_once_lose_nothing(pair: Pair, ledger: Ledger) -> Non
 
 
 @pytest.mark.slow
-def test_full_primary_killed_with_writes_waiting_settles_on_return(
+def test_full_primary_killed_with_writes_waiting_resyncs_on_return(
     pair: Pair, ledger: Ledger
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)

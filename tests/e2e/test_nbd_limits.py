@@ -51,7 +51,7 @@ def met(port: int) -> set[str]:
     return found
 
 
-def test_limits_of_the_configuration_are_kept_by_front_and_worker_and_counted(
+def test_configured_limits_are_enforced_by_listener_and_worker_and_counted(
     lone: Node, metrics_port: int
 ) -> None:
     with RawClient.to_unix(lone.nbd_socket) as chatty:

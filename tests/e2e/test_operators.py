@@ -142,7 +142,7 @@ def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair
 
 @pytest.mark.covers("drbd/force-resync", "drbd/verify")
 @pytest.mark.slow
-def test_a_silent_difference_is_found_and_mended_by_name(pair: Pair) -> None:
+def test_a_full_resync_finds_and_repairs_a_silent_difference(pair: Pair) -> None:
     alpha, beta = pair.alpha, pair.beta
     pair.start_in_sync(primary=alpha)
     fill(alpha, 8, 3)
@@ -170,7 +170,7 @@ def test_a_silent_difference_is_found_and_mended_by_name(pair: Pair) -> None:
     assert "FULL_COMPARISON_ORDERED" in codes(beta)
 
 
-def test_a_copy_in_sync_is_discarded_when_its_primary_does_without_it(pair: Pair) -> None:
+def test_a_replica_in_sync_is_discarded_when_its_primary_does_without_it(pair: Pair) -> None:
     alpha, beta = pair.alpha, pair.beta
     pair.start_in_sync(primary=alpha)
     fill(alpha, 2, 4)

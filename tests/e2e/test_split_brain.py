@@ -168,7 +168,7 @@ def test_both_promoted_while_cut_off_and_one_is_kept(
 @pytest.mark.parametrize(
     ("keep", "ordered_on"), list(itertools.product(("alpha", "beta"), ("alpha", "beta")))
 )
-def test_either_side_is_kept_by_an_order_on_either_node(
+def test_either_side_is_kept_by_a_command_on_either_node(
     parted: tuple[Pair, CountingProxy], ledger: Ledger, keep: str, ordered_on: str
 ) -> None:
     pair, wire = parted
@@ -208,7 +208,7 @@ def test_split_brains_are_resolved_again_and_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keep", ["alpha", "beta"])
-def test_a_forced_stale_copy_is_kept_or_given_up_whole(
+def test_a_forced_stale_replica_is_kept_or_discarded_whole(
     pair: Pair, ledger: Ledger, keep: str
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -238,7 +238,7 @@ def test_a_forced_stale_copy_is_kept_or_given_up_whole(
 @pytest.mark.slow
 @pytest.mark.parametrize("keep", ["alpha", "beta"])
 @pytest.mark.parametrize("victims", [("alpha",), ("beta",), ("alpha", "beta")])
-def test_daemons_killed_in_the_middle_of_resolving_keep_the_chosen_copy(
+def test_daemons_killed_in_the_middle_of_resolving_keep_the_chosen_replica(
     parted: tuple[Pair, CountingProxy], ledger: Ledger, keep: str, victims: tuple[str, ...]
 ) -> None:
     pair, wire = parted
@@ -285,7 +285,7 @@ def resolved(pair: Pair, keep: str) -> None:
 
 @pytest.mark.covers("hazards/opposite-resolutions")
 @pytest.mark.slow
-def test_opposite_resolutions_keep_one_copy(
+def test_opposite_resolutions_keep_one_replica(
     parted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:
     """Each node is told at once to keep its own copy: one order is carried out, one refused."""

@@ -46,7 +46,7 @@ def assert_recorded(node: Node, origin: str, words: str) -> None:
     assert words in node.ctl_ok("status", "r0")
 
 
-def test_cut_off_secondary_needs_a_word_and_the_lineage_keeps_it(
+def test_disconnected_secondary_needs_manual_fencing_and_the_lineage_records_it(
     pair: Pair, ledger: Ledger
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -66,7 +66,7 @@ def test_cut_off_secondary_needs_a_word_and_the_lineage_keeps_it(
 
 
 @pytest.mark.slow
-def test_copy_left_behind_is_served_only_for_the_loss_of_data_by_name(
+def test_replica_left_behind_is_served_only_for_the_loss_of_data_by_name(
     pair: Pair, ledger: Ledger
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
@@ -104,7 +104,7 @@ def test_copy_left_behind_is_served_only_for_the_loss_of_data_by_name(
 
 @pytest.mark.covers("drbd/split-brain")
 @pytest.mark.slow
-def test_wrong_word_is_found_out_at_the_next_contact_and_both_copies_are_kept(
+def test_false_peer_dead_is_detected_at_the_next_handshake_and_both_replicas_are_kept(
     ledger: Ledger,
 ) -> None:
     with Pair.make(counted=True) as pair:

@@ -227,7 +227,7 @@ def test_a_name_that_does_not_resolve_is_a_failure_like_any(
 
 
 @pytest.mark.covers("drbd/multi-path")
-def test_an_address_that_never_answers_is_given_up_in_time(
+def test_an_address_that_never_answers_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def script() -> None:

@@ -57,7 +57,7 @@ def test_a_refusal_says_what_is_wrong(place: int, value: int, sentence: str) -> 
 
 
 @pytest.mark.parametrize("size", [0, 1, PREAMBLE_BYTES - 1, PREAMBLE_BYTES + 1])
-def test_another_length_is_refused_in_words(size: int) -> None:
+def test_another_length_is_refused_with_a_reason(size: int) -> None:
     with pytest.raises(PreambleError, match=f"not {size}"):
         decode(bytes(size))
 

@@ -110,7 +110,7 @@ def test_chunk_that_came_back_last_is_given_out_first() -> None:
     assert pool.take() is chunks[1]
 
 
-def test_spares_of_one_pool_are_given_up_for_another() -> None:
+def test_spares_of_one_pool_are_released_for_another() -> None:
     budget = ByteBudget(4 * MIB)
     hoarder = ChunkPool(budget, 128 * MIB, 4 * MIB)
     for chunk in [taken(hoarder) for _ in range(3)]:
@@ -154,7 +154,7 @@ def test_nobody_keeps_spares_while_somebody_waits() -> None:
     first.release()
 
 
-def test_spares_are_given_up_as_soon_as_somebody_waits() -> None:
+def test_spares_are_released_as_soon_as_a_client_waits() -> None:
     pool = a_pool()
     first, second = taken(pool), taken(pool)
     first.release()

@@ -166,7 +166,9 @@ def test_announced_payloads_cost_no_memory_until_they_arrive(
 
 
 @pytest.mark.covers("nbd/flood-unread")
-def test_reader_that_takes_nothing_hurts_nobody(server: ServerProcess, honest: Honest) -> None:
+def test_reader_that_takes_nothing_hurts_no_other_client(
+    server: ServerProcess, honest: Honest
+) -> None:
     before = server.resident_bytes()
     count = 2000
     with RawClient.to_unix(server.socket) as client:
@@ -196,7 +198,7 @@ def test_reader_that_takes_nothing_hurts_nobody(server: ServerProcess, honest: H
 
 
 @pytest.mark.covers("nbd/payload-stall")
-def test_sender_that_stalls_in_a_payload_hurts_nobody(
+def test_sender_that_stalls_in_a_payload_hurts_no_other_client(
     server: ServerProcess, honest: Honest
 ) -> None:
     with RawClient.to_unix(server.socket) as client:

@@ -183,7 +183,9 @@ def test_fifty_idle_handshakes_delay_nobody(server: ServerProcess, honest: Hones
 
 
 @pytest.mark.covers("nbd/flood-unread")
-def test_flood_of_refused_requests_hurts_nobody(server: ServerProcess, honest: Honest) -> None:
+def test_flood_of_refused_requests_hurts_no_other_client(
+    server: ServerProcess, honest: Honest
+) -> None:
     """Each error has words, six times as long as the request; the reading stops all the same."""
     before = server.resident_bytes()
     with structured(server) as client:

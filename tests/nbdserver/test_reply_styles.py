@@ -77,7 +77,7 @@ def test_refusals_of_a_turn_share_the_call_with_the_answers(run: Run) -> None:
     run(scenario())
 
 
-def test_error_of_the_backend_reaches_the_client_with_its_words(run: Run) -> None:
+def test_error_of_the_backend_reaches_the_client_with_its_message(run: Run) -> None:
     async def scenario() -> None:
         served = Served(terms=STRUCTURED)
         await served.client.send(read(100, 50, cookie=1) + write(0, b"x", cookie=2))

@@ -27,7 +27,7 @@ SIZE_BYTES = 1 << 20
 
 
 @needs_loop
-def test_a_witness_knows_what_only_a_closed_file_was_told(tmp_path: Path) -> None:
+def test_the_watch_sees_an_error_that_only_a_closed_file_got(tmp_path: Path) -> None:
     witness = WritebackWatch()
     with device_that_writes_nothing(tmp_path / "full", SIZE_BYTES) as device:
         with contextlib.closing(LostWrites.of(device)) as told:
@@ -63,7 +63,7 @@ def heir(folder: Path, lost_writes: bool, witnesses: list[str]) -> ServedVolume:
     )
 
 
-def test_a_copy_with_a_lost_write_fails_and_leaves_no_witness_before_that_is_stored(
+def test_a_replica_with_a_lost_write_fails_and_stays_watched_until_that_is_stored(
     tmp_path: Path,
 ) -> None:
     async def follow() -> None:
@@ -96,7 +96,7 @@ def started_again(worker: WorkerProcess, starts: int) -> bool:
     return worker.starts > starts
 
 
-def test_the_next_worker_is_told_what_the_witness_saw(
+def test_the_next_worker_is_told_what_the_watch_saw(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

@@ -98,7 +98,7 @@ def test_a_backing_cut_short_under_us_is_an_io_error(image: Backing) -> None:
     assert caught.value.errno == errno.EIO
 
 
-def test_no_sync_vouches_for_a_backing_that_was_cut_short(image: Backing) -> None:
+def test_no_sync_succeeds_on_a_truncated_backing(image: Backing) -> None:
     os.truncate(image.path, 0)
     image.pwrite(bytes(4096), SIZE_BYTES // 2)
     with pytest.raises(OSError, match="cut short"):
@@ -420,7 +420,7 @@ def test_what_was_written_is_on_the_disk_before_it_is_zeroed(
 
 
 @needs_loop
-def test_zeroing_without_room_uncovers_no_old_data(tmp_path: Path) -> None:
+def test_zeroing_without_space_uncovers_no_old_data(tmp_path: Path) -> None:
     """ext4 drops what is cached of the range before it looks for room."""
     block = mmap.PAGESIZE
     with (
@@ -434,7 +434,7 @@ def test_zeroing_without_room_uncovers_no_old_data(tmp_path: Path) -> None:
 
 
 @needs_loop
-def test_zeroing_without_room_for_its_records_is_done_by_writing(tmp_path: Path) -> None:
+def test_zeroing_without_space_for_its_records_is_done_by_writing(tmp_path: Path) -> None:
     """The middle of an extent: ext4 needs a block to note what becomes of it."""
     block = mmap.PAGESIZE
     with (

@@ -191,7 +191,7 @@ def test_no_power_loss_makes_the_right_disk_fail(tmp_path, monkeypatch, seed):
     replica.end(clean=True)
 
 
-def test_a_close_with_a_write_in_flight_does_not_vouch_for_its_extent(tmp_path):
+def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):
     replica = Replica(tmp_path, blank(tmp_path / "r0.img"))
     replica.write(0, b"first")
     replica.commit(clean=True, idle=False)

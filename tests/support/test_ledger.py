@@ -102,7 +102,7 @@ def test_zeroes_are_a_version_like_any_other() -> None:
         ledger.judge_or_raise(lambda number: ledger.content(number, written), "the copy")
 
 
-def test_blocks_written_since_a_mark_bound_what_a_copy_lacks() -> None:
+def test_blocks_written_since_a_mark_bound_what_a_replica_lacks() -> None:
     ledger = book(8)
     ledger.acknowledge(ledger.begin(0, 2))
     mark = ledger.last_version

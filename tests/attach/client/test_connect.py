@@ -80,7 +80,7 @@ def test_server_that_says_nothing_of_blocks_is_taken_at_one_byte() -> None:
         (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, "size"),
     ],
 )
-def test_answer_that_is_no_agreement_is_told_in_words(answers: bytes, words: str) -> None:
+def test_failed_negotiation_is_reported_with_a_reason(answers: bytes, words: str) -> None:
     with pytest.raises(HandshakeFailed, match=words):
         conversation(answers)
 
@@ -130,7 +130,7 @@ def test_held_negotiation_ends_with_the_deadline() -> None:
         dial(address, "r0", 0.2)
 
 
-def test_server_that_hangs_up_is_told_in_words() -> None:
+def test_server_that_hangs_up_is_reported_with_a_reason() -> None:
     def hangs_up(client: socket.socket) -> None:
         client.sendall(GREETING[:7])
         client.shutdown(socket.SHUT_WR)
@@ -139,7 +139,7 @@ def test_server_that_hangs_up_is_told_in_words() -> None:
         dial(address, "r0", DEADLINE_S)
 
 
-def test_nobody_at_the_address_is_told_in_words(tmp_path: Path) -> None:
+def test_address_without_a_listener_is_reported_with_a_reason(tmp_path: Path) -> None:
     with pytest.raises(NoConnection, match="No such file"):
         dial(str(tmp_path / "none.sock"), "r0", DEADLINE_S)
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -44,7 +44,7 @@ def test_new_terabyte_takes_a_moment(tmp_path: Path) -> None:
         assert list(data_extents(str(server.socket), "", TIB)) == []
 
 
-def test_all_is_data_where_nobody_tells(tmp_path: Path) -> None:
+def test_everything_is_data_if_the_server_reports_no_holes(tmp_path: Path) -> None:
     assert list(data_extents(str(tmp_path / "absent"), "r0", MIB)) == [(0, MIB)]
 
 

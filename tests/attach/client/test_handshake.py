@@ -131,7 +131,7 @@ def test_proxy_answers_the_old_way_of_asking() -> None:
         option(nbd.Option.ABORT),
     ],
 )
-def test_proxy_gives_up_on_a_client_that_breaks_the_rules(sent: bytes) -> None:
+def test_proxy_disconnects_a_client_that_breaks_the_protocol(sent: bytes) -> None:
     server = Driven(serve(Offer(4096, 1)))
     with pytest.raises(HandshakeFailed):
         server.feed(struct.pack(">I", 3) + sent)

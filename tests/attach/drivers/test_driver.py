@@ -21,12 +21,12 @@ class LackingDriver(FakeDriver):
         return Availability(False, "the kernel has no nbd module")
 
 
-def test_first_way_that_the_machine_has_is_chosen() -> None:
+def test_first_available_driver_is_chosen() -> None:
     best, second = FakeDriver(Diary()), FakeDriver(Diary())
     assert choose([LackingDriver(Diary()), best, second]) is best
 
 
-def test_wanted_way_is_taken_or_nothing() -> None:
+def test_requested_driver_is_used_or_none() -> None:
     best, second = FakeDriver(Diary()), FakeDriver(Diary())
     second.name = "second"
     assert choose([best, second], "second") is second
@@ -36,11 +36,11 @@ def test_wanted_way_is_taken_or_nothing() -> None:
     assert "leave out --way" in refused.value.next_step
 
 
-def test_every_way_has_the_name_by_which_it_is_wanted(tmp_path: Path) -> None:
+def test_every_driver_has_the_name_that_selects_it(tmp_path: Path) -> None:
     assert tuple(driver.name for driver in drivers_for(Host(), Folder(tmp_path, "r0"))) == NAMES
 
 
-def test_machine_without_a_way_is_told_what_it_lacks() -> None:
+def test_machine_without_a_driver_is_told_what_it_lacks() -> None:
     with pytest.raises(Refused) as refused:
         choose([LackingDriver(Diary())])
     assert refused.value.code == "ATTACH_IMPOSSIBLE"
@@ -62,7 +62,7 @@ def test_nbdfuse_names_what_is_missing(tmp_path: Path) -> None:
         assert program in fuse(host, tmp_path).available().why
 
 
-def test_failed_nbdfuse_is_told_in_its_words_and_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_nbdfuse_is_reported_with_its_message_and_leaves_nothing(tmp_path: Path) -> None:
     nowhere = str(tmp_path / "no such socket")
     with pytest.raises(ReplError) as failed:
         fuse(Host(), tmp_path).attach(nowhere, "r0")
@@ -80,7 +80,7 @@ def test_program_that_is_missing_is_named_with_its_package() -> None:
     assert not Host().has("mkfs.xfs.is.not.there") and Host().has("sh")
 
 
-def test_program_is_run_without_a_terminal_and_with_its_words() -> None:
+def test_program_is_run_without_a_terminal_and_with_its_message() -> None:
     ran = Host().run("sh", "-c", "echo out; echo err >&2; echo; cat; exit 3")
     assert (ran.status, ran.last_line) == (3, "err")
     assert RunResult(7, "").last_line == RunResult(7, "").refusal == "it ended with status 7"

@@ -124,7 +124,7 @@ def test_device_that_is_open_is_detached_when_it_is_closed(
 
 
 @pytest.mark.parametrize("refused", [True, False])
-def test_failed_attaching_is_told_in_its_words(scene: Scene, refused: bool) -> None:
+def test_failed_attaching_is_reported_with_its_message(scene: Scene, refused: bool) -> None:
     if refused:
 
         def refuse(settings: DeviceSettings, descriptors: Sequence[int]) -> int:

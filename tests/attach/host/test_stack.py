@@ -55,7 +55,7 @@ def test_cutting_off_spares_what_has_members_elsewhere(host):
     assert [command[-1] for command in host.commands] == ["vg-data", "secret", "/data"]
 
 
-def test_call_that_hangs_is_given_up_and_not_repeated(monkeypatch):
+def test_call_that_hangs_times_out_and_is_not_repeated(monkeypatch):
     monkeypatch.setattr(bounded, "TIMEOUT_S", 0.01)
     released, calls = threading.Event(), []
 

@@ -316,7 +316,7 @@ def test_held_attaching_ends_when_it_is_asked_to(guarded: Guarded) -> None:
     assert guarded.diary == []
 
 
-def test_failed_way_is_told_in_its_words(guarded: Guarded) -> None:
+def test_failed_driver_is_reported_with_its_message(guarded: Guarded) -> None:
     guarded.diary.trouble["attach"] = failure("The driver failed.")
     with pytest.raises(ReplError, match="The driver failed"):
         asyncio.run(run(guarded, guarded.monitor()))
@@ -339,7 +339,7 @@ def make_slow(guarded: Guarded) -> None:
     guarded.driver.force_detach = force_detach  # type: ignore[method-assign]
 
 
-def test_slow_way_is_force_detached_when_asked_to(guarded: Guarded) -> None:
+def test_slow_driver_is_force_detached_on_request(guarded: Guarded) -> None:
     make_slow(guarded)
 
     async def story() -> None:

@@ -189,7 +189,7 @@ def test_no_filesystem_is_made_over_data(
         assert [step for step in stage.diary if step != "partx"] == ATTACHED
 
 
-def test_failed_mkfs_is_told_in_its_words(stage: Stage) -> None:
+def test_failed_mkfs_is_reported_with_its_message(stage: Stage) -> None:
     stage.host.says["blkid"] = NOTHING_FOUND
     stage.host.says["mkfs.ext4"] = RunResult(1, "mke2fs 1.47\nthe device is too small\n")
     error = stage.refused("MKFS_FAILED", promote=True, mkfs="ext4")

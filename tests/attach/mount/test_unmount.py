@@ -145,7 +145,7 @@ def test_mount_of_a_dead_monitor_is_cleared_away(stage: Stage) -> None:
     assert "monitor" in done.lost and done.demoted
 
 
-def test_mount_that_still_works_is_unmounted_in_order(stage: Stage) -> None:
+def test_mount_that_still_works_is_unmounted_cleanly(stage: Stage) -> None:
     stage.host.table = [Mount(str(stage.directory), "ext4", DEVICE, "7:99")]
     stage.attachments.left = Leftover("r0", works=True)
     stage.host.says["umount"] = RunResult(32, "umount: target is busy.")

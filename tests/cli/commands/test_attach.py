@@ -121,7 +121,7 @@ def test_absent_daemon_has_its_own_status(
     assert nobody("umount", str(tmp_path)).exit_status == 5
 
 
-def test_vouching_is_shown_before_anything_is_done(
+def test_manual_fencing_is_shown_before_anything_is_done(
     daemon: FakeDaemon, replctl: Operator, tmp_path: Path
 ) -> None:
     serve(daemon, role="secondary")

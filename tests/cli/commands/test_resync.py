@@ -22,7 +22,7 @@ from tests.cli.fake_daemon import FakeDaemon
         (["limit", "0"], "limit", {"rate_bytes_per_s": 0}),
     ],
 )
-def test_an_order_is_passed_on_and_answered_in_words(
+def test_a_command_is_forwarded_and_its_result_is_printed(
     daemon: FakeDaemon,
     replctl: Operator,
     arguments: list[str],
@@ -35,7 +35,7 @@ def test_an_order_is_passed_on_and_answered_in_words(
     assert posted(daemon) == [body]
 
 
-def test_a_full_comparison_of_copies_that_know_each_other_asks_nothing(
+def test_a_full_comparison_of_replicas_that_know_each_other_asks_nothing(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     daemon.serve_status(recorded.status(recorded.secondary("r0")))
@@ -53,7 +53,7 @@ def strangers() -> dict[str, object]:
     return recorded.secondary("r0", peers=[other], why="one of them was restored")
 
 
-def test_copies_that_do_not_know_each_other_need_the_volumes_name(
+def test_replicas_that_do_not_know_each_other_need_the_volumes_name(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.serve_status(recorded.status(strangers()))

@@ -83,7 +83,7 @@ def test_refusal_is_three_lines_or_json(daemon: FakeDaemon, replctl: Operator) -
 
 
 @pytest.mark.parametrize("flags", [[], ["--json"]])
-def test_peer_dead_shows_what_is_vouched_for(
+def test_peer_dead_shows_what_the_operator_confirms(
     daemon: FakeDaemon, replctl: Operator, flags: list[str]
 ) -> None:
     daemon.serve_status(recorded.status(recorded.cut_off()))
@@ -99,7 +99,7 @@ def test_peer_dead_shows_what_is_vouched_for(
     ]
 
 
-def test_a_peer_that_may_be_promoted_without_a_word_must_not_come_back_alone(
+def test_a_peer_that_needs_no_fencing_to_be_promoted_must_not_come_back_alone(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     fields = recorded.cut_off()
@@ -110,7 +110,7 @@ def test_a_peer_that_may_be_promoted_without_a_word_must_not_come_back_alone(
     assert "will not be promoted" in said
 
 
-def test_what_is_vouched_for_waits_for_the_facts_after_a_start(
+def test_the_confirmation_waits_for_the_volume_record_after_a_start(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fields = recorded.cut_off()
@@ -160,7 +160,7 @@ def test_a_node_that_refuses_this_one_is_no_contact(daemon: FakeDaemon, replctl:
     assert "acknowledged no write after contact was lost at 2026-" in said
 
 
-def test_contact_with_a_node_that_is_vouched_for_is_said(
+def test_contact_with_a_node_that_is_declared_dead_is_reported(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     daemon.serve_status(recorded.status(recorded.volume()))
@@ -213,9 +213,7 @@ def test_time_before_which_contact_was_lost_is_said_as_such(
     assert "(this node does not know when: before 2026-09-2" in said
 
 
-def test_a_node_that_is_no_peer_any_more_can_be_vouched_for(
-    daemon: FakeDaemon, replctl: Operator
-) -> None:
+def test_a_former_peer_can_be_declared_dead(daemon: FakeDaemon, replctl: Operator) -> None:
     fields = recorded.cut_off()
     fields["peers"] = []
     fields["removed_members"] = [{"name": "beta", "contact_lost_time_s": 1_790_000_000}]
@@ -297,7 +295,9 @@ def test_anything_else_typed_changes_nothing(
     assert posted(daemon) == []
 
 
-def test_accepting_a_half_copy_needs_lose_data(daemon: FakeDaemon, replctl: Operator) -> None:
+def test_accepting_an_inconsistent_replica_needs_lose_data(
+    daemon: FakeDaemon, replctl: Operator
+) -> None:
     result = replctl("promote", "r0", "--accept-half-copied")
     assert result.exit_status == 2
     assert "--accept-half-copied needs --lose-data." in result.err

@@ -46,7 +46,7 @@ def test_show_names_the_fork_both_histories_and_the_choices(
     assert lines[-1].endswith("replctl demote r0 --drop-clients")
 
 
-def test_show_says_when_nobody_knows_where_the_copies_differ(
+def test_show_says_when_nobody_knows_where_the_replicas_differ(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     found = recorded.split_brain_shown(differing_known_from_maps=False)
@@ -143,7 +143,7 @@ def test_a_choice_on_a_terminal_shows_both_sides_and_asks_for_the_name(
 
 
 @pytest.mark.parametrize("flags", [[], ["--confirm", "r0"]])
-def test_a_node_without_a_copy_cannot_be_kept(
+def test_a_node_without_a_replica_cannot_be_kept(
     daemon: FakeDaemon, replctl: Operator, flags: list[str]
 ) -> None:
     serve(daemon, recorded.split_brain_shown())
@@ -166,7 +166,7 @@ def test_nobody_is_asked_to_confirm_what_cannot_be_done(
     ]
 
 
-def test_a_refusal_keeps_its_words(daemon: FakeDaemon, replctl: Operator) -> None:
+def test_a_refusal_keeps_its_message(daemon: FakeDaemon, replctl: Operator) -> None:
     serve(daemon, recorded.split_brain_shown())
     refusal = errors.Refused("No.", "beta is primary", "demote it", code="RESOLVE_PRIMARY")
     daemon.on("POST", RESOLVE, (409, {"error": refusal.to_json()}))

@@ -154,7 +154,7 @@ def test_host_of_no_node_or_that_is_another_node_is_refused(tmp_path: Path, host
     assert not (tmp_path / "pki").exists()
 
 
-def test_folder_that_cannot_be_looked_into_is_refused_in_words(
+def test_folder_that_cannot_be_looked_into_is_refused_with_a_reason(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["tls", "init", str(tmp_path / ("x" * 300)), "alpha"]) == 2

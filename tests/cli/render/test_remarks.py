@@ -151,7 +151,7 @@ def test_picture_of_a_link_shows_its_round_trip(daemon: FakeDaemon, replctl: Ope
     assert "  up 0.4 ms  " in replctl("status").out
 
 
-def test_picture_of_a_paused_and_limited_copy(daemon: FakeDaemon, replctl: Operator) -> None:
+def test_picture_of_a_paused_and_limited_resync(daemon: FakeDaemon, replctl: Operator) -> None:
     paused = "paused by an operator (uid 0) on beta"
     fields = recorded.resyncing(stalled=paused)
     fields["peers"][0]["replication_state"] = "paused"

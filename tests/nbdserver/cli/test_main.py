@@ -101,7 +101,7 @@ def test_mistakes_are_explained_with_the_right_status(
         (1000, (), ""),
     ],
 )
-def test_surprising_size_is_served_with_a_word_about_it(
+def test_surprising_size_is_served_with_a_warning(
     disk: Path, tmp_path: Path, size: int, options: tuple[str, ...], words: str
 ) -> None:
     os.truncate(disk, size)

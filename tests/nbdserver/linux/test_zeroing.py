@@ -228,7 +228,7 @@ def test_what_was_written_is_on_the_disk_before_it_is_zeroed(
 
 
 @needs_loop
-def test_zeroing_without_room_uncovers_no_old_data(tmp_path: Path) -> None:
+def test_zeroing_without_space_uncovers_no_old_data(tmp_path: Path) -> None:
     with full_ext4_with(tmp_path, "disk.img", b"o" * 4096) as file, file.open("r+b") as disk:
         os.pwrite(disk.fileno(), b"n" * 4096, 4096)
         with pytest.raises(OSError, match="No space"):
@@ -237,7 +237,7 @@ def test_zeroing_without_room_uncovers_no_old_data(tmp_path: Path) -> None:
 
 
 @needs_loop
-def test_zeroing_without_room_for_its_records_is_done_by_writing(tmp_path: Path) -> None:
+def test_zeroing_without_space_for_its_records_is_done_by_writing(tmp_path: Path) -> None:
     with full_ext4_with(tmp_path, "disk.img", b"o" * 4096) as file, file.open("r+b") as disk:
         for aim in (ZeroMode.ZEROES, ZeroMode.FAST_ZEROES):
             os.pwrite(disk.fileno(), b"n" * 4096, 8 * 4096)

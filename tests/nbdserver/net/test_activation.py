@@ -83,7 +83,7 @@ def test_connected_socket_is_refused_with_what_to_change(first_descriptor: int) 
             inherited_sockets(environment(1))
 
 
-def test_socket_of_another_family_is_refused_in_words(
+def test_socket_of_another_family_is_refused_with_a_reason(
     first_descriptor: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = activation.FAMILIES

@@ -129,7 +129,7 @@ def test_goodbye_that_was_lost_once_is_waited_for(run: Run) -> None:
 
 
 @pytest.mark.covers("nbd/barrier-closed-window")
-def test_client_that_fills_its_window_and_lives_holds_nobody_up_for_long(run: Run) -> None:
+def test_client_that_fills_its_window_and_lives_delays_no_other_for_long(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport(leave_s=0.2)
         lives = guarded.connect(Limits(in_flight_requests=2), tcp=True)
@@ -154,7 +154,7 @@ def test_client_that_fills_its_window_and_lives_holds_nobody_up_for_long(run: Ru
     run(scenario())
 
 
-def test_client_that_came_and_left_while_another_is_heard_holds_nobody_up(run: Run) -> None:
+def test_client_that_came_and_left_while_another_is_heard_delays_no_other(run: Run) -> None:
     """It cannot be waited for by itself, nor by who came before it."""
 
     async def scenario() -> None:
@@ -393,7 +393,7 @@ def test_burst_that_takes_its_time_on_the_network_is_waited_for_to_its_end(run: 
 
 
 @pytest.mark.covers("nbd/barrier-in-transit")
-def test_client_that_sends_for_long_holds_nobody_up_beyond_its_time(run: Run) -> None:
+def test_client_that_sends_for_long_delays_no_other_beyond_its_time(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport(leave_s=0.2)
         slow = guarded.connect(tcp=True)

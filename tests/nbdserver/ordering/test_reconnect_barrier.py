@@ -83,7 +83,7 @@ def test_requests_that_are_not_read_yet_are_waited_for_too(run: Run) -> None:
     run(scenario())
 
 
-def test_client_who_stays_holds_nobody_up(run: Run) -> None:
+def test_client_who_stays_delays_no_other(run: Run) -> None:
     async def scenario() -> None:
         guarded = GuardedExport()
         stays = guarded.connect()

@@ -179,7 +179,9 @@ def test_certificate_with_a_name_that_is_no_text_is_refused(
 
 @pytest.mark.covers("nbd/tls-noise")
 @pytest.mark.parametrize("noise", [b"NBDMAGIC" * 40, b"\x16\x03\x01\xff\xff" + bytes(70000)])
-def test_client_that_speaks_no_tls_is_refused_and_hurts_nobody(folder: Path, noise: bytes) -> None:
+def test_client_that_speaks_no_tls_is_refused_and_hurts_no_other_client(
+    folder: Path, noise: bytes
+) -> None:
     async def script() -> None:
         async with proxies(folder) as (one, lost):
             async with Call(folder) as call:
@@ -203,7 +205,7 @@ def test_client_of_an_older_tls_is_refused(folder: Path) -> None:
     play(script)
 
 
-def test_silent_client_is_given_up_after_the_deadline(folder: Path) -> None:
+def test_silent_client_is_disconnected_after_the_deadline(folder: Path) -> None:
     async def script() -> None:
         async with proxies(folder, handshake_s=0.5) as (one, lost), Call(folder) as call:
             with pytest.raises(TlsRefused, match="timed out"):
@@ -302,7 +304,7 @@ def test_client_that_a_dying_proxy_had_begun_with_is_refused(folder: Path) -> No
 
 
 @pytest.mark.covers("nbd/proxy-dies")
-def test_proxy_that_hangs_is_given_up_and_replaced(
+def test_proxy_that_hangs_is_killed_and_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nbdserver.proxy.pool.REPORT_TIMEOUT_S", 0.2)

@@ -66,7 +66,7 @@ class Relayed:
 
 
 @pytest.mark.covers("nbd/tls-unread")
-def test_client_that_takes_nothing_of_a_server_that_is_gone_is_given_up(
+def test_client_that_reads_nothing_after_the_server_closed_is_disconnected(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nbdserver.proxy.relay.STALL_S", 0.05)

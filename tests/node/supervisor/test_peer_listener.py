@@ -130,7 +130,7 @@ def test_refused_preamble_gets_one_frame_and_one_log_line(
     ],
     ids=["another protocol", "zeroes", "checksum", "version"],
 )
-def test_malformed_preamble_is_closed_without_an_answer_and_hurts_nobody(
+def test_malformed_preamble_is_closed_without_an_answer_and_hurts_no_other_client(
     tmp_path: Path, data: bytes
 ) -> None:
     async def scenario() -> None:
@@ -170,7 +170,7 @@ def test_silent_connections_end_at_the_deadline(
     run(scenario)
 
 
-def test_crowd_of_silent_connections_keeps_no_peer_out(
+def test_many_silent_connections_keep_no_peer_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

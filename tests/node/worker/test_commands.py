@@ -101,7 +101,7 @@ def test_a_promotion_outlasts_a_handshake_that_nobody_answers(
     assert carried_out("promote", engine, peer_dead="beta").reason == "done"
 
 
-def test_an_operators_word_that_a_peer_is_dead_ends_when_the_two_meet() -> None:
+def test_peer_dead_expires_at_the_next_handshake() -> None:
     """It hung, and runs on: a connection that ends a moment later makes the word no truer."""
     engine = EngineWithAnswers(BUSY)
 
@@ -118,7 +118,7 @@ def test_an_operators_word_that_a_peer_is_dead_ends_when_the_two_meet() -> None:
     asyncio.run(met_meanwhile())
 
 
-def test_a_promotion_that_waits_is_given_up_when_a_demotion_is_ordered() -> None:
+def test_a_waiting_promotion_is_cancelled_by_a_demotion() -> None:
     """`replctl mount --promote` that was interrupted orders one, and ends."""
     engine = EngineWithAnswers(BUSY)
 
@@ -137,7 +137,7 @@ def test_a_promotion_that_waits_is_given_up_when_a_demotion_is_ordered() -> None
 
 
 @pytest.mark.parametrize("verb", VOLUME_COMMANDS)
-def test_a_refusal_that_stays_is_given_out_with_its_code(verb: str) -> None:
+def test_a_final_refusal_is_raised_with_its_code(verb: str) -> None:
     engine = EngineWithAnswers(refused("SPLIT_BRAIN", "both were written", "look at it"))
     with pytest.raises(Refused) as caught:
         carried_out(verb, engine, keep="alpha")
@@ -159,7 +159,7 @@ def test_a_refusal_that_never_passes_has_an_end(monkeypatch: pytest.MonkeyPatch)
     assert "another change" not in caught.value.what, "it is said once"
 
 
-def test_an_order_is_over_when_the_node_stood_still_meanwhile(
+def test_a_command_expires_in_a_process_pause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever gave it was told that nobody answers, and may have promoted the other node."""
@@ -170,7 +170,7 @@ def test_an_order_is_over_when_the_node_stood_still_meanwhile(
         carried_out("promote", engine)
 
 
-def test_a_promotion_that_waits_is_given_up_with_its_caller() -> None:
+def test_a_waiting_promotion_is_cancelled_when_its_caller_leaves() -> None:
     caller_waits = iter([True, True, False])
     engine = EngineWithAnswers(BUSY, BUSY, BUSY, granted("promoted"))
     with pytest.raises(Refused):
@@ -195,7 +195,7 @@ def test_a_discard_that_the_core_refuses_is_an_error(stage: str, code: str) -> N
     assert caught.value.code.startswith(code)
 
 
-def test_a_whole_copy_that_is_served_in_reach_is_not_given_up_for_another() -> None:
+def test_a_reachable_primary_is_not_discarded_for_another_replica() -> None:
     beta = at("established-secondary")
     engine = EngineWithAnswers(granted("promoted"))
     engine.volume.is_primary, engine.volume.peer_names = False, beta.volume.peer_names

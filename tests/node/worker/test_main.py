@@ -44,7 +44,7 @@ class RecordingVolume:
         return self.status()
 
 
-def test_order_is_void_when_its_giver_hung_up_or_its_time_is_over(
+def test_command_is_void_when_its_caller_hung_up_or_it_has_expired(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Both processes can stand still with an order between them, for any time."""

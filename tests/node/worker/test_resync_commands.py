@@ -44,7 +44,7 @@ def left_to_peer(node: Node, meanwhile: Callable[[], None] = lambda: None) -> bo
     return engine.asked
 
 
-def test_a_copy_is_discarded_when_its_primary_has_synced_what_it_acknowledged() -> None:
+def test_a_replica_is_discarded_when_its_primary_has_synced_what_it_acknowledged() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
     pair.run()
@@ -61,7 +61,7 @@ def test_a_copy_is_discarded_when_its_primary_has_synced_what_it_acknowledged() 
     assert pair.alpha.metadata.record.generation.members == (ALPHA_ID,)
 
 
-def test_a_copy_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> None:
+def test_a_replica_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> None:
     pair = established_pair()
     pair.alpha.hold_incoming = True
 
@@ -79,5 +79,5 @@ def test_a_copy_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> Non
 
 
 @pytest.mark.parametrize("stage", ["idle", "target", "first-copy-target", "split-brain", "refused"])
-def test_nobody_is_asked_about_a_copy_that_no_peer_counts_on(stage: str) -> None:
+def test_nobody_is_asked_about_a_replica_that_no_peer_counts_on(stage: str) -> None:
     assert not left_to_peer(at(stage))

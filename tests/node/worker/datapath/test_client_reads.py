@@ -316,7 +316,7 @@ def test_cache_is_a_hint_that_succeeds(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_cache_that_finds_old_data_on_the_disk_fails_the_copy(
+def test_cache_that_finds_old_data_on_the_disk_fails_the_replica(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What was read ahead would be answered out of the page cache from then on."""

@@ -122,7 +122,7 @@ def test_adjacent_writes_go_down_in_one_call(bench: Bench) -> None:
     assert bench.core.done == [job[0] for job in jobs]
 
 
-def test_write_without_room_waits_and_its_neighbours_do_not(bench: Bench) -> None:
+def test_write_without_space_waits_and_its_neighbours_do_not(bench: Bench) -> None:
     bench.disk.room_until = 8192
     jobs = [write(0), write(4096), write(8192)]
     bench.writer.write(jobs)
@@ -147,7 +147,7 @@ def test_write_that_was_let_go_is_never_carried_out(bench: Bench) -> None:
     assert bench.core.done == [job[0]], "its buffer is given back"
 
 
-def test_other_errors_fail_the_copy(bench: Bench) -> None:
+def test_other_errors_fail_the_replica(bench: Bench) -> None:
     bench.disk.room_until, bench.disk.error = 0, OSError(errno.EIO, "Input/output error")
     bench.writer.write([write(0), write(4096)])
     assert len(bench.failures) == 1 and not bench.core.done and not bench.writer.starved
@@ -162,7 +162,7 @@ def test_long_zeroing_leaves_the_turn_and_is_done_at_its_end(bench: Bench) -> No
     assert bench.core.done == [job[0]]
 
 
-def test_long_zeroing_without_room_is_tried_again_in_a_thread(bench: Bench) -> None:
+def test_long_zeroing_without_space_is_tried_again_in_a_thread(bench: Bench) -> None:
     bench.disk.room_until = ZERO_IN_TURN_BYTES
     job = zero(0, 2 * ZERO_IN_TURN_BYTES)
     bench.writer.write([job])

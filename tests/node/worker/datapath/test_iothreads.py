@@ -94,7 +94,7 @@ def test_close_waits_and_delivers_what_is_left() -> None:
     run_on_loop(body)
 
 
-def test_a_done_that_breaks_is_loud_and_holds_nobody_up() -> None:
+def test_a_done_that_breaks_is_loud_and_delays_no_other() -> None:
     async def body(loop: asyncio.AbstractEventLoop) -> None:
         loud: list[Any] = []
         loop.set_exception_handler(lambda loop, context: loud.append(context["exception"]))

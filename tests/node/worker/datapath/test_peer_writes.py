@@ -96,7 +96,7 @@ def make_applier(
     return Applier(core, cast(Backing, disk), failed, slice_s, later.append)
 
 
-def test_nothing_behind_a_frame_without_room_is_applied() -> None:
+def test_nothing_behind_a_frame_without_space_is_applied() -> None:
     core, disk = Core(), Disk()
     disk.room_until = 4096
     applier = make_applier(core, disk, [])
@@ -166,7 +166,7 @@ def digest_frame(seq: int, blocks: int) -> ApplyJob:
     return ("beta", Type.DIGEST, seq, 0, blocks * 4096, 0, bytes(blocks * DIGEST_BYTES))
 
 
-def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
+def test_inconsistent_replica_asks_for_what_it_cannot_read_and_reports_it_once() -> None:
     core = Core()
     core.record = replace(core.record, inconsistent=True)
     make_applier(core, Disk(), []).apply([digest_frame(1, 10), digest_frame(2, 1)])
@@ -175,7 +175,7 @@ def test_half_a_copy_asks_for_what_it_cannot_read_and_says_so_once() -> None:
     assert "cannot be read" in note
 
 
-def test_half_a_copy_that_was_cut_short_is_failed(tmp_path: Path) -> None:
+def test_inconsistent_replica_that_was_truncated_is_failed(tmp_path: Path) -> None:
     """What was found equal before is gone too, and would not be asked for again."""
     core, image = Core(), tmp_path / "r0.img"
     core.record = replace(core.record, inconsistent=True)
@@ -188,7 +188,7 @@ def test_half_a_copy_that_was_cut_short_is_failed(tmp_path: Path) -> None:
     assert "cut short" in failures[0]
 
 
-def test_whole_copy_that_cannot_be_read_is_failed() -> None:
+def test_up_to_date_replica_that_cannot_be_read_is_failed() -> None:
     core = Core()
     failures: list[str] = []
     Applier(core, cast(Backing, Disk()), failures.append).apply([digest_frame(1, 10)])

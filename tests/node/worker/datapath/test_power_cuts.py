@@ -141,7 +141,7 @@ def test_a_reply_before_a_member_has_the_write_is_noticed(recording: Recording, 
 
 
 @pytest.mark.parametrize(("newer", "problem"), [(-1, "may lack block"), (1, "in no map")])
-def test_a_write_that_reaches_one_copy_only_is_noticed(
+def test_a_write_that_reaches_one_replica_only_is_noticed(
     recording: Recording, newer: int, problem: str
 ) -> None:
     events = list(recording.events)
