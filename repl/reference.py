@@ -21,7 +21,7 @@ from typing import Any, NotRequired, Union, get_args, get_origin, get_type_hints
 import click
 
 from repl import errors, units
-from repl.api import commands
+from repl.api import blockers, commands
 from repl.api.schema import NodeStatus
 from repl.cli.main import cli
 from repl.config.schema import Entry, Kind, NamedTables, Table
@@ -119,6 +119,11 @@ def _error_codes() -> Iterator[str]:
     yield _table(("Code", "Meaning"), rows)
 
 
+def _blocker_codes() -> Iterator[str]:
+    rows = [(f"`{code}`", meaning) for code, meaning in blockers.CODES.items()]
+    yield _table(("Code", "Meaning"), rows)
+
+
 def _event_codes() -> Iterator[str]:
     rows = [(f"`{code}`", *about) for code, about in EVENTS.items()]
     yield _table(("Code", "Severity", "Meaning"), rows)
@@ -195,6 +200,7 @@ SECTIONS: dict[str, Callable[[], Iterable[str]]] = {
     "commands": _commands,
     "exit-statuses": _exit_statuses,
     "error-codes": _error_codes,
+    "blocker-codes": _blocker_codes,
     "event-codes": _event_codes,
     "metrics": _metrics,
     "verbs": _verbs,

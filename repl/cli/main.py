@@ -19,6 +19,7 @@ from repl.cli.commands.attach import attach, detach, detach_all
 from repl.cli.commands.cluster import cluster
 from repl.cli.commands.config import config
 from repl.cli.commands.events import events
+from repl.cli.commands.failover import failover
 from repl.cli.commands.metadata import metadata
 from repl.cli.commands.mount import mount, umount
 from repl.cli.commands.peer import connect, disconnect
@@ -76,6 +77,7 @@ for _verb in (
     switch,
     services,
     continue_,
+    failover,
     wait,
     connect,
     disconnect,

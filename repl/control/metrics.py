@@ -22,9 +22,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from repl.api.blockers import blockers_of
 from repl.api.commands import Backend
 from repl.api.schema import (
     EventCounts,
+    FailoverStatus,
     NegotiationStatus,
     NodeStatus,
     PeerStatus,
@@ -114,6 +116,9 @@ _VOLUME: Scope[VolumeStatus] = Scope(
 _PEER: Scope[PeerStatus] = Scope(
     ("volume", "peer"),
     lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in v["peers"]],
+)
+_FAILOVER: Scope[FailoverStatus] = Scope(
+    ("volume",), lambda s: [((v["name"],), f) for v in s["volumes"] if (f := v.get("failover"))]
 )
 # Either set of NBD counters is absent until counting has begun.
 _NBD: Scope[NegotiationStatus] = Scope(
@@ -207,6 +212,21 @@ METRICS: Final = (
         "repl_volume_waited_for_permit_seconds_total",
         "Time spent waiting for a permit to continue degraded.",
         lambda volume: volume.get("frozen_s_total", 0),
+    ),
+    _VOLUME.metric(
+        "repl_failover_ready",
+        "1 while an automatic failover would work. Always 0 without an engine.",
+        lambda volume: not blockers_of(volume, ""),
+    ),
+    _FAILOVER.metric(
+        "repl_failover_armed",
+        "1 while this node may claim the volume. Absent without an engine.",
+        lambda failover: failover["armed"],
+    ),
+    _FAILOVER.metric(
+        "repl_failover_paused",
+        "1 while an operator has paused the volume's failover. Absent without an engine.",
+        lambda failover: failover["paused"],
     ),
     _VOLUME.metric(
         "repl_resync_paused",

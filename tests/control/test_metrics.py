@@ -50,6 +50,7 @@ R2: JsonObject = R0 | {
     "alone": {"peer": "beta", "for_s": 3.0},
     "frozen_s_total": 12.5,
     "worker_starts_total": 2,
+    "failover": {"armed": True, "paused": False, "blockers": []},
     "resync_order": {"paused": True, "rate_limit_bytes_per_s": 5000, "by": "", "since_s": 1},
     "peers": [
         {
@@ -237,6 +238,12 @@ def test_orders_waits_and_copies_are_shown() -> None:
                 "repl_worker_starts_total",
             )
             assert tuple(found[(name, volume)] for name in names) == values
+        assert [found[("repl_failover_ready", name)] for name in ("r0", "r1", "r2")] == [0, 0, 1]
+        assert (found[("repl_failover_armed", "r2")], found[("repl_failover_paused", "r2")]) == (
+            1,
+            0,
+        )
+        assert ("repl_failover_armed", "r0") not in found
         assert found[("repl_peer_slow_seconds", "beta", "r0")] == 0
         assert found[("repl_peer_slow_seconds", "beta", "r2")] == 2
         assert ("repl_peer_round_trip_seconds", "beta", "r0") not in found, "nobody knows it"

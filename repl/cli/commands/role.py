@@ -51,7 +51,11 @@ def promote(
     lose_data: str | None,
     accept_half_copied: bool,
 ) -> None:
-    """Make this node the primary of VOL."""
+    """Make this node the primary of VOL.
+
+    With a failover engine, --peer-dead takes the place of the arbiter's grant. It also lets a
+    primary continue that is frozen because it has lost both its peer and the arbiter.
+    """
     if accept_half_copied and lose_data is None:
         raise UsageError(
             "--accept-half-copied needs --lose-data.",
@@ -85,14 +89,19 @@ def promote(
 @click.option("--drop-clients", is_flag=True, help="Disconnect the clients that use the export.")
 @pass_session
 def demote(session: Session, volume: str, drop_clients: bool) -> None:
-    """Make this node a secondary of VOL."""
+    """Make this node a secondary of VOL.
+
+    With a failover engine, a peer that is in sync then promotes itself, unless failover is paused.
+    """
     try:
         reply = session.client.act(volume, "demote", {"drop_clients": drop_clients})
     except Refused as refusal:
         raise (_held_by_device(session, volume, refusal) or refusal) from None
     _done(session, reply, f"{volume} is secondary on this node")
+    # The demotion has succeeded, so a failure to describe its effects is not an error.
+    with contextlib.suppress(ReplError):
+        _report_successor(session, volume)
     if drop_clients:
-        # The demotion has succeeded, so a failure to describe its effects is not an error.
         with contextlib.suppress(ReplError):
             _report_frozen_device(session, volume)
 
@@ -104,10 +113,40 @@ def continue_(session: Session, volume: str) -> None:
     """Let a frozen VOL continue degraded, when alone = "ask".
 
     The peer's replica becomes outdated and is resynced when the peer returns. The operator's user
-    id is recorded.
+    id is recorded. With a failover engine, use `promote --peer-dead` instead.
     """
-    reply = session.client.act(volume, "continue", {})
+    try:
+        reply = session.client.act(volume, "continue", {})
+    except Refused as refusal:
+        raise (_frozen_for_a_grant(session, volume, refusal) or refusal) from None
     session.done(reply, f"{volume} continues without its peer.")
+
+
+def _frozen_for_a_grant(session: Session, volume: str, refusal: Refused) -> Refused | None:
+    """Give a refused `continue` the advice of the status, if the volume waits for its arbiter."""
+    if refusal.code == "CONTINUE_NOT_NEEDED":
+        with contextlib.suppress(ReplError):
+            found = read_volume(session.client.volume(volume))
+            if found.failover is not None and found.permit_wait is not None:
+                return Refused(refusal.what, found.why, found.next_step, code=refusal.code)
+    return None
+
+
+def _report_successor(session: Session, volume: str) -> None:
+    """Say whether a failover engine promotes the peer after this node's demotion."""
+    found = read_volume(session.client.volume(volume))
+    if found.failover is None or not found.peers:
+        return
+    peer, codes = found.peers[0], {blocker.code for blocker in found.failover.blockers}
+    name, again = one_line(peer.name), f"To serve it here again:  replctl promote {volume}"
+    if peer.role == "primary":
+        session.say(f"{name} is primary.")
+    elif "PAUSED" in codes:
+        session.say(f"Failover is paused, so {name} does not promote itself. {again}")
+    elif codes & {"PEER_NOT_IN_SYNC", "PEER_WITHOUT_ARBITER"}:
+        session.say(f"{name} may not be able to take over now. {again}")
+    else:
+        session.say(f"{name} now promotes itself, because failover is automatic and not paused.")
 
 
 def _report_frozen_device(session: Session, volume: str) -> None:
@@ -183,10 +222,18 @@ def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     # A peer that holds a promotion grant can be promoted without options, and would serve old data.
     released = found.released or found.worker_silent
     lasting = ", and will not be promoted until the nodes have reconnected"
-    return (
+    statement = (
         f"You confirm: {peer_name} is down and acknowledged no write after contact was lost"
         f"{_time_of(peers[peer_name])}{lasting if released else ''}."
     )
+    if found.failover is None:
+        return statement
+    engine = one_line(found.failover.engine)
+    if {blocker.code for blocker in found.failover.blockers} & {"PEER_HAS_CLAIM", "RECORD_FOREIGN"}:
+        warning = f"But {engine} says that {peer_name} may have continued without this node."
+    else:
+        warning = f"If {peer_name} is only cut off and reaches {engine}, it is serving {volume}."
+    return f"{statement}\n{warning}"
 
 
 def _known_volume(session: Session, volume: str) -> Volume:

@@ -1,0 +1,53 @@
+"""The reasons why a failover would not work now: their stable codes, and a volume's list."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.api.schema import BlockerStatus, VolumeStatus
+
+CODES: Final[dict[str, str]] = {
+    # The configuration, and an operator's orders.
+    "MANUAL": "The node has no failover engine. Only `replctl failover status` lists this.",
+    "NO_PEER": "The volume has no peer.",
+    "PEER_WITHOUT_ARBITER": "The peer has no engine, other voters or another prefix.",
+    "PAUSED": "An operator has paused the volume's failover.",
+    "DEMOTED": "An operator demoted the node, and no other node has been primary since.",
+    # The replicas.
+    "VOLUME_NOT_OPEN": "The volume is not open, or its worker does not respond. Only "
+    "`replctl failover status` lists this.",
+    "PEER_NOT_IN_SYNC": "The peer is not connected, or a resync has not finished.",
+    "NOT_PROMOTABLE": "The secondary's replica may not be promoted.",
+    # The volume's record.
+    "NOT_ARMED": "The node may not claim the volume until it has read the record and then heard "
+    "from its peer.",
+    "ARBITER_UNREACHABLE": "The node cannot read or write the record.",
+    "RECORD_MISSING": "The arbiter has no record of the volume, or something else in its place.",
+    "RECORD_FOREIGN": "The record names a generation that the node does not have.",
+    "RECORD_SHARED": "Another cluster, such as a clone of this one, writes the same record.",
+    "PEER_HAS_CLAIM": "The peer has claimed the volume, and may serve it alone.",
+    # The voters of etcd.
+    "VOTER_DOWN": "A voter does not answer or has no leader, and the loss of one more machine "
+    "would leave no majority.",
+    "VOTERS_TOO_FEW": "The etcd cluster has fewer than three voting members.",
+    "VOTERS_DIFFER": "The members of the etcd cluster are not those in `[failover] endpoints`.",
+    "VOTERS_SPLIT": "The endpoints belong to different etcd clusters.",
+    "VOTER_ALARM": "etcd has raised an alarm, such as `NOSPACE`, and refuses writes.",
+}
+
+
+def blockers_of(volume: VolumeStatus, node: str) -> list[BlockerStatus]:
+    """Return every reason why the volume would not fail over, given its status on `node`."""
+    name, failover, problem = volume["name"], volume.get("failover"), volume.get("problem")
+    if problem is not None or (failover is None and volume.get("disk_state") == "diskless"):
+        # What the worker last said about failover may be out of date.
+        why = problem.get("what", "").rstrip(".") if problem else f"{name} is being opened"
+        next_step = f"replctl status {name}"
+        return [{"code": "VOLUME_NOT_OPEN", "node": node, "why": why, "next": next_step}]
+    if failover is None:
+        why = f"failover is manual: {node} has no [failover] engine"
+        next_step = (
+            f"if the primary dies, run on its peer:  replctl promote {name} --peer-dead NODE"
+        )
+        return [{"code": "MANUAL", "node": node, "why": why, "next": next_step}]
+    return failover["blockers"]

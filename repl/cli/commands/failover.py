@@ -1,0 +1,133 @@
+"""`replctl failover status`, `pause` and `resume`: the state of automatic failover."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import click
+
+from repl.api.blockers import blockers_of
+from repl.api.health import Level
+from repl.api.schema import VolumeStatus
+from repl.cli import names
+from repl.cli.output import Session, pass_session
+from repl.errors import DaemonUnreachable, ReplError
+from repl.sanitize import one_line
+
+#: After one of these errors, the same command would fail for every other volume too.
+_NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "ARBITER_UNREACHABLE"})
+
+_volume_argument = click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
+
+
+@click.group(no_args_is_help=False)
+def failover() -> None:
+    """Check, pause or resume automatic failover."""
+
+
+@failover.command()
+@_volume_argument
+@pass_session
+def status(session: Session, volume: str | None) -> int:
+    """List every reason why VOL, or any volume, would not fail over now.
+
+    The exit status is 0 if a failover would work, and 10 otherwise.
+    """
+    node, volumes = _volumes(session, volume)
+    reports = [_report(each, node) for each in volumes]
+    is_ready = bool(reports) and all(report["ready"] for report in reports)
+    if session.as_json:
+        session.object({"node": node, "ready": is_ready, "volumes": reports})
+    else:
+        session.data("\n\n".join(map(_render, reports)) or "No volumes are configured.")
+    return 0 if is_ready else Level.DEGRADED.value
+
+
+@failover.command()
+@_volume_argument
+@pass_session
+def pause(session: Session, volume: str | None) -> None:
+    """Stop takeovers and automatic promotions of VOL, or of all volumes.
+
+    The pause holds on both nodes, and survives restarts. A primary that loses its peer still
+    continues alone.
+    """
+    _set_paused(session, volume, "pause")
+
+
+@failover.command()
+@_volume_argument
+@pass_session
+def resume(session: Session, volume: str | None) -> None:
+    """End the pause of VOL, or of all volumes."""
+    _set_paused(session, volume, "resume")
+
+
+def _volumes(session: Session, name: str | None) -> tuple[str, list[VolumeStatus]]:
+    """Return the node's name, and the status of one volume or all. Raises NoSuchThing."""
+    reply = session.client.status()
+    volumes = reply.get("volumes", [])
+    if name is not None:
+        # For an unknown name, the daemon's own error lists the known ones.
+        volumes = [each for each in volumes if each["name"] == name] or [
+            session.client.volume(name)
+        ]
+    return str(reply.get("node")), cast(list[VolumeStatus], volumes)
+
+
+def _report(volume: VolumeStatus, node: str) -> dict[str, Any]:
+    blockers = blockers_of(volume, node)
+    roles = {peer["name"]: peer["role"] for peer in volume["peers"]} | {node: volume["role"]}
+    primaries = [name for name, role in roles.items() if role == "primary"]
+    is_manual = any(blocker["code"] == "MANUAL" for blocker in blockers)
+    unknown = dict.fromkeys(("lease_s", "prefer", "paused", "armed", "has_lease"))
+    return {
+        "name": volume["name"],
+        "ready": not blockers,
+        "primary": primaries[-1] if primaries else None,
+        **(volume.get("failover") or {"engine": "manual" if is_manual else None, **unknown}),
+        "blockers": blockers,
+    }
+
+
+def _render(report: dict[str, Any]) -> str:
+    facts = [f"primary {report['primary'] or 'unknown'}"]
+    if report["lease_s"] is not None:
+        facts += [f"engine {report['engine']}", f"lease {report['lease_s']:g} s"]
+    if report["prefer"]:
+        facts.append(f"prefers {report['prefer']}")
+    verdict = "a failover would work" if report["ready"] else "no automatic failover now"
+    lines = [f"{report['name']}: {verdict} ({', '.join(facts)})"]
+    for blocker in report["blockers"]:
+        lines.append(f"  {one_line(blocker['code'])} on {one_line(blocker['node'])}")
+        lines.append(f"    Why   {one_line(blocker['why'])}")
+        lines.append(f"    Next  {one_line(blocker['next'])}")
+    return "\n".join(lines)
+
+
+def _set_paused(session: Session, volume: str | None, verb: str) -> None:
+    """Run `verb` on each volume. A volume that refuses does not keep it from the others."""
+    wanted = [volume] if volume else [each["name"] for each in _volumes(session, None)[1]]
+    done: list[str] = []
+    failures: list[ReplError] = []
+    for name in wanted:
+        try:
+            session.client.act(name, f"failover-{verb}", {})
+        except ReplError as error:
+            failures.append(error)
+            if isinstance(error, DaemonUnreachable) or error.code in _NODE_WIDE_CODES:
+                break
+        else:
+            done.append(name)
+    if failures and len(wanted) == 1:
+        raise failures[0]
+    if failures:
+        first, left = failures[0], ", ".join(name for name in wanted if name not in done)
+        outcome = f"{verb.capitalize()}d: {', '.join(done) or 'none'}. Not {verb}d: {left}."
+        what = f"{first.what.rstrip('.')}. {outcome}"
+        raise type(first)(what, first.why, first.next_step, code=first.code)
+    sentence = f"The failover of {', '.join(done)} is {verb}d on both nodes."
+    if verb == "pause":
+        sentence += f" To end the pause:  replctl failover resume {volume or ''}".rstrip()
+    reply = {"paused": verb == "pause", "volumes": done}
+    session.done(reply, sentence if done else "No volumes are configured.")
