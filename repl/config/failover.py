@@ -36,7 +36,10 @@ def _endpoints(value: Any, place: Place) -> tuple[Endpoint, ...]:
         scheme, _, rest = text.removesuffix("/").partition("://")
         if scheme not in ("http", "https"):
             raise ValueError(f'{text!r} is not an endpoint; write it like "https://10.0.0.1:7791"')
-        found.append(Endpoint(parse_address(rest.lower()), scheme == "https"))
+        address = parse_address(rest.lower())
+        if address.is_wildcard:
+            raise ValueError(f"{text!r} names no machine; write the voter's own address")
+        found.append(Endpoint(address, scheme == "https"))
     return tuple(found)
 
 
@@ -110,6 +113,17 @@ class FailoverSettings:
         """Whether all voters run on this machine, which is good only for trying it out."""
         return all(each.address.is_loopback for each in self.endpoints)
 
+    @property
+    def warning(self) -> str:
+        """What is allowed, but unfit for production. Empty if there is nothing."""
+        if self.engine == "manual" and self.endpoints:
+            return 'they are not used, because engine is "manual"'
+        if self.engine == "etcd" and self.is_on_loopback:
+            return (
+                "all etcd voters are on loopback, so no other machine can take over from this one"
+            )
+        return ""
+
     def tls_files(self, node: str) -> TlsFiles | None:
         """Return the files with which `node` connects to the voters."""
         if self.certificates is None:
@@ -129,6 +143,10 @@ def check_failover(failover: FailoverSettings, node: str, contents: FileContents
             path,
             f"must name {VOTERS_MIN} to {VOTERS_MAX} different voters, not {voters}: with fewer, "
             "the loss of one machine leaves no majority",
+        )
+    elif not failover.is_on_loopback and any(each.address.is_loopback for each in endpoints):
+        contents.report(
+            path, "must not mix loopback and other addresses: both nodes need the same list"
         )
     elif not failover.is_on_loopback:
         host, count = Counter(each.address.host for each in endpoints).most_common(1)[0]

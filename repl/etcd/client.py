@@ -1,7 +1,10 @@
 """A linearizable read and a compare-and-swap on one key, through etcd's JSON gateway.
 
-Nothing else of etcd is used: no lease, no watch, no revision and no cluster id. Revisions go back
-and the id stays the same when etcd is wiped or restored, so neither proves anything.
+No etcd lease, watch or revision is used. Revisions go back and the cluster id stays the same when
+etcd is wiped or restored, so neither proves that the data is intact.
+
+If the endpoints belong to different clusters by mistake, each cluster could grant a claim. So an
+answer counts only if more than half of the endpoints last gave the same cluster id.
 
 A dead voter may leave a request unanswered. A read is therefore repeated at the next voter after a
 short time, and the first answer counts. A swap is sent once, to the voter that answered last.
@@ -11,27 +14,43 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import json
+import os
 import ssl
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
 
 import aiohttp
 
 from repl.sanitize import one_line
+from repl.tls.files import TlsFiles
 
 #: How long a read waits for one voter before it asks the next as well.
 HEDGE_S: Final = 0.1
 #: Short, because a read that a voter forwarded to a dead leader is lost. The caller asks again.
 READ_TIMEOUT_S: Final = 1.0
 SWAP_TIMEOUT_S: Final = 3.0
+CLOSE_TIMEOUT_S: Final = 1.0
 ANSWER_BYTES_MAX: Final = 16 << 10
 #: One character for each byte, so that any value can be read and compared again.
 _ENCODING: Final = "latin-1"
+_MINORITY: Final = "it answers, but most endpoints are not known to be of its etcd cluster"
+_CLOSED: Final = "it closed the connection; check http or https, and this node's certificate"
 
 
 class EtcdError(Exception):
     """etcd gave no usable answer. After a swap, the swap may still take effect."""
+
+
+class _InterruptedError(EtcdError):
+    """A kept connection had gone stale, or the leader changed. Asking again at once may work."""
+
+
+class _Read(NamedTuple):
+    cluster_id: str
+    value: str | None
 
 
 class EtcdClient:
@@ -40,16 +59,22 @@ class EtcdClient:
     def __init__(self, endpoints: Sequence[str], context: ssl.SSLContext | None) -> None:
         #: The voter that answered last comes first.
         self._endpoints = list(endpoints)
+        self._cluster_ids: dict[str, str] = {}
         connector = aiohttp.TCPConnector(ssl=context or True, limit=0)
         self._session = aiohttp.ClientSession(connector=connector)
 
     async def close(self) -> None:
-        await self._session.close()
+        # A dead voter does not answer the end of a TLS session.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await self._session.close()
 
     async def read(self, key: str) -> str | None:
         """Return the key's value, or None if it is missing. Raises EtcdError."""
-        waiting, failures = list(self._endpoints), []
-        asked: dict[asyncio.Task[str | None], str] = {}
+        waiting = list(self._endpoints)
+        asked: dict[asyncio.Task[_Read], str] = {}
+        answers: dict[str, _Read] = {}
+        failures: dict[str, str] = {}
         try:
             while waiting or asked:
                 if waiting:
@@ -62,29 +87,38 @@ class EtcdClient:
                 for task in done:
                     endpoint = asked.pop(task)
                     try:
-                        value = task.result()
+                        answers[endpoint] = task.result()
                     except EtcdError as error:
-                        failures.append(str(error))
-                        continue
-                    self._endpoints.remove(endpoint)
-                    self._endpoints.insert(0, endpoint)
-                    return value
+                        failures[endpoint] = str(error)
+                for endpoint, answer in answers.items():
+                    if self._has_majority(answer.cluster_id):
+                        self._endpoints.remove(endpoint)
+                        self._endpoints.insert(0, endpoint)
+                        return answer.value
         finally:
             for task in asked:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
-        raise EtcdError("; ".join(sorted(failures)))
+        failures |= {endpoint: f"{endpoint}: {_MINORITY}" for endpoint in answers}
+        raise EtcdError("; ".join(sorted(failures.values())))
 
-    async def _read_at(self, endpoint: str, key: str) -> str | None:
-        answer = await self.post(endpoint, "/v3/kv/range", {"key": _encoded(key)}, READ_TIMEOUT_S)
+    def _has_majority(self, cluster_id: str) -> bool:
+        return 2 * list(self._cluster_ids.values()).count(cluster_id) > len(self._endpoints)
+
+    async def _read_at(self, endpoint: str, key: str) -> _Read:
+        ask = partial(self.post, endpoint, "/v3/kv/range", {"key": _encoded(key)}, READ_TIMEOUT_S)
+        try:
+            answer = await ask()
+        except _InterruptedError:
+            answer = await ask()
+        cluster_id = answer["header"]["cluster_id"]
         match answer.get("kvs"):
             case None if "count" not in answer:
-                return None
+                return _Read(cluster_id, None)
             case [{"key": found} as pair] if found == _encoded(key):
-                try:
-                    return base64.b64decode(pair.get("value", ""), validate=True).decode(_ENCODING)
-                except (ValueError, TypeError):
-                    pass
+                with contextlib.suppress(ValueError, TypeError):
+                    value = base64.b64decode(pair.get("value", ""), validate=True)
+                    return _Read(cluster_id, value.decode(_ENCODING))
         raise EtcdError(f"{endpoint}: its answer does not fit the question")
 
     async def swap(self, key: str, expected: str | None, value: str) -> bool:
@@ -97,6 +131,8 @@ class EtcdClient:
         put = {"request_put": {"key": _encoded(key), "value": _encoded(value)}}
         endpoint, body = self._endpoints[0], {"compare": [compare], "success": [put]}
         match await self.post(endpoint, "/v3/kv/txn", body, SWAP_TIMEOUT_S):
+            case {"header": {"cluster_id": cluster_id}} if not self._has_majority(cluster_id):
+                raise EtcdError(f"{endpoint}: {_MINORITY}")
             case {"succeeded": True, "responses": [{"response_put": dict()}]}:
                 return True
             case answer if answer.get("succeeded", False) is False:  # the gateway omits false
@@ -118,14 +154,17 @@ class EtcdClient:
         except TimeoutError:
             raise EtcdError(f"{endpoint}: no answer in {timeout_s:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
-            raise EtcdError(f"{endpoint}: {_reason(error)}") from None
+            raise _failure(endpoint, error) from None
         try:
             answer = json.loads(data) if len(data) <= ANSWER_BYTES_MAX else None
         except (ValueError, RecursionError):
             answer = None
         match answer:
-            case {"header": {"cluster_id": str()}} if response.status == 200:
+            case {"header": {"cluster_id": str(cluster_id)}} if response.status == 200:
+                self._cluster_ids[endpoint] = cluster_id
                 return cast(dict[str, Any], answer)
+            case {"message": "etcdserver: leader changed"}:
+                raise _InterruptedError(f"{endpoint}: the leader changed")
             case {"message": str(message)}:
                 raise EtcdError(f"{endpoint}: {one_line(message[:120])}")
         raise EtcdError(f"{endpoint}: the answer is not etcd's (HTTP status {response.status})")
@@ -135,8 +174,31 @@ def _encoded(text: str) -> str:
     return base64.b64encode(text.encode(_ENCODING)).decode()
 
 
-def _reason(error: Exception) -> str:
-    cause = getattr(error, "os_error", error)
-    if isinstance(cause, ConnectionRefusedError):
-        return "connection refused"
-    return one_line(str(cause)[:160]) or type(cause).__name__
+def client_context(files: TlsFiles) -> ssl.SSLContext:
+    """Return the TLS context for the voters. Raises OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(files.authority)
+    context.load_cert_chain(files.certificate, files.key)
+    return context
+
+
+def _failure(endpoint: str, error: Exception) -> EtcdError:
+    """Name the cause of a request that got no HTTP response."""
+    causes: list[BaseException] = [error]
+    while causes[-1].__cause__ is not None:
+        causes.append(causes[-1].__cause__)
+    cause = causes[-1]
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        reason = f"this node rejects its certificate: {cause.verify_message.rstrip('.')}"
+    elif isinstance(cause, ssl.SSLError) and "ALERT" in str(cause.reason):
+        reason = f"it rejects this node's certificate or TLS version ({cause.reason})"
+    elif isinstance(cause, ssl.SSLError):
+        reason = f"TLS fails ({cause.reason}); does it use http?"
+    elif isinstance(error, aiohttp.ClientConnectorError):
+        number = error.errno or 0
+        reason = os.strerror(number).lower() if number > 0 else str(error.strerror or _CLOSED)
+    elif isinstance(error, aiohttp.ClientConnectionError):
+        return _InterruptedError(f"{endpoint}: {_CLOSED}")
+    else:
+        reason = "the answer is not HTTP, or is incomplete"
+    return EtcdError(f"{endpoint}: {one_line(reason[:160])}")

@@ -6,27 +6,36 @@ It decides nothing. The rules are in the core, which expects that results may be
 from __future__ import annotations
 
 import asyncio
-import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
-from repl.api.schema import VolumeStatus
+from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.background import spawn
 from repl.config.failover import FailoverSettings
 from repl.core.model.failover import RegisterRequest, RegisterResult
-from repl.etcd.client import EtcdClient, EtcdError
+from repl.etcd.client import EtcdClient, EtcdError, client_context
+from repl.etcd.voters import VoterWatch
 
 
 class EtcdArbiter:
     """One node's use of etcd. Create it in a running loop, and `close` it."""
 
-    def __init__(self, settings: FailoverSettings, node: str) -> None:
+    def __init__(
+        self,
+        settings: FailoverSettings,
+        node: str,
+        emit: Callable[..., None] = lambda *_args, **_fields: None,
+    ) -> None:
         self._prefix = settings.prefix
-        context = None
-        if (files := settings.tls_files(node)) is not None:
-            context = ssl.create_default_context(cafile=files.authority)
-            context.load_cert_chain(files.certificate, files.key)
+        self._node = node
+        files = settings.tls_files(node)
+        context = None if files is None else client_context(files)
         self._client = EtcdClient([str(each) for each in settings.endpoints], context)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._watch = VoterWatch(self._client, settings, emit)
+        self._spawn(self._watch.run(), "watch the etcd voters")
+        if settings.warning:
+            emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -36,7 +45,10 @@ class EtcdArbiter:
 
     def serve(self, request: RegisterRequest, reply: Callable[[RegisterResult], object]) -> None:
         """Start a worker's request, and call `reply` when it has ended."""
-        task = spawn(asyncio.get_running_loop(), self._serve(request, reply), "ask etcd")
+        self._spawn(self._serve(request, reply), "ask etcd")
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = spawn(asyncio.get_running_loop(), work, name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -56,4 +68,10 @@ class EtcdArbiter:
 
     def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
         """Return the volume's status with the failover blockers that concern the voters."""
-        return volume
+        if (failover := volume.get("failover")) is None:
+            return volume
+        found: list[BlockerStatus] = [
+            {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
+            for each in self._watch.blockers()
+        ]
+        return volume | {"failover": failover | {"blockers": [*failover["blockers"], *found]}}
