@@ -31,6 +31,8 @@ JOBS ?= 2
 DURATION ?=
 ROUNDS ?=
 SEED ?=
+# `make torture ENGINE=etcd` runs with automatic failover and no operator.
+ENGINE ?=
 # How many samples of each figure a benchmark takes; none: as many as its suite says.
 REPETITIONS ?=
 REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
@@ -111,10 +113,10 @@ sim: setup ## simulated faults until stopped, or make sim SEEDS=1..1000
 	@deploy/setup/compile.sh
 	@$(IN_COMPILED)$(PYTHON) -m tests.sim --jobs $(JOBS) $(if $(SEEDS),--seeds $(SEEDS))
 
-torture: setup ## real nodes under random kills, stops, cuts and full disks until stopped, or ROUNDS=200, DURATION=2h
+torture: setup ## real nodes under random kills, stops, cuts and full disks until stopped, or ROUNDS=200, DURATION=2h, ENGINE=etcd
 	@deploy/setup/compile.sh
 	@$(IN_COMPILED)$(PYTHON) -m tests.torture $(if $(DURATION),--duration $(DURATION)) \
-	  $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SEED),--seed $(SEED))
+	  $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SEED),--seed $(SEED)) $(if $(ENGINE),--engine $(ENGINE))
 
 # An hour for each target would be most of a night.
 fuzz: setup ## hostile bytes for every decoder: make fuzz DURATION=10m SEED=7 TARGET=nbd-handshake JOBS=2

@@ -48,8 +48,9 @@ class Voters:
         return ('engine = "etcd"', f"endpoints = {self.endpoints}", f"lease_s = {lease_s}")
 
     def start(self, *numbers):
+        """Start these voters, or all, unless they run."""
         cluster = ",".join(f"v{number}={url}" for number, url in enumerate(self._peer_urls))
-        for number in numbers or range(3):
+        for number in set(numbers or range(3)) - set(self._processes):
             client, peer = self.endpoints[number], self._peer_urls[number]
             with open(self.folder / f"v{number}.log", "ab") as log:
                 self._processes[number] = subprocess.Popen(
@@ -65,14 +66,18 @@ class Voters:
                 )
 
     def kill(self, *numbers):
-        for number in numbers or list(self._processes):
+        for number in set(numbers or range(3)) & set(self._processes):
             process = self._processes.pop(number)
             process.kill()
             process.wait()
+
+    def send_signal(self, signal_number, *numbers):
+        for number in set(numbers or range(3)) & set(self._processes):
+            self._processes[number].send_signal(signal_number)
 
     def wipe(self):
         """Start all voters again without their data."""
         self.kill()
         for number in range(3):
-            shutil.rmtree(self.folder / f"v{number}")
+            shutil.rmtree(self.folder / f"v{number}", ignore_errors=True)
         self.start()

@@ -170,10 +170,14 @@ def _make_holes(scene: Scene) -> None:
             handle.zero(step * ledger.block_bytes, first * ledger.block_bytes)
             ledger.acknowledge(open_version)
             open_version = None
+        handle.shutdown()
+    except libnbd.load().Error:
+        # Under an engine, the primary may be about to step down because of an earlier fault.
+        if scene.voters is None or not (handle.aio_is_dead() or handle.aio_is_closed()):
+            raise
     finally:
         if open_version is not None:
             ledger.leave_open(open_version)
-    handle.shutdown()
 
 
 def _connected(node: Node) -> Any | None:
@@ -218,6 +222,58 @@ def fail_over(scene: Scene, node: Node) -> Mend | None:
     return _restart(scene, dead)
 
 
+def _voter_of(scene: Scene, node: Node) -> int:
+    return scene.pair.nodes.index(node)
+
+
+def kill_machine(scene: Scene, node: Node) -> Mend | None:
+    restart_voter, restart_node = kill_voter(scene, node), kill_node(scene, node)
+
+    def mend() -> None:
+        restart_voter()
+        if restart_node is not None:
+            restart_node()
+
+    return mend
+
+
+def take_over(scene: Scene, node: Node) -> Mend | None:
+    """Kill the primary's machine. The status has promised that the other node then serves."""
+    survivor = scene.secondary
+    mend = kill_machine(scene, scene.primary)
+    survivor.wait_primary(VOLUME)
+    scene.primary = survivor
+    return mend
+
+
+def kill_voter(scene: Scene, node: Node) -> Mend:
+    number = _voter_of(scene, node)
+    scene.voters.kill(number)
+    return lambda: scene.voters.start(number)
+
+
+def kill_voters(scene: Scene, node: Node) -> Mend:
+    scene.voters.kill()
+    return scene.voters.start
+
+
+def freeze_voter(scene: Scene, node: Node) -> Mend:
+    number = _voter_of(scene, node)
+    scene.voters.send_signal(signal.SIGSTOP, number)
+    return lambda: scene.voters.send_signal(signal.SIGCONT, number)
+
+
+def freeze_voters(scene: Scene, node: Node) -> Mend:
+    """A swap that is sent meanwhile takes effect late."""
+    scene.voters.send_signal(signal.SIGSTOP)
+    return lambda: scene.voters.send_signal(signal.SIGCONT)
+
+
+def wipe_voters(scene: Scene, node: Node) -> Mend:
+    scene.voters.wipe()
+    return nothing_to_mend
+
+
 FAULTS: dict[Kind, Fault] = {
     Kind.KILL_WORKER: kill_worker,
     Kind.KILL_DAEMON: kill_daemon,
@@ -234,4 +290,11 @@ FAULTS: dict[Kind, Fault] = {
     Kind.FILL_DISK: fill_disk,
     Kind.SWITCH: switch_roles,
     Kind.FAIL_OVER: fail_over,
+    Kind.KILL_MACHINE: kill_machine,
+    Kind.TAKE_OVER: take_over,
+    Kind.KILL_VOTER: kill_voter,
+    Kind.KILL_VOTERS: kill_voters,
+    Kind.FREEZE_VOTER: freeze_voter,
+    Kind.FREEZE_VOTERS: freeze_voters,
+    Kind.WIPE_VOTERS: wipe_voters,
 }

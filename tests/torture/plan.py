@@ -36,6 +36,13 @@ class Kind(enum.Enum):
     FILL_DISK = "full disk"
     SWITCH = "roles switched"
     FAIL_OVER = "primary killed, the other promoted"
+    KILL_MACHINE = "kill -9 of a node and its voter"
+    TAKE_OVER = "primary and its voter killed until the other serves"
+    KILL_VOTER = "kill -9 of a voter"
+    KILL_VOTERS = "kill -9 of all voters"
+    FREEZE_VOTER = "SIGSTOP of a voter"
+    FREEZE_VOTERS = "SIGSTOP of all voters"
+    WIPE_VOTERS = "etcd wiped"
 
 
 #: How often each is drawn.
@@ -55,9 +62,26 @@ WEIGHTS = {
     Kind.FILL_DISK: 2,
     Kind.SWITCH: 3,
     Kind.FAIL_OVER: 3,
+    Kind.KILL_MACHINE: 4,
+    Kind.TAKE_OVER: 4,
+    Kind.KILL_VOTER: 2,
+    Kind.KILL_VOTERS: 3,
+    Kind.FREEZE_VOTER: 2,
+    Kind.FREEZE_VOTERS: 3,
+    Kind.WIPE_VOTERS: 2,
 }
-#: These need a pair in sync, since an operator vouches in them: first in a round or not at all.
-ONLY_FIRST = frozenset({Kind.FAIL_OVER})
+#: These need a pair in sync, since an operator vouches in them or a takeover must follow: first in
+#: a round or not at all.
+ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER})
+_BY_AN_OPERATOR = frozenset({Kind.DISCONNECT, Kind.SWITCH, Kind.FAIL_OVER})
+_WITH_VOTERS = frozenset(
+    {
+        *(Kind.KILL_MACHINE, Kind.TAKE_OVER, Kind.WIPE_VOTERS),
+        *(Kind.KILL_VOTER, Kind.KILL_VOTERS, Kind.FREEZE_VOTER, Kind.FREEZE_VOTERS),
+    }
+)
+#: The faults for each `[failover] engine`. With etcd there is no operator.
+KINDS = {"manual": frozenset(Kind) - _WITH_VOTERS, "etcd": frozenset(Kind) - _BY_AN_OPERATOR}
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +121,7 @@ class RoundPlan:
     preferred: int
 
 
-def plan_round(seed: int, number: int, kinds: frozenset[Kind] = frozenset(Kind)) -> RoundPlan:
+def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"]) -> RoundPlan:
     """Return the plan of a round; `kinds` are the faults that this machine can make."""
     # A string seeds the same on every Python version and platform.
     chance = random.Random(f"{seed}/{number}")

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from tests.support.daemon import ROOT
 from tests.torture.faults import FAULTS
-from tests.torture.plan import Kind, RoundPlan, Strike, plan_round
+from tests.torture.plan import KINDS, Kind, RoundPlan, Strike, plan_round
 from tests.torture.scene import Mend, Scene, can_mount
 
 #: Where a failed round's logs, metadata and copies are kept.
@@ -49,9 +49,9 @@ class Tally:
         )
 
 
-def possible_kinds() -> frozenset[Kind]:
+def possible_kinds(engine: str) -> frozenset[Kind]:
     """The faults that this machine can make."""
-    return frozenset(Kind) - (frozenset() if can_mount() else {Kind.FILL_DISK})
+    return KINDS[engine] - (frozenset() if can_mount() else {Kind.FILL_DISK})
 
 
 def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
@@ -101,18 +101,24 @@ def _strike_and_mend(scene: Scene, strikes: tuple[Strike, ...], tally: Tally) ->
             heapq.heappush(due, (ends_s, next(order), strike, mend))
 
 
-def torture(seed: int, rounds: range | itertools.count[int], ends_s: float, keep: Path) -> Tally:
+def torture(
+    seed: int,
+    rounds: range | itertools.count[int],
+    ends_s: float,
+    keep: Path,
+    engine: str = "manual",
+) -> Tally:
     """Play rounds until they are over or the monotonic clock shows `ends_s`; print each.
 
     Raises what a round fails with, after it has kept the evidence in `keep` and printed how to
     repeat it.
     """
     tally = Tally()
-    with Scene.make(seed) as scene:
+    with Scene.make(seed, engine) as scene:
         for number in rounds:
             if time.monotonic() >= ends_s and tally.rounds:
                 break
-            plan = plan_round(seed, number, possible_kinds())
+            plan = plan_round(seed, number, possible_kinds(engine))
             begun_s = time.monotonic()
             try:
                 play_round(scene, plan, tally)
@@ -120,14 +126,14 @@ def torture(seed: int, rounds: range | itertools.count[int], ends_s: float, keep
                 print(f"before round {number}, every promise was kept; {tally}", flush=True)
                 raise
             except BaseException:
-                _keep_evidence(scene, plan, seed, keep)
+                _keep_evidence(scene, plan, seed, engine, keep)
                 raise
             faults = "; ".join(str(strike) for strike in plan.strikes)
             print(f"round {number}, {time.monotonic() - begun_s:.1f} s: {faults}", flush=True)
     return tally
 
 
-def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, keep: Path) -> None:
+def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, engine: str, keep: Path) -> None:
     """Copy both nodes' folders (logs, metadata, copies) and say what was done to them."""
     place = keep / f"seed-{seed}-round-{plan.number}"
     shutil.rmtree(place, ignore_errors=True)
@@ -141,11 +147,16 @@ def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, keep: Path) -> None
         print(f"  {strike}")
     print(
         f"repeat this round (or, with --rounds, many like it):\n"
-        f"  python -m tests.torture --seed {seed} --first-round {plan.number} --rounds 1\n"
+        f"  {_command(seed, engine)} --first-round {plan.number} --rounds 1\n"
         f"repeat all that led to it:\n"
-        f"  python -m tests.torture --seed {seed} --rounds {plan.number}",
+        f"  {_command(seed, engine)} --rounds {plan.number}",
         flush=True,
     )
+
+
+def _command(seed: int, engine: str) -> str:
+    option = "" if engine == "manual" else f" --engine {engine}"
+    return f"python -m tests.torture --seed {seed}{option}"
 
 
 def parse_duration(text: str) -> int:
@@ -164,6 +175,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, help="what decides the faults: drawn if not given")
     parser.add_argument("--first-round", type=int, default=1, help="begin with this one's plan: 1")
     parser.add_argument("--keep", type=Path, default=KEPT, help="folder for a failure's evidence")
+    parser.add_argument("--engine", choices=KINDS, default="manual", help="etcd: no operator")
     arguments = parser.parse_args(argv)
     seed = arguments.seed if arguments.seed is not None else secrets.randbelow(10**9)
     first = arguments.first_round
@@ -175,11 +187,11 @@ def main(argv: list[str] | None = None) -> int:
     # which a shell starts with SIGINT ignored.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    print(f"seed {seed}: python -m tests.torture --seed {seed} repeats this plan", flush=True)
+    print(f"seed {seed}: {_command(seed, arguments.engine)} repeats this plan", flush=True)
     if not can_mount():
         print("without root no disk is filled up", flush=True)
     try:
-        tally = torture(seed, rounds, ends_s, arguments.keep)
+        tally = torture(seed, rounds, ends_s, arguments.keep, arguments.engine)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         return 130

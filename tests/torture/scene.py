@@ -3,6 +3,8 @@
 The operator heals everything at the end of a round and gives plain commands only; he vouches for a
 dead node (`faults.fail_over`) only where he knows that it is dead and that nothing was acknowledged
 without the other. So every violation that the ledger finds is a bug.
+
+With the etcd engine there are three voters too, and no command is ever given.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from tests.support.daemon import (
     process_group_members,
     wait_for,
 )
+from tests.support.etcd import Voters
+from tests.support.lab import is_ready
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair, is_in_sync
@@ -37,6 +41,7 @@ SIZE_BYTES = 16 * MIB
 BLOCK_BYTES = 4096
 #: Short, so that a round of seconds outlasts them; the configuration takes no less for a worker.
 TIMEOUTS = {"peer_timeout_s": 2.0, "reconnect_grace_s": 0.5, "worker_timeout_s": 3.0}
+LEASE_S = 1.0
 #: From the last fault's end until both copies are in sync and served again. A peer that was dropped
 #: right after joining waits up to 16 s before it joins again.
 WELL_DEADLINE_S = 180.0
@@ -67,28 +72,39 @@ class Scene:
     ledger: Ledger
     #: The node that was last known as primary.
     primary: Node
+    #: None if failover is manual.
+    voters: Voters | None = None
     #: Whether no other fault of this round is at work.
     calm: bool = True
     #: Nodes of which the supervisor is stopped: they answer no command.
     frozen: set[str] = field(default_factory=set)
     clients: list[LedgerClient] = field(default_factory=list)
+    #: Under an engine: a client that waits at the secondary, and writes at once after a takeover.
+    standby: LedgerClient | None = None
     _log_read_bytes: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, seed: int) -> Iterator[Scene]:
+    def make(cls, seed: int, engine: str = "manual") -> Iterator[Scene]:
         """Start two nodes with alpha primary; take everything down at the end."""
         specs = (VolumeSpec(VOLUME, SIZE_BYTES),)
-        with Pair.make(specs, TIMEOUTS, counted=True) as pair:
+        with (
+            Voters.make() if engine == "etcd" else contextlib.nullcontext() as voters,
+            Pair.make(specs, TIMEOUTS, counted=True) as pair,
+        ):
+            if voters is not None:
+                voters.serve(pair, LEASE_S)
             if can_mount():
                 for node in pair.nodes:
                     disk = small_disk(node.folder / "disk")
                     node.disk_folder = pair.mounts.enter_context(disk)
                     node.write_config()
-            pair.start_in_sync(primary=pair.alpha)
+            pair.start_in_sync(primary=pair.alpha if voters is None else None)
             assert pair.wire is not None
             book = Ledger(SIZE_BYTES // BLOCK_BYTES, seed=seed, block_bytes=BLOCK_BYTES)
-            yield cls(pair, pair.wire, book, pair.alpha)
+            scene = cls(pair, pair.wire, book, pair.alpha, voters)
+            scene.become_well(pair.alpha)
+            yield scene
 
     @property
     def secondary(self) -> Node:
@@ -108,10 +124,18 @@ class Scene:
     def start_clients(self, plan: RoundPlan) -> None:
         """Start one client per load, each on a part of the volume of its own, so that no write of
         a dead connection can meet another client's."""
-        share = self.ledger.block_count // len(plan.loads)
+        share = self.ledger.block_count // (len(plan.loads) + (self.voters is not None))
         for place, load in enumerate(plan.loads):
             region = range(place * share, (place + 1) * share)
             self.clients.append(self._client(load, region, plan.number, place).start())
+        if self.voters is not None:
+            region, uri = (
+                range(len(plan.loads) * share, self.ledger.block_count),
+                self.secondary.uri(),
+            )
+            self.standby = LedgerClient(
+                self.ledger, uri, seed=-plan.number, depth=4, region=region, reconnect=True
+            ).start()
 
     def _client(self, load: Load, region: range, number: int, place: int) -> LedgerClient:
         first, second = self.primary, self.secondary
@@ -132,8 +156,9 @@ class Scene:
 
     def stop_clients(self) -> None:
         """Let every client get its answers and go; none of them may have seen an error."""
-        clients, self.clients = self.clients, []
-        for client in clients:
+        clients, self.clients = [*self.clients, self.standby], []
+        self.standby = None
+        for client in filter(None, clients):
             client.stop()
             assert_no_error_reached(client)
 
@@ -159,7 +184,8 @@ class Scene:
     def become_well(self, preferred: Node) -> None:
         """Start what does not run and wait until both copies are in sync and one is served.
 
-        If nobody is primary, give plain `promote` commands, first on `preferred`.
+        If nobody is primary, give plain `promote` commands, first on `preferred`. Under an engine,
+        give none, and also wait until a failover would work again.
         """
         for node in self.pair.nodes:
             if node.process is None:
@@ -171,12 +197,13 @@ class Scene:
         def well() -> bool:
             volumes = {node.name: node.volume(VOLUME) for node in self.pair.nodes}
             primaries = [n for n in self.pair.nodes if volumes[n.name]["role"] == "primary"]
-            if not primaries:
+            if not primaries and self.voters is None:
                 candidates.reverse()
                 self.promote(candidates[-1])
             assert len(primaries) == 1, f"primaries: {[node.name for node in primaries]}"
             self.primary = primaries[0]
             assert all(is_in_sync(volume) for volume in volumes.values()), _brief(volumes)
+            assert self.voters is None or all(map(is_ready, volumes.values())), _brief(volumes)
             return True
 
         wait_for(well, WELL_DEADLINE_S, "both copies are in sync and one is served")
@@ -212,6 +239,7 @@ def _brief(volumes: dict[str, Json]) -> str:
                 for peer in volume["peers"]
             ],
             "why": volume["why"],
+            "failover": volume.get("failover"),
         }
         for name, volume in volumes.items()
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.torture.faults import FAULTS
 from tests.torture.plan import (
+    KINDS,
     LASTS_MAX_S,
     LASTS_MIN_S,
     ONLY_FIRST,
@@ -24,8 +25,10 @@ def test_a_seed_and_a_number_give_one_plan() -> None:
 
 def test_every_kind_has_a_weight_and_a_fault_and_is_drawn() -> None:
     assert set(WEIGHTS) == set(FAULTS) == set(Kind)
-    drawn = {strike.kind for number in ROUNDS for strike in plan_round(1, number).strikes}
-    assert drawn == set(Kind)
+    assert set(Kind) == KINDS["manual"] | KINDS["etcd"]
+    for kinds in KINDS.values():
+        plans = [plan_round(1, number, kinds) for number in ROUNDS]
+        assert {strike.kind for plan in plans for strike in plan.strikes} == kinds
 
 
 def test_an_operator_vouches_only_as_the_first_fault_of_a_round() -> None:
