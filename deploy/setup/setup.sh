@@ -47,6 +47,7 @@ util-linux      nsenter
 iproute2        ip
 iproute2        tc
 nftables        nft
+libfaketime     /usr/lib/*/faketime/libfaketimeMT.so.1
 systemd         systemd-analyze
 debootstrap     debootstrap
 gcc             gcc

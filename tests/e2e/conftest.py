@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -10,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec
+from tests.support.lab import Lab
 from tests.support.ledger import Ledger
 from tests.support.pair import Pair
+from tests.support.probes import no_network_faults
 
 #: One block of the ledger is one block of the dirty map.
 BLOCK_BYTES = 4096
@@ -51,3 +54,29 @@ def short_folder() -> Iterator[Path]:
     folder = Path(tempfile.mkdtemp(prefix="repl-"))
     yield folder
     shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture
+def make_lab():
+    """`Lab.make` for the length of the test."""
+    if no_network_faults():
+        pytest.skip("this machine allows no namespaces with nftables")
+    with contextlib.ExitStack() as stack:
+        labs = []
+
+        def make(*arguments, **options):
+            labs.append(stack.enter_context(Lab.make(*arguments, **options)))
+            return labs[-1]
+
+        yield make
+        for node in (node for lab in labs for node in lab.nodes):
+            print(node.log_tail(100))  # pytest shows it if the test has failed
+
+
+@pytest.fixture
+def lab(make_lab):
+    """A running lab in which alpha is primary, and a failover would work."""
+    lab = make_lab()
+    lab.start()
+    assert lab.wait_ready() is lab.alpha
+    return lab

@@ -25,6 +25,8 @@ PAGES = (
     "docs/operations/tls.md",
     "docs/operations/mounting.md",
 )
+#: A page whose commands run on a cluster with automatic failover, apart from the others.
+FAILOVER_PAGE = "docs/operations/failover.md"
 _MARKER = re.compile(r"<!--\s*(?P<kind>run|file|crash)\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
 _FILE = re.compile(r"(?P<node>\w+)\s+(?P<path>/\S+)")

@@ -127,15 +127,18 @@ class Voter:
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout) if done.stdout.startswith(("{", "[")) else None
 
+    def status(self):
+        return self.etcdctl("endpoint", "status")[0]["Status"]
+
     @property
     def is_leader(self):
-        status = self.etcdctl("endpoint", "status")[0]["Status"]
+        status = self.status()
         return status.get("leader") == status["header"]["member_id"]
 
-    def record(self):
-        """Return the record of the only volume."""
+    def key(self):
+        """Return the key of the only volume's record."""
         (found,) = self.etcdctl("get", "--prefix", "/repl/").get("kvs", ())
-        return json.loads(base64.b64decode(found["value"]))
+        return base64.b64decode(found["key"]).decode()
 
 
 class Lab(Pair):
@@ -309,6 +312,19 @@ class Lab(Pair):
             if rules:
                 rules.clear()
                 self.machines[name].drop_arriving(rules)
+
+    def make_leader(self, machine):
+        """Move etcd's leadership to the machine, whose loss then costs an election."""
+        wanted = self.voters[self.machine(machine).name]
+        member_id = f"{wanted.status()['header']['member_id']:x}"
+
+        def is_moved():
+            for voter in self.voters.values():
+                if voter is not wanted and voter.is_leader:
+                    voter.etcdctl("move-leader", member_id)
+            return wanted.is_leader
+
+        wait_for(is_moved, what=f"{wanted.machine.name} leads etcd")
 
     def kill_voters(self, *machines):
         """Kill the voters of these machines, or all. `start_voters` brings them back."""
