@@ -33,6 +33,11 @@ CODES: Final[dict[str, str]] = {
     "VOTERS_DIFFER": "The members of the etcd cluster are not those in `[failover] endpoints`.",
     "VOTERS_SPLIT": "The endpoints belong to different etcd clusters.",
     "VOTER_ALARM": "etcd has raised an alarm, such as `NOSPACE`, and refuses writes.",
+    # The services in the volume's `start` list.
+    "SERVICE_FAILED": "A service did not start, keep running or stop on the node.",
+    "SERVICE_UNAVAILABLE": "A service lacks its directory, unit, program or interface on the node.",
+    "SERVICES_MISSING": "Only one of the nodes has a `start` list.",
+    "UNFORMATTED": "The volume holds no filesystem that a `mount:` entry could mount.",
 }
 
 

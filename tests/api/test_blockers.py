@@ -9,10 +9,11 @@ from tests.support.daemon import ROOT
 def codes_in_the_source():
     """Yield the first argument of each `Blocker(...)`, and each "code" beside a "node"."""
     for path in (ROOT / "repl").rglob("*.py"):
-        text = path.read_text()
+        # The health verdict uses the class for its wording, and publishes no code.
+        text = "" if path.name == "health.py" else path.read_text()
         for node in ast.walk(ast.parse(text)) if "locker" in text else ():
             match node:
-                case ast.Call(func=ast.Name("Blocker"), args=[ast.Constant(code), *_]):
+                case ast.Call(func=ast.Name("Blocker" | "_blocker"), args=[ast.Constant(code), *_]):
                     yield code
                 case ast.Dict(keys, values):
                     pairs = zip(keys, values, strict=True)

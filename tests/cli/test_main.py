@@ -24,7 +24,7 @@ def test_exactly_the_built_verbs_exist() -> None:
     assert sorted(cli.commands) == sorted(
         ["status", "promote", "demote", "wait", "connect", "disconnect", "attach", "detach",
          "mount", "umount", "volume", "metadata", "config", "cluster", "tls", "version",
-         "services", "switch",
+         "services", "switch", "failover",
          "splitbrain", "continue", "resync", "events", "detach-all"]
     )  # fmt: skip
 
