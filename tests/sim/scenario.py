@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
 from tests.sim import actions, failover, orders, unmounted
@@ -204,6 +205,9 @@ class Scenario:
     def _drill(self) -> None:
         """Cause one fault in a pair that is ready for it, and require the failover in time."""
         world = self.world
+        # The nodes may not have read the last wipe or restore yet.
+        self.pause_clients(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
+        self.run(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
         self._wait_until_well()
         primary = world.primary()
         assert primary is not None

@@ -234,8 +234,8 @@ class RegisterArbiter:
 
     def _claim(self, claim: Claim) -> None:
         volume, record = self._volume, self._record
-        is_back = any(peer.their_hello is not None for peer in volume.members())
-        if not self._may_claim() or (is_back and volume.now < self._claim_at_s):
+        is_returning = any(p.their_hello and not p.is_established for p in volume.members())
+        if not self._may_claim() or (is_returning and volume.now < self._claim_at_s):
             return
         assert record is not None
         self._claimant.on_claim_started()
