@@ -39,7 +39,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo lint test test-all bench-quick bench bench-full bench-scale \
-  bench-micro sim torture fuzz clean
+  bench-failover bench-micro sim torture fuzz clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -47,7 +47,7 @@ help: ## this list
 setup: ## virtual environment, Python packages, Debian packages (quick when done)
 	@deploy/setup/setup.sh
 
-demo: ## two nodes on this machine: replicate, kill one during writes, fail over, resync
+demo: ## two nodes and etcd on this machine: kill the primary, watch the other take over
 	@deploy/setup/setup.sh demo
 	@$(PYTHON) deploy/demo/demo.py
 
@@ -103,6 +103,11 @@ bench-scale: ## what grows with volumes, clients, dirty blocks; how long changes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench scale $(REPEATED)
+
+bench-failover: ## power cuts, switches, the lease's cost and a saturated machine; as root, 15 minutes
+	@deploy/setup/setup.sh bench
+	@deploy/setup/compile.sh
+	@$(PYTHON) -m bench failover $(REPEATED)
 
 bench-micro: setup ## what the Python between two system calls costs (bench/README.md)
 	@deploy/setup/compile.sh

@@ -34,6 +34,9 @@ from bench import (
 from bench.cells import GIB, SUITES, Row, Suite
 from bench.contenders import CONTENDERS
 from bench.contenders.ours import commit_of
+from bench.failover import cluster
+from bench.failover import plan as failover_plan
+from bench.failover import targets as failover_targets
 from bench.processes import unwind_on_signals
 from bench.results import ContenderFacts, Memory, RowFacts, Run
 from bench.scale import measuring, tables
@@ -278,7 +281,8 @@ def scale_command(
     """How costs grow with volumes, clients and dirty blocks; how long changes of state take."""
     prepare()
     path = output or options.results_path("scale", only)
-    run = measuring.measure(folder, only, repetitions, runtime_s, say, path)
+    planned = measuring.plan(runtime_s)
+    run = measuring.measure(planned, folder, only, repetitions, runtime_s, say, path)
     wanted = [*targets.markdown(targets.answers(scale=run)), "", *targets.unanswered(scale=run)]
     text = "\n".join([tables.markdown(run), "## What is wanted", "", *wanted, ""])
     path.with_suffix(".md").write_text(text)
@@ -286,6 +290,36 @@ def scale_command(
         plot.draw_curves(run, path.with_suffix(".svg"))
     except plot.NoMatplotlib as missing:
         say(f"no plot: {missing}")
+    click.echo(text)
+    sys.exit(1 if run.breakages else 0)
+
+
+@main.command("failover")
+@options.ONLY
+@click.option("--repetitions", type=click.IntRange(1, 50), default=5, show_default=True)
+@click.option(
+    "--saturated-seconds",
+    "saturated_s",
+    type=click.IntRange(1, 86400),
+    default=failover_targets.SATURATED_S,
+    show_default=True,
+    help="How long the machine is saturated, once.",
+)
+@options.RESULTS
+def failover_command(only: str, repetitions: int, saturated_s: int, output: Path | None) -> None:
+    """Automatic failover with etcd. The tables are cut, switch, lease and saturated.
+
+    It needs root, and keeps its files in $TMPDIR.
+    """
+    if reason := cluster.missing():
+        raise click.UsageError(reason)
+    prepare()
+    path = output or options.results_path("failover", only)
+    planned, folder = failover_plan.plan(saturated_s), Path(tempfile.gettempdir())
+    run = measuring.measure(planned, folder, only, repetitions, 0, say, path)
+    wanted = ["## Targets", "", *failover_targets.markdown(run), ""]
+    text = "\n".join([tables.markdown(run, "Failover"), *wanted])
+    path.with_suffix(".md").write_text(text)
     click.echo(text)
     sys.exit(1 if run.breakages else 0)
 

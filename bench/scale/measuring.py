@@ -35,6 +35,8 @@ class Planned:
     axis: str
     method: str
     lines: dict[str, Sampling]
+    #: Whether the first repetition is the only one that samples it.
+    is_sampled_once: bool = False
 
 
 def plan(runtime_s: int) -> list[Planned]:
@@ -102,6 +104,8 @@ class Measuring:
     def repeat(self, folder: Path, tables: list[Planned], repetition: int) -> tuple[Table, ...]:
         """Take one sample of each line in new folders inside `folder`; return all until now."""
         for planned in tables:
+            if repetition and planned.is_sampled_once:
+                continue
             for label in runner.rotated(list(planned.lines), repetition):
                 self._sample(folder, planned, label)
         return tuple(self._table(planned) for planned in tables)
@@ -140,6 +144,7 @@ def _line(figures: Figures) -> str:
 
 
 def measure(
+    planned_tables: list[Planned],
     folder: Path,
     only: str,
     repetitions: int,
@@ -153,7 +158,7 @@ def measure(
     """
     facts, started, commit = machine.facts(folder), runner.now_text(), commit_of(ROOT)
     measuring = Measuring(say)
-    tables = [planned for planned in plan(runtime_s) if re.search(only, planned.key)]
+    tables = [planned for planned in planned_tables if re.search(only, planned.key)]
     if not tables:
         raise click.UsageError(f"no table's key matches {only!r}")
     for repetition in range(repetitions):

@@ -1,4 +1,4 @@
-"""What `make bench-scale` leaves behind: tables of figures, as JSON and as Markdown. Pure."""
+"""The results of `make bench-scale` and `make bench-failover`, as JSON and as Markdown. Pure."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ class ScaleRun(Record):
     build: str
     started: str
     repetitions: int
+    #: The length of a sample under load; 0 if each table has its own.
     runtime_s: int
     machine: Machine
     tables: tuple[Table, ...]
@@ -78,15 +79,16 @@ def _sampled(repetitions: int) -> str:
     return f"Medians (lowest – highest) of {repetitions} samples"
 
 
-def markdown(run: ScaleRun) -> str:
+def markdown(run: ScaleRun, title: str = "Scale") -> str:
     """Return the report; what broke comes before any figure."""
+    length = f" of {run.runtime_s} s" if run.runtime_s else ""
     machine = run.machine
     lines = [
-        f"# Scale, commit {run.commit}, {run.build}",
+        f"# {title}, commit {run.commit}, {run.build}",
         "",
         f"{run.started}; {machine.cpus} × {machine.cpu_model}, Linux {machine.kernel}, Python "
         f"{machine.python}, {machine.fio}, {machine.filesystem}; processors busy "
-        f"before: {machine.busy_cpus}. {_sampled(run.repetitions)} of {run.runtime_s} s, each on "
+        f"before: {machine.busy_cpus}. {_sampled(run.repetitions)}{length}, each on "
         "new processes and files.",
         "",
     ]

@@ -1,0 +1,56 @@
+"""The tests' three machines, with the build and etcd's timing of an installation."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from bench.contenders.ours import product_root
+from bench.processes import ContenderBroke, missing_command
+from repl.cluster.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
+from tests.support.daemon import VolumeSpec, wait_for
+from tests.support.etcd import ETCD
+from tests.support.lab import Lab
+
+VOLUME = VolumeSpec("r0", 64 << 20)
+
+
+def missing() -> str:
+    """Return why no cluster can be built here, or nothing."""
+    if os.geteuid() != 0:
+        return "the machines are made of namespaces, which needs root"
+    if not ETCD.exists():
+        return f"{ETCD} is missing: `make bench-failover` fetches it"
+    return missing_command("unshare", "nsenter", "ip")
+
+
+@contextlib.contextmanager
+def serving_cluster(lease_s: float) -> Iterator[Lab]:
+    """Yield a cluster in which alpha serves and beta could take over. Raises ContenderBroke."""
+    try:
+        with Lab.make((VOLUME,), lease_s=lease_s) as lab:
+            for node in lab.nodes:
+                node.root = product_root()
+            election_ms = election_timeout_ms(lease_s)
+            for voter in lab.voters.values():
+                voter.options = [
+                    f"--election-timeout={election_ms}",
+                    f"--heartbeat-interval={election_ms // HEARTBEATS_PER_ELECTION}",
+                    "--pre-vote=true",
+                ]
+            lab.start()
+            assert lab.alpha.volume()["serving"], "beta was promoted instead of alpha"
+            yield lab
+    except AssertionError as error:
+        raise ContenderBroke(str(error)) from error
+
+
+def make_leader(lab: Lab, name: str) -> None:
+    """Move etcd's leadership to the voter of this machine."""
+    wanted = lab.voters[name]
+    member = wanted.etcdctl("endpoint", "status")[0]["Status"]["header"]["member_id"]
+    leader = wait_for(lambda: next((v for v in lab.voters.values() if v.is_leader), None))
+    if leader is not wanted:
+        leader.etcdctl("move-leader", f"{member:x}")
+        wait_for(lambda: wanted.is_leader, what=f"{name} leads")

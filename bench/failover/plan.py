@@ -1,0 +1,73 @@
+"""The tables of `make bench-failover`, and how each is measured."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from bench.failover import clients, lease_cost, outages, saturation
+from bench.scale.measuring import Planned, Sampling
+from repl.core.model.failover import LEASE_DEFAULT_S
+from tests.support.ledger_client import RECONNECT_PAUSE_S
+
+SHORT_LEASE_S = 0.5
+DEFAULT_LEASE = f"lease_s = {LEASE_DEFAULT_S:g}"
+
+
+def cut_label(lease_s: float, *, of_leader: bool) -> str:
+    return f"lease_s = {lease_s:g}, its voter {'leads' if of_leader else 'follows'}"
+
+
+def plan(saturated_s: int) -> list[Planned]:
+    """Return all tables. The machine is saturated for `saturated_s`."""
+    cuts: dict[str, Sampling] = {
+        cut_label(lease_s, of_leader=of_leader): partial(
+            outages.power_cut, lease_s=lease_s, of_leader=of_leader
+        )
+        for lease_s in (LEASE_DEFAULT_S, SHORT_LEASE_S)
+        for of_leader in (False, True)
+    }
+    return [
+        Planned(
+            "cut",
+            "Power cut of the primary",
+            "primary",
+            "From the last write that the primary acknowledged to the first that its peer did. Two "
+            "nodes and three etcd voters run on three machines made of namespaces. The primary's "
+            "machine leaves the network, then its daemon and its voter are killed. A client writes "
+            f"4 KiB blocks at depth {clients.DEPTH}. Another tries the peer every "
+            f"{RECONNECT_PAUSE_S * 1000:g} ms. The peer must have every acknowledged write.",
+            cuts,
+        ),
+        Planned(
+            "switch",
+            "Planned switch",
+            "setting",
+            "The same gap, with the same clients, across `replctl switch --drop-clients`. "
+            "The volume has no services.",
+            {DEFAULT_LEASE: partial(outages.switch, lease_s=LEASE_DEFAULT_S)},
+        ),
+        Planned(
+            "lease",
+            "Cost of the read lease",
+            "setting",
+            f"4 KiB random reads at depth {lease_cost.READS.depth} from the page cache. A pair "
+            f"with etcd and a manual pair are loaded in turns of {lease_cost.TURN_S * 1000:g} ms, "
+            f"for {lease_cost.SAMPLE_S} s. The clients share one processor, and the primaries "
+            "another. Where fio is fully busy, it hides a part of the cost.",
+            {DEFAULT_LEASE: partial(lease_cost.reads, lease_s=LEASE_DEFAULT_S)},
+        ),
+        Planned(
+            "saturated",
+            "Saturated machine",
+            "setting",
+            f"One sample. {saturation.SPINNERS_PER_CPU} busy loops run for each processor, and "
+            f"{len(saturation.DISK_JOBS)} fio jobs write to the disk that both replicas and all "
+            "voters use. A client writes to the volume meanwhile.",
+            {
+                DEFAULT_LEASE: partial(
+                    saturation.saturated, lease_s=LEASE_DEFAULT_S, duration_s=saturated_s
+                )
+            },
+            is_sampled_once=True,
+        ),
+    ]
