@@ -12,6 +12,8 @@ PYTEST := $(PYTHON) -m pytest -n $(TEST_WORKERS) --dist worksteal -q
 # The tests meet the hot path compiled, as an installation has it. What a compiled build does not
 # allow (the marker `interpreted`), and these again, meet the sources as they are.
 IN_COMPILED := cd build/compiled && ../../
+# Collecting only these files takes a fraction of the time.
+FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
 INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/core/replication/test_writes.py \
   tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
@@ -64,7 +66,7 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "lint" "ruff check ." \
 	  "layers" "lint-imports --no-cache" \
 	  "types" "mypy" \
-	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' tests" \
+	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted'"

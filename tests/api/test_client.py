@@ -185,8 +185,9 @@ def test_concurrent_questions_do_not_mix(daemon: FakeDaemon) -> None:
 
 
 def test_permission_and_unreachable_reach_the_exit_status(
-    replctl: Operator, tmp_path: Path
+    replctl: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("repl.cli.commands.wait.STARTING_GRACE_S", 0.1)
     replctl.socket_path = str(tmp_path / "absent.sock")
     for verb in (
         ["status"],

@@ -37,12 +37,15 @@ def runs_the_release(node):
 
 
 @pytest.mark.covers("drbd/upgrade")
-@pytest.mark.parametrize("old", ["alpha", pytest.param("beta", marks=pytest.mark.slow)])
-def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old):
+@pytest.mark.parametrize(
+    ("old", "failovers"),
+    [("alpha", 1), *(pytest.param(old, 2, marks=pytest.mark.slow) for old in ("alpha", "beta"))],
+)
+def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old, failovers):
     getattr(pair, old).root = released_tree()
     pair.start_in_sync(primary=pair.alpha)
     assert [node.name for node in pair.nodes if runs_the_release(node)] == [old]
-    for seed, (primary, secondary) in enumerate([pair.nodes, pair.nodes[::-1]]):
+    for seed, (primary, secondary) in enumerate([pair.nodes, pair.nodes[::-1]][:failovers]):
         write(primary, ledger, 10 * seed, meanwhile=secondary.kill)
         secondary.start()
         assert_promises_kept(pair, primary, ledger)

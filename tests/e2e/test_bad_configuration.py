@@ -158,6 +158,7 @@ def test_unreadable_backing_closes_that_volume_alone(lone: Node) -> None:
 @pytest.mark.parametrize(
     "changed", ["configuration", pytest.param("backing", marks=pytest.mark.slow)]
 )
+@pytest.mark.slow
 def test_another_size_than_before_closes_the_volume(lone: Node, changed: str) -> None:
     lone.start()
     lone.wait_open()
@@ -176,6 +177,7 @@ def test_another_size_than_before_closes_the_volume(lone: Node, changed: str) ->
     assert lone.backing().stat().st_size == size_before
 
 
+@pytest.mark.slow
 def test_absent_backing_is_not_made_anew_over_old_metadata(lone: Node) -> None:
     lone.start()
     lone.wait_open()

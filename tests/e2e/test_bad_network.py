@@ -81,6 +81,7 @@ def test_one_way_loss_ends_in_a_timeout_and_a_resync(
 
 
 @pytest.mark.covers("drbd/net-namespaces")
+@pytest.mark.slow
 def test_slow_link_slows_writes_down_and_drops_no_peer(patient: Networked, ledger: Ledger) -> None:
     pair, machines = patient
     before = pair.alpha.volume()["generation"]

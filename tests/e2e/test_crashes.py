@@ -88,6 +88,7 @@ def test_primary_killed_and_the_other_promoted_loses_nothing(pair: Pair, ledger:
     assert pair.alpha.volume()["role"] == "secondary"
 
 
+@pytest.mark.slow
 def test_primary_killed_and_back_resumes_by_itself(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     with LedgerClient(ledger, pair.alpha.uri(), reconnect=True) as client:

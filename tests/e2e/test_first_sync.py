@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import WIRE_OVERHEAD, assert_promises_kept, sent_in_resyncs
 from tests.support.daemon import DEFAULT_SIZE_BYTES, MIB, Node
 from tests.support.ledger import Ledger
@@ -59,9 +60,10 @@ def test_fresh_pair_mirrors_every_acknowledged_write(pair: Pair, ledger: Ledger)
 
 
 @pytest.mark.covers("drbd/unusual-bios")
-def test_writes_smaller_than_a_block_and_overlapping_leave_equal_replicas(pair: Pair) -> None:
+def test_writes_smaller_than_a_block_and_overlapping_leave_equal_replicas(small_pair: Pair) -> None:
+    pair = small_pair
     pair.start_in_sync(primary=pair.alpha)
-    ledger = Ledger(DEFAULT_SIZE_BYTES // 512, seed=21, block_bytes=512)
+    ledger = Ledger(SMALL_BYTES // 512, seed=21, block_bytes=512)
     with LedgerClient(
         ledger, pair.alpha.uri(), region=range(4096), run_blocks=40, overlapping=True, zero_every=5
     ) as client:

@@ -182,7 +182,8 @@ def test_late_write_of_an_abandoned_connection_is_dropped(program, case):
 
 
 @pytest.mark.covers("nbd/live-client")
-@pytest.mark.parametrize("program", ["nbdserver", pytest.param("repld-tls", marks=slow)])
+@slow
+@pytest.mark.parametrize("program", ["nbdserver", "repld-tls"])
 def test_idle_client_outlives_new_writers_and_goes_on_writing(program):
     with serving(program) as target, target.connect() as idle, target.connect() as unused:
         assert idle.ask(write(0, W0)) == 0

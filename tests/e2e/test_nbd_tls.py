@@ -128,6 +128,7 @@ def test_dead_tls_process_costs_connections_and_nothing_else(
     assert node.worker_pid() == worker
 
 
+@pytest.mark.slow
 def test_stopped_node_leaves_no_tls_process_and_comes_back_with_everything(
     node: Node, certificates: Path
 ) -> None:

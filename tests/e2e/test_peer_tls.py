@@ -70,6 +70,7 @@ def test_a_disconnected_node_says_so_before_any_tls(pair: Pair) -> None:
     pair.wait_in_sync()
 
 
+@pytest.mark.slow
 def test_certificate_of_another_authority_is_refused(pair: Pair, tmp_path: Path) -> None:
     pair.start_in_sync()
     assert main(["tls", "init", str(tmp_path / "other"), "alpha", "beta"]) == 0

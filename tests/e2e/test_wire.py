@@ -123,6 +123,7 @@ def test_returned_primary_gets_only_what_changed(
     assert_promises_kept(pair, pair.beta, ledger)
 
 
+@pytest.mark.slow
 def test_short_cuts_of_the_wire_reach_no_client(
     counted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:
@@ -166,6 +167,7 @@ def test_idle_cut_starts_no_new_generation(
 
 
 @pytest.mark.covers("drbd/quorum")
+@pytest.mark.slow
 def test_parted_nodes_go_on_on_one_side_only(
     counted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:

@@ -92,8 +92,15 @@ def workers_of(process: subprocess.Popen[bytes]) -> list[int]:
     return wait_for(both, what="two workers")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.parametrize(
+    ("number", "loop"),
+    [
+        (signal.SIGTERM, "uvloop"),
+        (signal.SIGINT, "asyncio"),
+        pytest.param(signal.SIGTERM, "asyncio", marks=pytest.mark.slow),
+        pytest.param(signal.SIGINT, "uvloop", marks=pytest.mark.slow),
+    ],
+)
 def test_stop_signal_ends_the_daemon_cleanly_with_status_zero(
     tmp_path: Path, number: int, loop: str
 ) -> None:

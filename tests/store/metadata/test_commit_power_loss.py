@@ -6,8 +6,6 @@ import random
 from dataclasses import replace
 
 import pytest
-from hypothesis import HealthCheck, given, settings
-from hypothesis import strategies as st
 
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, VolumeRecord
@@ -32,6 +30,11 @@ from tests.store.power_loss_disk import PowerLossDisk, Sync
 
 #: Random mixtures of unsynced sectors tried at each cut, beside "all lost".
 MIXTURES = 2
+
+
+def seeds(quick, total):
+    """Return `total` seeds as parameters. All but the first `quick` ones are slow."""
+    return [pytest.param(n, marks=pytest.mark.slow if n >= quick else ()) for n in range(total)]
 
 
 def new_volume(record: VolumeRecord) -> Volume:
@@ -60,8 +63,7 @@ def check_cut(
 
 
 @pytest.mark.covers("field/stale-bitmap-id")
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(seed=st.integers(0, 1 << 32))
+@pytest.mark.parametrize("seed", seeds(quick=15, total=100))
 def test_power_loss_at_every_step_keeps_the_old_or_the_new_state(seed: int) -> None:
     choice = random.Random(seed)
     disk, metadata = new_disk()
@@ -82,8 +84,7 @@ def test_power_loss_at_every_step_keeps_the_old_or_the_new_state(seed: int) -> N
                 check_cut(disk, operations, commit, serials, before, after, choice)
 
 
-@settings(max_examples=120, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(seed=st.integers(0, 1 << 32))
+@pytest.mark.parametrize("seed", seeds(quick=25, total=200))
 def test_commits_after_crash_upon_crash_are_exact_again(seed: int) -> None:
     """What a crash left behind (torn pages, epochs of aborted commits) never comes back later."""
     choice = random.Random(seed)
