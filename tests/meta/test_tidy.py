@@ -31,6 +31,7 @@ CORE_MAY_IMPORT = {
     "enum",
     "itertools",
     "json",
+    "math",
     "struct",
     "typing",
 }
