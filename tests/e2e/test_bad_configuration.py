@@ -177,7 +177,6 @@ def test_another_size_than_before_closes_the_volume(lone: Node, changed: str) ->
     assert lone.backing().stat().st_size == size_before
 
 
-@pytest.mark.slow
 def test_absent_backing_is_not_made_anew_over_old_metadata(lone: Node) -> None:
     lone.start()
     lone.wait_open()

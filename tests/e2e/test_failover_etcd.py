@@ -25,6 +25,7 @@ from tests.support.pair import Pair
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.covers("drbd/quorum-tiebreaker")
 def test_loss_of_the_witness_is_a_warning_and_a_second_loss_freezes(lab):
     with lab.writing() as writers:
         lab.power_off(lab.witness)
@@ -44,6 +45,7 @@ def test_loss_of_the_witness_is_a_warning_and_a_second_loss_freezes(lab):
 
 
 @pytest.mark.parametrize("ended_by", ["peer", "operator"])
+@pytest.mark.covers("drbd/fencing")
 def test_outage_of_etcd_stops_nothing_until_the_peer_is_lost_too(lab, ended_by):
     generation = lab.alpha.volume()["generation"]
     with lab.writing() as writers:

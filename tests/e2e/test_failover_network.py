@@ -20,6 +20,7 @@ from tests.support.pair import Pair
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.covers("drbd/quorate-data-divergence")
 def test_primary_wins_a_cut_of_the_replication_network_and_outdates_its_peer(make_lab):
     lab = make_lab(separate_networks=True)
     lab.start()
@@ -45,6 +46,7 @@ def test_idle_primary_wins_a_cut_of_the_link_too(lab):
     assert lab.assert_promises_kept() is lab.alpha
 
 
+@pytest.mark.covers("drbd/quorum")
 def test_isolated_primary_serves_nothing_and_steps_down(lab):
     reader = Reader(lab.alpha)
     with lab.writing() as writers:
@@ -104,6 +106,7 @@ def test_flapping_link_leaks_nothing(make_lab):
     wait_for(lambda: descriptors() <= before + 10, what="the descriptors are closed again")
 
 
+@pytest.mark.covers("hazards/stale-read-at-deposed")
 def test_old_primary_holds_reads_after_an_operator_has_promoted_its_peer(make_lab):
     """Without an engine, `alone = "ask"` needs the lease too."""
     lab = make_lab()

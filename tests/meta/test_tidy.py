@@ -9,6 +9,7 @@ import ast
 import re
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from repl import errors
@@ -51,6 +52,11 @@ def python_files(*folders: str) -> list[Path]:
 ALL_FILES = python_files(*SOURCE_FOLDERS)
 
 
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(), str(path))
+
+
 def shown(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
@@ -64,7 +70,7 @@ def imported_modules(path: Path) -> Iterator[tuple[int, str]]:
     """Yield line and full name of everything a file imports, inside functions too."""
     package = module_name(path) if path.name == "__init__.py" else module_name(path.parent / "x")
     package = package.removesuffix(".x")
-    for node in ast.walk(ast.parse(path.read_text(), str(path))):
+    for node in ast.walk(parsed(path)):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -114,7 +120,7 @@ def test_every_source_file_says_what_it_owns() -> None:
     silent = [
         shown(path)
         for path in ALL_FILES
-        if path.read_text().strip() and ast.get_docstring(ast.parse(path.read_text())) is None
+        if path.read_text().strip() and ast.get_docstring(parsed(path)) is None
     ]
     assert not silent, silent
 
@@ -123,8 +129,10 @@ def test_exceptions_are_never_swallowed_unexplained() -> None:
     wrong = []
     for path in ALL_FILES:
         text = path.read_text()
+        if "except" not in text:
+            continue
         lines = text.splitlines()
-        for node in ast.walk(ast.parse(text, str(path))):
+        for node in ast.walk(parsed(path)):
             if not isinstance(node, ast.ExceptHandler):
                 continue
             # The reason stands on the line itself or begins the block.
@@ -149,7 +157,7 @@ FAMILIES: list[type[errors.ReplError]] = [errors.ReplError, *errors.ReplError.__
 def test_every_error_code_raised_is_registered() -> None:
     unknown = []
     for path in python_files("repl"):
-        for node in ast.walk(ast.parse(path.read_text(), str(path))):
+        for node in ast.walk(parsed(path)):
             if not isinstance(node, ast.Call):
                 continue
             for keyword in node.keywords:

@@ -1,3 +1,5 @@
+"""Simulated pairs for the tests of automatic failover."""
+
 from pathlib import Path
 
 import pytest
