@@ -71,7 +71,7 @@ def test_a_writer_notes_the_times_of_its_acknowledgements(tmp_path, monkeypatch)
 
 def test_a_long_table_is_sampled_in_the_first_repetition_only(tmp_path):
     lines = {"line": lambda folder: {"s": 1.0}}
-    planned = [Planned("t", "T", "what", "How.", lines, once) for once in (False, True)]
+    planned = [Planned(str(once), "T", "what", "How.", lines, once) for once in (False, True)]
     measuring = Measuring(lambda text: None)
     for repetition in range(3):
         measured = measuring.repeat(tmp_path, planned, repetition)
