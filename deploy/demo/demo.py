@@ -1,13 +1,13 @@
-"""`make demo`: two nodes on this machine, a real filesystem, a crash during writes, a failover.
+"""`make demo`: the primary dies during writes to a real filesystem, and its peer takes over.
 
-Everything happens in one temporary folder and on loopback. It takes less than a minute, ends by
-itself, and takes down what it set up, also when something fails or it is interrupted. Exit status
-0 means that every promise was kept; 1 that one was not (the last lines say which).
+Two nodes and three etcd voters run in one temporary folder and on loopback. It takes less than a
+minute, ends by itself, and takes down what it set up, also when something fails or it is
+interrupted. Exit status 0 means that every promise was kept; 1 that one was not (the last lines say
+which).
 """
 
 from __future__ import annotations
 
-import contextlib
 import filecmp
 import shutil
 import signal
@@ -18,8 +18,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from nodes import VOLUME, VOLUME_BYTES, DemoFailed, DemoNode, free_ports, wait_until
-from places import Filesystem, Place, Records, Writing
+from cluster import Cluster
+from nodes import VOLUME, VOLUME_BYTES, DemoFailed, DemoNode, wait_until
+from places import Files, Place, Records, Writing, check_filesystem
 
 MIB = 1 << 20
 #: The whole demonstration must end by then, whatever hangs.
@@ -33,6 +34,7 @@ FILES_MAX = 500
 WIRE_OVERHEAD = 1.05
 IN_FLIGHT_BYTES_MAX = 4 * MIB
 BAR_CELLS = 30
+FAILOVER_EVENTS = ("PEER_DISCONNECTED", "CLAIM_GRANTED", "ROLE_PRIMARY", "SERVICE_STARTED")
 
 
 class Interrupted(BaseException):
@@ -80,34 +82,36 @@ def is_in_sync(node: DemoNode) -> bool:
     )
 
 
-def attach_first(story: Story, folder: Path, node: DemoNode, stack: contextlib.ExitStack) -> Place:
-    """Put an ext4 on the export where this machine allows it, else say why not."""
-    filesystem = Filesystem(folder / "alpha-attached", node.uri)
-    stack.callback(filesystem.detach)
-    try:
-        filesystem.attach()
-    except DemoFailed as failure:
-        filesystem.detach()
-        story.tell("no filesystem here: FUSE or loop devices are not allowed; records over NBD")
-        story.detail(str(failure))
-        return Records(node.uri)
-    filesystem.format()
-    filesystem.mount()
-    story.tell(f"alpha's export is {filesystem.device} (nbdfuse + losetup): ext4 made and mounted")
-    return filesystem
+def is_ready(node: DemoNode) -> bool:
+    """Return whether the node knows of nothing that would stop a failover."""
+    failover = node.volume().get("failover")
+    return failover is not None and not failover["blockers"]
 
 
-def attach_second(story: Story, folder: Path, node: DemoNode, stack: contextlib.ExitStack) -> Place:
-    """Attach the survivor's export and let the filesystem recover as after any crash."""
-    filesystem = Filesystem(folder / "beta-attached", node.uri)
-    stack.callback(filesystem.detach)
-    filesystem.attach()
-    story.tell("beta's export is attached; e2fsck -p replays the journal:")
-    story.detail(filesystem.replay_journal())
-    story.tell("e2fsck -f -n looks at everything and finds nothing wrong:")
-    story.detail(filesystem.check())
-    filesystem.mount()
-    return filesystem
+def set_up(story: Story, cluster: Cluster) -> None:
+    """Start everything, with an ext4 on the volume if this machine allows it."""
+    cluster.start_voters()
+    cluster.start_nodes(mounts=True)
+    story.tell(
+        f"two repld mirror {VOLUME} ({mebibytes(VOLUME_BYTES)}), and three etcd voters break ties"
+    )
+    if why := cluster.why_no_mount():
+        story.tell("no filesystem here, because mounting is not possible; records over NBD instead")
+        story.detail(why)
+        cluster.start_nodes(mounts=False)
+        cluster.alpha.wait("primary")
+    else:
+        cluster.make_filesystem()
+        story.tell(f"alpha$ replctl mount {VOLUME} DIR --mkfs ext4        formats the volume, once")
+        story.detail('both nodes have  start = ["mount:DIR"],  so the mount follows the primary')
+    wait_until(lambda: all(map(is_ready, cluster.nodes)), "a failover would work")
+    story.tell("alpha is primary, and both nodes report that a failover would work")
+
+
+def place_on(node: DemoNode, cluster: Cluster) -> Place:
+    """Wait until the node serves the volume, and has mounted it if it is configured to."""
+    node.wait("services" if cluster.mounts else "primary")
+    return Files(node.mount_point) if cluster.mounts else Records(node.uri)
 
 
 def check_promises(place: Place, promises: dict[str, str], where: str) -> None:
@@ -117,41 +121,37 @@ def check_promises(place: Place, promises: dict[str, str], where: str) -> None:
         raise DemoFailed(f"{len(wrong)} of {len(promises)} are wrong {where}: {wrong[:5]}")
 
 
-def crash_during_writes(story: Story, alpha: DemoNode, place: Place) -> dict[str, str]:
+def crash_during_writes(story: Story, cluster: Cluster) -> dict[str, str]:
     """Write, kill the primary in the middle of it, and return everything that was promised."""
+    place = place_on(cluster.alpha, cluster)
     with Writing(place, seed=1, count=FILES_BEFORE) as before:
         before.read_promises(FILES_BEFORE)
     story.tell(f"{len(before.promises)} files written and fsynced")
     with Writing(place, seed=2, count=FILES_MAX) as during:
         during.read_promises(FILES_DURING)
-        alpha.kill_group()
-        story.tell("SIGKILL to alpha's whole process group while a writer is at work")
-    story.tell(f"{len(during.promises)} more fsyncs had returned by then")
-    place.detach()
-    story.tell("the dead device is taken down")
+        story.tell("SIGKILL to alpha's daemon and its etcd voter, while a writer is at work")
+        cluster.kill_alpha()
+    story.tell(f"{len(during.promises)} more fsyncs had returned by then; no operator steps in")
     return before.promises | during.promises
 
 
-def fail_over(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
-    """Promote beta: refused while nobody vouches for alpha's death, granted when somebody does."""
-    wait_until(lambda: beta.peer()["connection_state"] != "connected", "beta notices the loss")
-    refused = beta.try_ctl("promote", VOLUME)
-    if refused.returncode != 5:
-        raise DemoFailed(f"a plain promote was not refused (status {refused.returncode})")
-    story.tell(f"beta$ replctl promote {VOLUME}        is refused, since alpha might be alive:")
-    story.detail(refused.stderr)
-    beta.ctl("promote", VOLUME, "--peer-dead", alpha.name)
-    story.tell(f"beta$ replctl promote {VOLUME} --peer-dead alpha        beta is primary")
+def await_failover(story: Story, cluster: Cluster) -> Place:
+    place = place_on(cluster.beta, cluster)
+    mounted = " and mounted the filesystem" if cluster.mounts else ""
+    story.tell(f"beta has taken over{mounted} by itself; its events say:")
+    story.detail("\n".join(cluster.beta.events(*FAILOVER_EVENTS)))
+    return place
 
 
-def bring_back(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
+def bring_back(story: Story, cluster: Cluster) -> None:
     """Start alpha again and follow its resync: only what changed may be copied."""
+    alpha, beta = cluster.nodes
     peer = beta.peer()
     behind_bytes = int(peer["out_of_sync_bytes"])
     sent_before = int(peer["resync_sent_bytes_total"])
     limit_bytes = WIRE_OVERHEAD * behind_bytes + IN_FLIGHT_BYTES_MAX
     story.tell(f"alpha starts again; it is {mebibytes(behind_bytes)} behind")
-    alpha.start()
+    cluster.restart_alpha()
     follow_resync(story, alpha, beta)
     sent_bytes = int(beta.peer()["resync_sent_bytes_total"]) - sent_before
     story.bar(1.0, f"{mebibytes(sent_bytes)} sent", last=True)
@@ -160,6 +160,8 @@ def bring_back(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
         raise DemoFailed(f"more than {mebibytes(int(limit_bytes))} were copied")
     if behind_bytes and not sent_bytes:
         raise DemoFailed("nothing was copied although alpha was behind")
+    wait_until(lambda: all(map(is_ready, cluster.nodes)), "a failover would work again")
+    story.tell("beta stays primary, and alpha could now take over from it")
 
 
 def follow_resync(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
@@ -174,63 +176,39 @@ def follow_resync(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
     wait_until(joined, "alpha is in sync again")
 
 
-def prove_copies_equal(story: Story, alpha: DemoNode, beta: DemoNode) -> None:
-    for node in (beta, alpha):
+def prove_copies_equal(story: Story, cluster: Cluster) -> None:
+    alpha, beta = cluster.nodes
+    if cluster.mounts:
+        beta.ctl("services", "stop", VOLUME)
+    # The secondary first, or it would take over.
+    for node in (alpha, beta):
         node.stop()
     if not filecmp.cmp(alpha.backing, beta.backing, shallow=False):
         raise DemoFailed("the two backing files differ")
     size = mebibytes(alpha.backing.stat().st_size)
     story.tell(f"both stopped; their backing files are equal, byte for byte ({size} each)")
+    if cluster.mounts:
+        summary = check_filesystem(alpha.backing)
+        story.tell("e2fsck -f -n finds nothing wrong in alpha's:")
+        story.detail(summary)
 
 
-def play(story: Story, folder: Path, stack: contextlib.ExitStack, nodes: list[DemoNode]) -> None:
+def play(story: Story, cluster: Cluster) -> None:
     """The whole story. Raises DemoFailed at the first promise that is not kept."""
-    alpha, beta = nodes
-    for node in nodes:
-        node.start()
-    for node in nodes:
-        node.ctl("wait", VOLUME, "--for", "in-sync", "--timeout", "30")
-    story.tell(
-        f"two repld on loopback mirror {VOLUME} ({mebibytes(VOLUME_BYTES)}); fresh and in sync"
-    )
-    alpha.ctl("promote", VOLUME)
-    story.tell(f"alpha$ replctl promote {VOLUME}        alpha is primary")
-
-    place = attach_first(story, folder, alpha, stack)
-    promises = crash_during_writes(story, alpha, place)
-    fail_over(story, alpha, beta)
-
-    if isinstance(place, Filesystem):
-        place = attach_second(story, folder, beta, stack)
-    else:
-        place = Records(beta.uri)
+    set_up(story, cluster)
+    promises = crash_during_writes(story, cluster)
+    place = await_failover(story, cluster)
     check_promises(place, promises, "on beta")
     story.tell(f"all {len(promises)} files whose fsync had returned have their checksum on beta")
 
     with Writing(place, seed=3, count=FILES_AFTER) as after:
         after.read_promises(FILES_AFTER)
     story.tell(f"work goes on: {len(after.promises)} files more on beta while alpha is dead")
-    bring_back(story, alpha, beta)
+    bring_back(story, cluster)
 
     check_promises(place, promises | after.promises, "at the end")
-    if isinstance(place, Filesystem):
-        place.unmount()
-        place.check()
-    place.detach()
-    story.tell(f"all {len(promises) + len(after.promises)} files are whole; unmounted")
-    prove_copies_equal(story, alpha, beta)
-
-
-def leftovers(folder: Path, nodes: list[DemoNode]) -> list[str]:
-    """Return what is still there of the demonstration after it was taken down."""
-    left = [f"process {pid}" for node in nodes for pid in node.clean_up()]
-    mounts = Path("/proc/self/mounts").read_text().splitlines()
-    left += [f"mount {line.split()[1]}" for line in mounts if str(folder) in line]
-    for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
-        with contextlib.suppress(OSError):
-            if str(folder) in backing.read_text():
-                left.append(f"/dev/{backing.parts[3]}")
-    return left
+    story.tell(f"all {len(promises) + len(after.promises)} files are whole")
+    prove_copies_equal(story, cluster)
 
 
 def show_logs(story: Story, nodes: list[DemoNode]) -> None:
@@ -247,39 +225,35 @@ def ignore_signals() -> None:
 
 
 def interrupted(number: int, frame: FrameType | None) -> None:
+    ignore_signals()
     name = signal.Signals(number).name
     raise Interrupted("it took too long" if number == signal.SIGALRM else f"interrupted by {name}")
 
 
 def main() -> int:
-    for number in SIGNALS:
-        signal.signal(number, interrupted)
-    signal.alarm(DEMO_DEADLINE_S)
     story = Story()
     folder = Path(tempfile.mkdtemp(prefix="repl-demo-"))
-    ports = free_ports(2)
-    nodes = [
-        DemoNode(folder, "alpha", ports[0], "beta", ports[1]),
-        DemoNode(folder, "beta", ports[1], "alpha", ports[0]),
-    ]
+    cluster = Cluster(folder)
     failure = ""
     try:
-        with contextlib.ExitStack() as stack:
-            try:
-                play(story, folder, stack, nodes)
-            finally:
-                ignore_signals()
+        try:
+            for number in SIGNALS:
+                signal.signal(number, interrupted)
+            signal.alarm(DEMO_DEADLINE_S)
+            play(story, cluster)
+        finally:
+            ignore_signals()
     except DemoFailed as failed:
         failure = str(failed)
-        show_logs(story, nodes)
+        show_logs(story, cluster.nodes)
     except Interrupted as interruption:
         failure = str(interruption)
     finally:
-        left = leftovers(folder, nodes)
+        left = cluster.take_down()
         if not left:
             shutil.rmtree(folder, ignore_errors=True)
-    if left and not failure:
-        failure = f"left behind: {', '.join(left)}"
+    if left:
+        failure = "; ".join(filter(None, (failure, f"left behind: {', '.join(left)}")))
     if failure:
         story.tell(f"FAILED: {failure}")
         return 1

@@ -10,13 +10,15 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+from repl.api.client import Client
+from repl.errors import ReplError
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 VOLUME = "r0"
@@ -26,6 +28,8 @@ START_DEADLINE_S = 20.0
 STATE_DEADLINE_S = 45.0
 COMMAND_DEADLINE_S = 50.0
 POLL_PAUSE_S = 0.05
+
+_T = TypeVar("_T")
 
 
 class DemoFailed(Exception):
@@ -42,65 +46,57 @@ REPLD = installed_command("repld", "repl.node.main")
 REPLCTL = installed_command("replctl", "repl.cli.main")
 
 
-def wait_until(seen: Callable[[], object], what: str, deadline_s: float = STATE_DEADLINE_S) -> None:
-    """Poll until `seen` returns something true. Raises DemoFailed naming `what`."""
+def wait_until(seen: Callable[[], _T], what: str, deadline_s: float = STATE_DEADLINE_S) -> _T:
+    """Poll until `seen` returns something true; return that. Raises DemoFailed naming `what`."""
     deadline = time.monotonic() + deadline_s
-    while not seen():
+    while not (found := seen()):
         if time.monotonic() > deadline:
             raise DemoFailed(f"{what}: not within {deadline_s:g} s")
         time.sleep(POLL_PAUSE_S)
+    return found
 
 
-def free_ports(count: int) -> list[int]:
-    """Return so many TCP ports of loopback that are free now."""
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [int(probe.getsockname()[1]) for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
-
-
-def group_members(group: int) -> list[int]:
-    """Return the processes of a process group, zombies aside."""
-    members = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            with contextlib.suppress(OSError):
-                fields = (entry / "stat").read_text().rpartition(")")[2].split()
-                if int(fields[2]) == group and fields[0] not in "ZX":
-                    members.append(int(entry.name))
-    return members
+def _quoted(text: object) -> str:
+    return json.dumps(str(text), ensure_ascii=False)
 
 
 class DemoNode:
-    """One node: alpha or beta."""
+    """One node: alpha or beta. `configure` it before its start."""
 
-    def __init__(self, folder: Path, name: str, port: int, peer_name: str, peer_port: int) -> None:
+    def __init__(self, folder: Path, name: str, port: int) -> None:
         self.name = name
         self.folder = folder / name
-        self.folder.mkdir()
+        self.address = f"127.0.0.1:{port}"
+        self.config = self.folder / "repld.toml"
         self.backing = self.folder / f"{VOLUME}.img"
         self.control = self.folder / "repld.sock"
         self.nbd_socket = self.folder / "nbd.sock"
         self.log = self.folder / "repld.log"
+        self.mount_point = self.folder / "data"
         self.process: subprocess.Popen[bytes] | None = None
-        self._groups: list[int] = []
-        self.config = self.folder / "repld.toml"
-        self.config.write_text(
-            f'[node]\nname = "{name}"\nstate_dir = "{self.folder / "state"}"\n'
-            f'control = "{self.control}"\nlisten = "127.0.0.1:{port}"\n\n'
-            f'[nbd]\nsocket = "{self.nbd_socket}"\n\n'
-            f'[peers.{peer_name}]\naddress = "127.0.0.1:{peer_port}"\n\n'
-            f'[volumes.{VOLUME}]\nsize = "{VOLUME_BYTES >> 20}MiB"\n'
-            f'backing = "{self.backing}"\npeers = ["{peer_name}"]\n'
-        )
+        self.mount_point.mkdir(parents=True)
+
+    def configure(self, peer: DemoNode, failover: Sequence[str], *, mounts: bool) -> None:
+        """Write the configuration. `failover` has the lines of that table."""
+        lines = [
+            *("[node]", f'name = "{self.name}"', f'listen = "{self.address}"'),
+            f"state_dir = {_quoted(self.folder / 'state')}",
+            f"control = {_quoted(self.control)}",
+            *("[nbd]", f"socket = {_quoted(self.nbd_socket)}"),
+            *("[failover]", *failover),
+            *(f"[peers.{peer.name}]", f'address = "{peer.address}"'),
+            *(f"[volumes.{VOLUME}]", f"size = {VOLUME_BYTES}", f'peers = ["{peer.name}"]'),
+            f"backing = {_quoted(self.backing)}",
+            *([f"start = [{_quoted(f'mount:{self.mount_point}')}]"] if mounts else []),
+        ]
+        self.config.write_text("\n".join(lines) + "\n")
 
     @property
     def uri(self) -> str:
         return f"nbd+unix:///{VOLUME}?socket={self.nbd_socket}"
 
     def start(self) -> None:
-        """Start repld and wait until it answers."""
+        """Start repld, and do not wait for it."""
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*REPLD, "--config", str(self.config)],
@@ -110,22 +106,36 @@ class DemoNode:
                 cwd=ROOT,
                 start_new_session=True,
             )
+
+    def wait_answering(self) -> None:
         process = self.process
-        self._groups.append(process.pid)
+        assert process is not None
 
         def answers() -> bool:
             if process.poll() is not None:
                 raise DemoFailed(f"repld on {self.name} ended with status {process.returncode}")
-            return self.try_ctl("status").returncode == 0
+            with contextlib.suppress(DemoFailed):
+                return self.volume()["problem"] is None
+            return False
 
         wait_until(answers, f"repld on {self.name} answers", START_DEADLINE_S)
 
-    def kill_group(self) -> None:
-        """SIGKILL to the daemon and its workers, all at once."""
-        assert self.process is not None
-        os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        self.process = None
+    def kill(self) -> None:
+        """SIGKILL the daemon and its workers at once, and fail every request to its device.
+
+        The device's monitor outlives the daemon, which it would not do on a machine that dies.
+        """
+        if self.process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+            self.process = None
+        if self.is_attached:
+            self.try_ctl("detach", VOLUME, "--force")
+
+    @property
+    def is_attached(self) -> bool:
+        return (self.folder / "attached" / VOLUME).exists()
 
     def stop(self) -> None:
         """Stop cleanly. Raises DemoFailed if it does not end, or not with status 0."""
@@ -139,21 +149,6 @@ class DemoNode:
         if status != 0:
             raise DemoFailed(f"repld on {self.name} stopped with status {status}")
 
-    def clean_up(self) -> list[int]:
-        """Kill whatever is left; return what resisted."""
-        for group in self._groups:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(group, signal.SIGKILL)
-        if self.process is not None:
-            self.process.wait()
-            self.process = None
-        with contextlib.suppress(DemoFailed):
-            wait_until(lambda: not self._left(), "all workers end", 10)
-        return self._left()
-
-    def _left(self) -> list[int]:
-        return [pid for group in self._groups for pid in group_members(group)]
-
     def try_ctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run replctl on this node, whatever comes of it."""
         return subprocess.run(
@@ -162,6 +157,8 @@ class DemoNode:
             capture_output=True,
             text=True,
             cwd=ROOT,
+            # Out of reach of a second Ctrl-C, which must not interrupt the taking down.
+            start_new_session=True,
             timeout=COMMAND_DEADLINE_S,
             check=False,
         )
@@ -176,11 +173,25 @@ class DemoNode:
             )
         return done.stdout
 
+    def wait(self, state: str) -> None:
+        """Wait until the volume is in a state that `replctl wait` knows."""
+        self.ctl("wait", VOLUME, "--for", state, "--timeout", f"{STATE_DEADLINE_S:g}")
+
+    def events(self, *codes: str) -> list[str]:
+        """Return the volume's events that have one of these codes, each as a line."""
+        events = self._ask(lambda client: list(client.events(None, VOLUME, follow=False)))
+        return [f"{each['code']}: {each['text']}" for each in events if each["code"] in codes]
+
     def volume(self) -> dict[str, Any]:
         """Return the volume's object of `replctl --json status`."""
-        (volume,) = json.loads(self.ctl("--json", "status", VOLUME))["volumes"]
-        assert isinstance(volume, dict)
-        return volume
+        return self._ask(lambda client: client.volume(VOLUME))
+
+    def _ask(self, question: Callable[[Client], _T]) -> _T:
+        """Use the control API. A `replctl` for each poll would take most of the processor time."""
+        try:
+            return question(Client(str(self.control)))
+        except ReplError as error:
+            raise DemoFailed(f"{self.name}: {error.what} ({error.why})") from None
 
     def peer(self) -> dict[str, Any]:
         (peer,) = self.volume()["peers"]

@@ -1,65 +1,89 @@
 """`make demo`'s program as a test: it succeeds, tells its story, and leaves nothing behind."""
 
-from __future__ import annotations
-
+import contextlib
 import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
-from tests.support.daemon import ROOT, process_group_members, wait_for
+import pytest
+
+from tests.support.attached import own_mounts
+from tests.support.daemon import ROOT
 
 DEMO_DEADLINE_S = 200.0
+STORY = (
+    "SIGKILL to alpha",
+    "CLAIM_GRANTED",
+    "checksum on beta",
+    "byte for byte",
+    "nothing is left",
+)
+NOT_ROOT = ("unshare", "--user")
+#: Root as in a container: the drivers seem to be there, but no mount is allowed.
+CONFINED = ("setpriv", "--bounding-set=-sys_admin")
 
 
-def start_demo(folder: Path) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [sys.executable, str(ROOT / "deploy/demo/demo.py")],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env={**os.environ, "TMPDIR": str(folder)},
-        start_new_session=True,
-    )
-
-
-def assert_nothing_left(folder: Path, group: int) -> None:
+@contextlib.contextmanager
+def running_demo(folder, wrapper=()):
+    """Yield the demo's process. Afterwards, nothing of it may be left."""
+    with own_mounts():
+        demo = subprocess.Popen(
+            [*wrapper, sys.executable, str(ROOT / "deploy/demo/demo.py")],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env={**os.environ, "TMPDIR": str(folder)},
+            start_new_session=True,
+        )
+        try:
+            yield demo
+        finally:
+            demo.terminate()
+            demo.communicate(timeout=DEMO_DEADLINE_S)
+        assert str(folder) not in Path("/proc/self/mounts").read_text()
     assert list(folder.iterdir()) == []
-    assert str(folder) not in Path("/proc/self/mounts").read_text()
-    assert not process_group_members(group)
-    for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
-        assert str(folder) not in backing.read_text()
+    for pattern in ("proc/[0-9]*/cmdline", "proc/[0-9]*/environ", "sys/block/*/loop/backing_file"):
+        assert not [path for path in Path("/").glob(pattern) if names(path, folder)]
 
 
-def test_demo_keeps_every_promise_and_leaves_nothing(short_folder: Path) -> None:
-    demo = start_demo(short_folder)
-    said, _ = demo.communicate(timeout=DEMO_DEADLINE_S)
-    assert demo.returncode == 0, said
-    for claim in (
-        "SIGKILL to alpha's whole process group",
-        "is refused, since alpha might be alive",
-        "have their checksum on beta",
-        "equal, byte for byte",
-        "nothing is left behind",
-    ):
-        assert claim in said, said
-    assert_nothing_left(short_folder, demo.pid)
+def names(path, folder):
+    try:
+        return os.fsencode(folder) in path.read_bytes()
+    except OSError:
+        return False
 
 
-def test_interrupted_demo_takes_everything_down(short_folder: Path) -> None:
-    demo = start_demo(short_folder)
-    assert demo.stdout is not None
-    deadline = time.monotonic() + 60
-    for line in demo.stdout:
-        if "files written and fsynced" in line:
-            break
-        assert time.monotonic() < deadline
-    demo.send_signal(signal.SIGTERM)
-    said, _ = demo.communicate(timeout=DEMO_DEADLINE_S)
-    assert demo.returncode == 1, said
-    assert "FAILED: interrupted by SIGTERM" in said
-    wait_for(lambda: not list(short_folder.iterdir()), what="the folder is empty")
-    assert_nothing_left(short_folder, demo.pid)
+@pytest.mark.parametrize(
+    ("wrapper", "claims"),
+    [
+        pytest.param((), ("SERVICE_STARTED", "e2fsck"), id="filesystem"),
+        pytest.param(NOT_ROOT, ("no filesystem",), id="not-root", marks=pytest.mark.slow),
+        pytest.param(CONFINED, ("no filesystem",), id="confined", marks=pytest.mark.slow),
+    ],
+)
+def test_demo_keeps_every_promise_and_leaves_nothing(short_folder, wrapper, claims):
+    with running_demo(short_folder, wrapper) as demo:
+        said = demo.stdout.read()
+        assert demo.wait() == 0, said
+        assert [claim for claim in (*STORY, *claims) if claim not in said] == [], said
+
+
+@pytest.mark.parametrize(
+    ("after", "number"),
+    [
+        ("files written and fsynced", signal.SIGINT),
+        pytest.param("three etcd voters", signal.SIGINT, marks=pytest.mark.slow),
+        pytest.param("SIGKILL to alpha", signal.SIGTERM, marks=pytest.mark.slow),
+        pytest.param("alpha starts again", signal.SIGHUP, marks=pytest.mark.slow),
+    ],
+)
+def test_interrupted_demo_takes_everything_down(short_folder, after, number):
+    with running_demo(short_folder) as demo:
+        assert any(after in line for line in demo.stdout)
+        os.killpg(demo.pid, number)  # as a terminal does
+        said = demo.stdout.read()
+        assert demo.wait() == 1, said
+        assert said.endswith(f"FAILED: interrupted by {number.name}\n")
