@@ -140,7 +140,7 @@ class Supervisor:
         if metrics is not None:
             await self._serve_metrics(metrics)
         if self._config.failover.engine == "etcd":
-            self._arbiter = arbiter = EtcdArbiter(self._config.failover, node.name)
+            self._arbiter = arbiter = EtcdArbiter(self._config.failover, node.name, self._emit)
             self._stack.push_async_callback(arbiter.close)
             for worker in self.workers.values():
                 worker.serve_register = arbiter.serve

@@ -379,6 +379,7 @@ class Runner:
     async def _watch(self) -> None:
         while True:
             if self.state is State.RUNNING:
+                self.obstacles = []  # a check may have ended after the start
                 await self._look_for_losses()
             elif self.state is not State.STARTING:
                 await self.check()

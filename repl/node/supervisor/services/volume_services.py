@@ -7,8 +7,10 @@ with the peer, and hands the volume over after a failed start.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -151,15 +153,21 @@ class VolumeServices:
         return result | {"volume": self.with_services(await self._worker.ask_volume())}
 
     async def _retry_on_both(self) -> None:
-        """Forget the failures of both nodes, and wait for the primary's new attempt."""
+        """Have the primary try again, then forget the secondary's failure. Raises the primary's.
+
+        In the other order, the primary would hand the volume over before it has tried.
+        """
         is_primary = (await self._worker.ask_volume())["role"] == "primary"
-        await self._on_retry({})
-        if self._theirs is not None:
-            try:
-                await self._calls.call("retry")
-            except ReplError:
-                if not is_primary:
-                    raise
+        here, there = partial(self._on_retry, {}), partial(self._calls.call, "retry")
+        if self._theirs is None:
+            await here()
+            return
+        first, second = (here, there) if is_primary else (there, here)
+        try:
+            await first()
+        finally:
+            with contextlib.suppress(ReplError):  # the status shows it
+                await second()
 
     async def _on_retry(self, _args: Message) -> Message:
         self._failed_handovers = 0

@@ -7,6 +7,7 @@ import shlex
 from pathlib import Path
 
 from repl.background import in_thread
+from repl.errors import ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds.service import Service
 
@@ -15,16 +16,17 @@ class CommandService(Service):
     """A service in the style of an init script. No shell interprets its arguments."""
 
     async def check(self) -> None:
-        program, directory = self.settings.words[0], self._site.directory
-        if directory and Path(program).is_relative_to(directory):
-            return  # it exists only while the volume is mounted
+        directory = self._site.directory
+        # A program on the volume exists only while the volume is mounted.
+        if not (directory and Path(self.settings.words[0]).is_relative_to(directory)):
+            await self._inspect(self._find_obstacle)
 
-        def is_executable() -> bool:
-            return os.path.isfile(program) and os.access(program, os.X_OK)
-
-        if not await in_thread(is_executable, "check a program"):
-            why = f"{program} is not an executable file"
-            raise self._unavailable(why, f"ls -l {shlex.quote(program)}")
+    def _find_obstacle(self) -> ReplError | None:
+        program = self.settings.words[0]
+        if os.path.isfile(program) and os.access(program, os.X_OK):
+            return None
+        why = f"{program} is not an executable file"
+        return self._unavailable(why, f"ls -l {shlex.quote(program)}")
 
     async def start(self) -> None:
         await self._call("start")

@@ -13,7 +13,6 @@ from repl import errors
 from repl.attach.host import stack
 from repl.attach.host.host import Host
 from repl.attach.mount.mount import check_options
-from repl.background import in_thread
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
 from repl.node.supervisor.services import programs
@@ -50,19 +49,20 @@ class MountService(Service):
         except ReplError as error:
             raise self._unavailable(error.why, "correct its options in `start`") from None
         if self._site.attachment() is None:  # else the directory may be a frozen filesystem
-            await in_thread(self._check_directory, "check a directory")
+            await self._inspect(self._find_obstacle)
 
-    def _check_directory(self) -> None:
+    def _find_obstacle(self) -> ReplError | None:
         directory, quoted = self._directory, shlex.quote(self._directory)
         try:
             with os.scandir(directory) as entries:
                 is_empty = next(entries, None) is None
         except FileNotFoundError:
-            raise self._unavailable(f"{directory} does not exist", f"mkdir -p {quoted}") from None
+            return self._unavailable(f"{directory} does not exist", f"mkdir -p {quoted}")
         except OSError as error:
-            raise self._unavailable(f"{directory}: {error.strerror}", f"ls -ld {quoted}") from None
+            return self._unavailable(f"{directory}: {error.strerror}", f"ls -ld {quoted}")
         if not is_empty and self._site.attachment() is None:
-            raise self._unavailable(f"{directory} is not empty", f"ls -A {quoted}")
+            return self._unavailable(f"{directory} is not empty", f"ls -A {quoted}")
+        return None
 
     async def start(self) -> None:
         self._is_cut_off = False

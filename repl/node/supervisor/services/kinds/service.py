@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 
+from repl.background import in_thread
 from repl.config.services import ServiceSettings
 from repl.errors import Refused, ReplError
 from repl.node.supervisor.services.site import Site
@@ -20,6 +23,7 @@ class Service(ABC):
         self.settings = settings
         self.name = settings.name
         self._site = site
+        self._inspection: asyncio.Future[ReplError | None] | None = None
 
     @abstractmethod
     async def check(self) -> None:
@@ -45,9 +49,19 @@ class Service(ABC):
         return False
 
     def failure(self, verb: str, why: str, next_step: str = "") -> ReplError:
-        """Return the error for a failed "start" or "stop"."""
+        """Return the error for a failure to "start", "stop" or "keep running"."""
         what = f"{self.name} did not {verb} on {self._site.node}."
         return ReplError(what, why, next_step, code="SERVICE_FAILED")
+
+    async def _inspect(self, find_obstacle: Callable[[], ReplError | None]) -> None:
+        """Look at files in a thread, and raise the obstacle that it finds.
+
+        A hung filesystem keeps that thread. The next check then waits for it, and starts no other.
+        """
+        if self._inspection is None or self._inspection.done():
+            self._inspection = in_thread(find_obstacle, f"check {self.name}")
+        if (obstacle := await asyncio.shield(self._inspection)) is not None:
+            raise obstacle
 
     def _unavailable(self, why: str, next_step: str) -> Refused:
         what = f"{self.name} cannot start on {self._site.node}."
