@@ -12,7 +12,7 @@ export PATH="$PATH:/usr/sbin:/sbin"
 
 readonly PACKAGES=(
     systemd systemd-sysv udev dbus libpam-systemd login kmod procps util-linux e2fsprogs
-    linux-image-cloud-amd64 python3 libnbd-bin fuse3 lvm2 mdadm
+    linux-image-cloud-amd64 python3 libnbd-bin fuse3 lvm2 mdadm iproute2
 )
 # Timers and services that only cost an emulated processor time.
 readonly MASKED=(

@@ -27,6 +27,8 @@ PAGES = (
 )
 #: A page whose commands run on a cluster with automatic failover, apart from the others.
 FAILOVER_PAGE = "docs/operations/failover.md"
+#: The same for a cluster with a blank volume and a `mount:` service.
+SERVICES_PAGE = "docs/operations/services.md"
 _MARKER = re.compile(r"<!--\s*(?P<kind>run|file|crash)\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
 _FILE = re.compile(r"(?P<node>\w+)\s+(?P<path>/\S+)")

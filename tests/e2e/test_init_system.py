@@ -330,6 +330,100 @@ def test_restart_that_fails_loses_nothing_written_before_and_leaves_nothing_hang
     wait_for(lambda: unit_property(guest, "repl-mount@r1", "ActiveState") == "failed", DEADLINE_S)
 
 
+SERVICES = """
+[volumes.r3]
+size = "64MiB"
+backing = "/srv/alpha/r3.img"
+spin = false
+peers = []
+start = [
+    {service = "mount:/mnt/r3", stop_timeout_s = 200},
+    "unit:app",
+    "command:/root/hook '$HOME'",
+    "ip:10.9.0.9/24",
+]
+"""
+SERVICE_FILES = {
+    # The order before the daemon would deadlock a plain `systemctl stop` from the daemon's stop.
+    "/etc/systemd/system/app.service": (
+        "[Unit]\nBefore=repld.service\n[Service]\nWorkingDirectory=/mnt/r3\n"
+        "ExecStartPre=sh -c 'echo start app >>log'\nExecStart=sleep 3000\n"
+        "ExecStop=sh -c 'echo stop app >>log'\n"
+    ),
+    "/etc/systemd/system/lan.service": (
+        "[Unit]\nBefore=repld.service\n[Install]\nWantedBy=multi-user.target\n"
+        "[Service]\nType=oneshot\nRemainAfterExit=yes\n"
+        "ExecStart=ip link add lan0 type veth peer name lan1\n"
+        "ExecStart=ip address add 10.9.0.1/24 dev lan0\n"
+        "ExecStart=ip link set lan0 up\nExecStart=ip link set lan1 up\n"
+    ),
+    # /etc is read-only in the daemon's sandbox.
+    "/root/hook": (
+        "#!/bin/sh -e\n[ \"$1 $REPL_VOLUME\" = '$HOME r3' ]\ntouch /etc/hook-ran\n"
+        'mountpoint -q /mnt/r3\necho "$2 hook" >>/mnt/r3/log\n'
+    ),
+}
+
+
+@contextmanager
+def volume_with_services(guest):
+    """Give alpha the volume r3, which has no peer and one service of each kind."""
+    for path, text in {**SERVICE_FILES, "/root/r3.toml": SERVICES}.items():
+        guest.write(path, text)
+    guest.run(
+        """systemctl stop repld
+        chmod +x /root/hook; mkdir -p /mnt/r3
+        cp /etc/repl/repld.toml /root/repld.toml; cat /root/r3.toml >>/etc/repl/repld.toml
+        systemctl daemon-reload; systemctl enable --now lan; systemctl start repld"""
+    )
+    try:
+        yield
+    finally:
+        guest.run(
+            """systemctl stop repld; cp /root/repld.toml /etc/repl/repld.toml
+            systemctl disable lan; systemctl start repld"""
+        )
+
+
+def test_services_follow_a_stop_a_restart_and_a_reboot_of_the_daemon(guest):
+    def has_address():
+        return "10.9.0.9/24" in guest.run("ip -o address show dev lan0")
+
+    def take_log():
+        """Wait for the services, and return what they have written since the last call."""
+        guest.run("replctl wait r3 --for services --timeout 300 || { replctl status; false; }")
+        assert unit_property(guest, "app", "ActiveState") == "active"
+        wait_for(has_address, DEADLINE_S)
+        return guest.run("cat /mnt/r3/log; : >/mnt/r3/log").splitlines()
+
+    starts, stops = ["start app", "start hook"], ["stop hook", "stop app"]
+    with volume_with_services(guest):
+        guest.run(
+            """replctl wait r3 --for promotable --timeout 300
+            replctl mount r3 /mnt/r3 --promote --mkfs ext4"""
+        )
+        assert take_log() == starts
+
+        guest.run("systemctl stop repld")
+        assert not has_address()
+        assert unit_property(guest, "app", "ActiveState") == "inactive"
+        assert "/mnt/r3" not in guest.run("findmnt -rn -o TARGET").split()
+        assert "needs_recovery" not in guest.run("dumpe2fs -h /srv/alpha/r3.img")
+        guest.run("systemctl start repld")
+        assert take_log() == stops + starts
+
+        guest.run("systemctl restart repld")
+        assert take_log() == stops + starts
+
+        # systemd stops the unit by itself now, but both stops still find the filesystem.
+        guest.reboot()
+        guest.run("systemctl start repld")
+        log = take_log()
+        assert (sorted(log[:2]), log[2:]) == (sorted(stops), starts)
+        assert "timed out" not in guest.run("journalctl -q -b -1 -o cat _PID=1")
+        assert "SERVICE_FAILED" not in guest.run("replctl --json events r3")
+
+
 def test_mounts_of_the_last_release_are_unmounted_first_after_an_upgrade(guest):
     for_each(guest, REPLICATED, "replctl wait $v --for in-sync --timeout 300")
     guest.run("systemctl stop repld")

@@ -126,4 +126,8 @@ def test_replctl_has_every_command_and_option_that_is_shown(page):
 
 def test_every_page_with_marked_commands_is_executed():
     marked = {page for page in PAGES if readme_blocks.steps_of(text_of(page))}
-    assert marked == {*readme_blocks.PAGES, readme_blocks.FAILOVER_PAGE}
+    assert marked == {
+        *readme_blocks.PAGES,
+        readme_blocks.FAILOVER_PAGE,
+        readme_blocks.SERVICES_PAGE,
+    }

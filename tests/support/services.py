@@ -43,7 +43,13 @@ class Scripted:
 
 def configure(node, *entries):
     """Write the node's configuration with this `start` list for its last volume."""
-    node.write_config(f"{node.config_text()}start = {json.dumps(entries)}\n")
+    node.write_config(f"{node.config_text()}start = [{', '.join(map(_toml, entries))}]\n")
+
+
+def _toml(entry):
+    if isinstance(entry, dict):
+        return "{" + ", ".join(f"{key} = {_toml(value)}" for key, value in entry.items()) + "}"
+    return json.dumps(entry)
 
 
 def wait_services(node, state, **more):
@@ -58,6 +64,16 @@ def blockers(node, of="services"):
     return {(each["node"], each["code"]) for each in node.volume()[of]["blockers"]}
 
 
-def event_codes(node):
-    lines = node.state_dir.joinpath("events.ndjson").read_text().splitlines()
-    return [json.loads(line).get("code") for line in lines]
+def scripted_pair(pair, *names):
+    """Give both nodes scripted services; return their `Scripted`, alpha's first."""
+    both = [Scripted(node.folder) for node in pair.nodes]
+    for node, scripted in zip(pair.nodes, both, strict=True):
+        configure(node, *map(scripted.entry, names))
+    return both
+
+
+def outcome(node, *arguments):
+    """Run `replctl`; return the error's code, or the result if it succeeds."""
+    done = node.ctl("--json", *arguments)
+    reply = json.loads(done.stdout)
+    return reply["error"]["code"] if done.returncode else reply

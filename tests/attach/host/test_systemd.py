@@ -53,3 +53,9 @@ def test_mount_units_are_asked_to_stop_before_the_scopes(monkeypatch):
     monkeypatch.setattr(systemd, "_systemctl", systemctl)
     systemd.stop_attachments_of("repld.service")
     assert calls[-1] == ("stop", "--", "repl-mount@r0.service", "repl-attachment-r0-7.scope")
+
+
+def test_scope_of_a_volume_with_services_outlasts_the_daemon_that_stops_them():
+    options = systemd.scope_options("r0", "repld.service", "a.scope", has_services=True)
+    assert "--property=Before=repld.service" in options
+    assert not any("After=" in option for option in options)

@@ -1,0 +1,70 @@
+"""The services and the failover in the verdict and the text of `replctl status`."""
+
+import io
+
+import pytest
+
+from repl.api.health import Level, judge_volume
+from repl.api.status import read_node, read_volume
+from repl.cli.commands.wait import judge
+from repl.cli.render.status import render_status
+from repl.errors import Refused
+from tests.cli import recorded
+
+
+def blocker(node):
+    return {"code": "SERVICE_FAILED", "node": node, "why": f"{node} broke", "next": f"fix {node}"}
+
+
+def services(state, peer_state, *failed):
+    entries = [{"service": "unit:app", "state": state}]
+    blockers = [blocker(node) for node in failed]
+    return {"state": state, "peer_state": peer_state, "entries": entries, "blockers": blockers}
+
+
+def primary(*arguments):
+    return recorded.volume(services=services(*arguments))
+
+
+def secondary(*arguments):
+    peers = [recorded.peer(role="primary")]
+    return recorded.secondary(peers=peers, services=services(*arguments))
+
+
+def text_of(volume):
+    return render_status(read_node({"node": "alpha", "volumes": [volume]}), io.StringIO())
+
+
+@pytest.mark.parametrize(
+    ("volume", "level", "next_step"),
+    [
+        (primary("running", "stopped"), Level.OK, ""),
+        (primary("starting", "stopped"), Level.OK, ""),
+        (primary("running", "failed", "beta"), Level.DEGRADED, "fix beta"),
+        (primary("held", "stopped"), Level.DEGRADED, "replctl services start"),
+        (primary("failed", "failed", "alpha", "beta"), Level.CRITICAL, "fix alpha"),
+        (secondary("failed", "running", "alpha"), Level.DEGRADED, "fix alpha"),
+        (secondary("failed", "failed", "alpha", "beta"), Level.CRITICAL, "fix beta"),
+    ],
+)
+def test_verdict_and_advice_follow_the_services_of_the_primary(volume, level, next_step):
+    assert judge_volume(read_volume(volume)).level is level
+    text = text_of(volume)
+    assert "unit:app" in text
+    assert f"Next  {next_step}" in text if next_step else "Next" not in text
+
+
+@pytest.mark.parametrize(
+    ("blockers", "words"),
+    [([], ["etcd, ready"]), ([blocker("beta"), blocker("x")], ["beta broke", "Next  fix beta"])],
+)
+def test_failover_line_has_the_engine_and_the_first_blocker(blockers, words):
+    text = text_of(recorded.volume(failover={"engine": "etcd", "blockers": blockers}))
+    assert all(each in text for each in words)
+
+
+def test_wait_for_services_needs_them_running_here():
+    assert judge(read_volume(primary("running", "stopped")), "services").reached
+    assert not judge(read_volume(secondary("stopped", "running")), "services").reached
+    with pytest.raises(Refused):
+        judge(read_volume(recorded.volume()), "services")

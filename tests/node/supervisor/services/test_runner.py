@@ -1,0 +1,246 @@
+"""The runner with real programs: order, failures, time limits, holds and leftovers."""
+
+import asyncio
+import contextlib
+import functools
+
+import pytest
+
+from repl.config.services import parse_service
+from repl.errors import ReplError
+from repl.node.supervisor.services import programs, runner
+from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
+from repl.node.supervisor.services.site import Site
+from tests.support.services import Scripted
+
+#: A systemctl that knows one unit, whose properties are files.
+SYSTEMCTL = """#!/bin/sh
+cd "$(dirname "$0")"
+case "$*" in
+*LoadState*app.service) echo loaded;;
+*LoadState*) echo not-found;;
+*ActiveState*) cat ActiveState;;
+*) echo "$*" | sed 's/--no-ask-password //; s/ -- / /' >>calls;;
+esac
+"""
+
+
+class Stage(Scripted):
+    """A runner's surroundings."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.events = []
+        self.is_disturbed = False
+
+    def open(self, *entries):
+        """Open a runner. A single letter stands for a scripted service."""
+        settings = [parse_service(self.entry(e) if len(e) == 1 else e) for e in entries]
+        site = Site(
+            "r0",
+            "alpha",
+            self.folder / "repld.sock",
+            3,
+            "",
+            lambda: True,
+            lambda: Hold.CLOSING in opened.holds,
+        )
+        opened = Runner(settings, site, self._emit, lambda: None, self._was_disturbed)
+        opened.open()
+        return opened
+
+    def _emit(self, code, _text, **_fields):
+        self.events.append(code)
+
+    async def _was_disturbed(self, _since_s):
+        return self.is_disturbed
+
+
+@pytest.fixture
+def stage(tmp_path, monkeypatch):
+    for name in ("WATCH_PAUSE_S", "UNFORMATTED_PAUSE_S", "RETRY_PAUSE_S"):
+        monkeypatch.setattr(runner, name, 0.02)
+    stage = Stage(tmp_path)
+    (stage.folder / "systemctl").write_text(SYSTEMCTL)
+    (stage.folder / "systemctl").chmod(0o755)
+    (stage.folder / "ActiveState").write_text("active\n")
+    monkeypatch.setattr(programs, "SEARCH_PATH", f"{stage.folder}:{programs.SEARCH_PATH}")
+    return stage
+
+
+def in_loop(test):
+    """Run a coroutine test, which fails if one of the runner's tasks does."""
+
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        failures = []
+        with asyncio.Runner() as loop:
+            loop.get_loop().set_exception_handler(lambda _, context: failures.append(context))
+            loop.run(asyncio.wait_for(test(*args, **kwargs), 60))
+        assert not failures
+
+    return run
+
+
+async def until(condition):
+    while not condition():
+        await asyncio.sleep(0.01)
+
+
+async def serve(opened):
+    opened.follow(Duty.RUN)
+    await opened.await_start()
+
+
+async def leave(opened):
+    opened.follow(Duty.LEAVE)
+    await opened.await_start()
+
+
+@in_loop
+async def test_services_start_in_order_survive_a_pause_and_stop_in_reverse(stage):
+    opened = stage.open("a", "b", "c")
+    await serve(opened)
+    opened.follow(Duty.WAIT)
+    await serve(opened)
+    assert (opened.state, stage.take_calls()) == (State.RUNNING, ["start a", "start b", "start c"])
+    await leave(opened)
+    assert (opened.state, stage.take_calls()) == (State.STOPPED, ["stop c", "stop b", "stop a"])
+    assert stage.events == ["SERVICE_STARTED"] * 3 + ["SERVICE_STOPPED"] * 3
+
+
+@pytest.mark.parametrize("trouble", ["fail-start-b", "hang-start-b"])
+@in_loop
+async def test_failed_start_is_undone_and_repeated_only_on_request(stage, trouble):
+    stage.make(trouble)
+    limit_s = 1 if trouble.startswith("hang") else 60
+    opened = stage.open("a", {"service": stage.entry("b"), "start_timeout_s": limit_s}, "c")
+    with pytest.raises(ReplError) as failure:
+        await serve(opened)
+    assert (failure.value.code, opened.state) == ("SERVICE_FAILED", State.FAILED)
+    assert stage.take_calls() == ["start a", "start b", "stop b", "stop a"]
+    stage.mend(trouble)
+    await leave(opened)
+    assert opened.state is State.FAILED
+    opened.retry()
+    assert (opened.state, opened.error, stage.calls()) == (State.STOPPED, None, [])
+
+
+@in_loop
+async def test_start_that_fails_while_the_volume_pauses_is_tried_again(stage):
+    stage.make("fail-start-a")
+    stage.is_disturbed = True
+    opened = stage.open("a")
+    opened.follow(Duty.RUN)
+    await until(lambda: len(stage.calls()) >= 2)
+    stage.mend("fail-start-a")
+    await opened.await_start()
+    assert (opened.state, stage.events) == (State.RUNNING, ["SERVICE_STARTED"])
+
+
+@in_loop
+async def test_loss_of_the_role_interrupts_a_start_and_no_failed_stop_ends_the_cleanup(stage):
+    stage.make("hang-start-c")
+    stage.make("fail-stop-b")
+    opened = stage.open("a", "b", "c", "d")
+    opened.follow(Duty.RUN)
+    await until(lambda: "start c" in stage.calls())
+    await leave(opened)
+    assert stage.take_calls()[3:] == ["stop c", "stop b", "stop a"]
+    assert opened.state is State.FAILED
+    stage.mend("fail-stop-b")
+    opened.retry()
+    await opened.await_start()
+    assert (opened.state, stage.calls()) == (State.STOPPED, ["stop b"])
+
+
+@in_loop
+async def test_failed_stop_calls_a_demotion_off_and_keeps_the_earlier_services(stage):
+    stage.make("fail-stop-b")
+    opened = stage.open("a", "b", "c")
+    await serve(opened)
+    with pytest.raises(ReplError):
+        await opened.stop(Hold.DEMOTION)
+    opened.release(Hold.DEMOTION)
+    await opened.await_start()
+    assert stage.calls()[3:] == ["stop c", "stop b", "start b", "start c"]
+    assert (opened.state, opened.error) == (State.RUNNING, None)
+
+
+@pytest.mark.parametrize(
+    ("hold", "state"), [(Hold.OPERATOR, State.RUNNING), (Hold.CLOSING, State.HELD)]
+)
+@in_loop
+async def test_only_the_hold_for_a_stop_of_the_daemon_outlasts_a_role_change(stage, hold, state):
+    opened = stage.open("a")
+    await serve(opened)
+    await opened.stop(hold)
+    assert opened.state is State.HELD
+    await leave(opened)
+    await serve(opened)
+    assert opened.state is state
+
+
+@pytest.mark.parametrize(
+    ("configured", "duty", "damage", "calls"),
+    [
+        ("ab", Duty.RUN, None, ["start a", "start b"]),
+        ("ab", Duty.WAIT, None, []),
+        ("ab", Duty.LEAVE, None, ["stop b", "stop a"]),
+        ("ac", Duty.RUN, None, ["stop b", "stop a", "start a", "start c"]),
+        ("", Duty.RUN, None, ["stop b", "stop a"]),
+        ("ab", Duty.LEAVE, "{", ["stop b", "stop a"]),
+        ("ab", Duty.LEAVE, '{"boot_id": "earlier", "started": ["unit:app"]}', []),
+    ],
+)
+def test_next_daemon_adopts_or_stops_what_a_crash_left(stage, configured, duty, damage, calls):
+    @in_loop
+    async def crashed():
+        await serve(stage.open("a", "b"))
+
+    @in_loop
+    async def restarted():
+        opened = stage.open(*configured)
+        opened.follow(duty)
+        await opened.await_start()
+
+    crashed()
+    stage.take_calls()
+    if damage is not None:
+        (stage.folder / "services/r0.json").write_text(damage)
+    restarted()
+    assert stage.calls() == calls
+
+
+@pytest.mark.parametrize(
+    "entry", ["unit:other", "command:/nowhere/app", "mount:/nowhere/data", "mount:/etc"]
+)
+@in_loop
+async def test_obstacle_is_known_on_the_secondary_and_fails_the_start(stage, entry):
+    opened = stage.open(entry)
+    await leave(opened)
+    await until(lambda: opened.obstacles)
+    with pytest.raises(ReplError) as failure:
+        await serve(opened)
+    assert failure.value.code == opened.obstacles[0].code == "SERVICE_UNAVAILABLE"
+    assert stage.calls() == []
+
+
+@in_loop
+async def test_unit_that_keeps_failing_is_restarted_twice_and_then_given_up(stage):
+    opened = stage.open("unit:app")
+    await serve(opened)
+    (stage.folder / "ActiveState").write_text("failed\n")
+    await until(lambda: opened.state is State.FAILED)
+    with contextlib.suppress(ReplError):
+        await opened.await_start()
+    assert stage.calls() == ["start app.service", "stop app.service"] * 3
+
+
+@in_loop
+async def test_unit_is_stopped_without_its_ordering_when_the_daemon_stops(stage):
+    opened = stage.open("unit:app")
+    await serve(opened)
+    await opened.close()
+    assert stage.calls()[-1] == "--job-mode=ignore-dependencies stop app.service"
+    assert not (stage.folder / "services/r0.json").exists()
