@@ -9,7 +9,6 @@ import ast
 import re
 import subprocess
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 from repl import errors
@@ -52,7 +51,6 @@ def python_files(*folders: str) -> list[Path]:
 ALL_FILES = python_files(*SOURCE_FOLDERS)
 
 
-@cache
 def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path))
 
@@ -120,7 +118,7 @@ def test_every_source_file_says_what_it_owns() -> None:
     silent = [
         shown(path)
         for path in ALL_FILES
-        if path.read_text().strip() and ast.get_docstring(parsed(path)) is None
+        if (text := path.read_text()).strip() and not re.match(r'(#.*\n|\s)*r?"""', text)
     ]
     assert not silent, silent
 
