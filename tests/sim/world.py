@@ -298,10 +298,15 @@ class World:
         """Whether the other node went on from this one's copy while it stood still: it answers
         nobody before they have met, and what it was storing then counts for nothing."""
         other = self.other(node)
-        if not node.core.is_revalidating or other.ledger is not node.ledger:
+        is_revalidating = node.core.is_revalidating
+        if not (is_revalidating or node.policy.arbiter_id) or other.ledger is not node.ledger:
             return False
         theirs = other.stored_facts()
-        return bool(theirs.lineage) and theirs.generation.members == (other.node_id,)
+        if not theirs.alone:
+            return False
+        # With an engine, the other node also takes over from one that runs, but is cut off.
+        is_unknown = theirs.generation.id not in {entry.id for entry in node.laws.record.lineage}
+        return is_revalidating or (is_unknown and theirs.generation.answered)
 
     def check_permitted(self, node: Node) -> None:
         """Where leave must be asked for, nobody is answered alone without an operator's word, or
