@@ -25,7 +25,7 @@ class ArbiterRecord:
     serial: int
     #: Random, so that no two writes store the same value.
     nonce: int
-    #: Random for each connection on which a primary rewrites the record; 0 without a connection.
+    #: Random for each generation and connection of the primary; 0 from a lone survivor.
     writer: int
 
 

@@ -88,9 +88,9 @@ class RegisterArbiter:
         self._pause: _PauseCommand | None = None
         self._claim_backoff_s = 0.0
         self._claim_at_s = -math.inf
-        #: The `writer` of this primary's last rewrite, and the connections on which it was made.
+        #: The `writer` of this primary's last rewrite, and the `_tenure` in which it was made.
         self._writer = 0
-        self._writer_connections: list[int] = []
+        self._writer_tenure: list[int] = []
         #: Another pair of nodes writes the record, as after cloning both machines.
         self._is_shared = False
         if inherited is not None and inherited.node_id == volume.record.node_id:
@@ -200,12 +200,14 @@ class RegisterArbiter:
 
     def _has_other_writer(self, record: ArbiterRecord) -> bool:
         """Whether a primary rewrote the record while this one stayed primary and connected."""
-        if not self._volume.is_primary or self._writer_connections != self._connections():
+        if not self._volume.is_primary or self._writer_tenure != self._tenure():
             self._writer, self._is_shared = 0, False
         return bool(self._writer) and record.writer not in (0, self._writer)
 
-    def _connections(self) -> list[int]:
-        return [peer.connection_number for peer in self._volume.peers.values()]
+    def _tenure(self) -> list[int]:
+        """Return numbers that change whenever the peer may have had a turn as primary."""
+        volume = self._volume
+        return [volume.commits.generation_id, *(p.connection_number for p in volume.peers.values())]
 
     def _act(self) -> None:
         """Make the write that is due after a read, if any."""
@@ -340,7 +342,7 @@ class RegisterArbiter:
     def _rewrite(self) -> None:
         volume, pause = self._volume, self._pause
         assert self._is_lone_survivor() or self._members_are_in_sync(), "rewrite rule: no evidence"
-        generation, connections = volume.commits.stored.generation, self._connections()
+        generation, tenure = volume.commits.stored.generation, self._tenure()
         writer = self._record.writer if self._record is not None else 0
         if volume.is_primary:
             # A lone survivor names no writer. The primary that it replaced may still count itself
@@ -355,7 +357,7 @@ class RegisterArbiter:
             if result.swapped:
                 self._rewritten_s = volume.now
                 if volume.is_primary and volume.members():
-                    self._writer, self._writer_connections = writer, connections
+                    self._writer, self._writer_tenure = writer, tenure
                 self._end_pause(pause)
                 if not self.is_armed:
                     self._read()
