@@ -12,6 +12,7 @@ from tests.support.attached import attaching_pair, mount_point, shell, traces_of
 from tests.support.daemon import ROOT, Node, VolumeSpec, wait_for
 from tests.support.etcd import Voters
 from tests.support.lab import Lab
+from tests.support.pair import Pair
 from tests.support.services import (
     Scripted,
     blockers,
@@ -128,6 +129,7 @@ def test_busy_or_foreign_mount_keeps_the_volume_here():
         alpha.ctl_ok("detach-all")
         assert alpha.volume()["services"]["state"] == "held"
         assert (on_alpha.calls(), mount_point(alpha).is_mount()) == (["stop a"], False)
+        assert blockers(alpha) == {("alpha", "SERVICE_UNAVAILABLE")}
 
 
 @pytest.mark.slow
@@ -189,6 +191,22 @@ def test_failed_disk_moves_the_filesystem_to_the_peer():
         assert lab.beta.machine.call("cat", "/srv/data/file").stdout == "kept\n"
         assert wait_services(lab.alpha, "stopped")["error"] is None
         assert on_alpha("mountpoint", "/srv/data").returncode
+
+
+@pytest.mark.slow
+def test_services_come_back_after_a_reboot_without_an_engine():
+    with Lab.make() as lab:
+        for node in lab.nodes:
+            node.failover = ()
+        on_alpha, on_beta = scripted_pair(lab, "a")
+        Pair.start(lab)
+        lab.wait_in_sync()
+        lab.alpha.ctl_ok("switch", "r0")
+        assert lab.alpha.stop() == 0
+        lab.power_off(lab.alpha)
+        lab.boot(lab.alpha)
+        wait_services(lab.alpha, "running")
+        assert (on_alpha.calls(), on_beta.calls()) == (["start a", "stop a", "start a"], [])
 
 
 @pytest.mark.slow

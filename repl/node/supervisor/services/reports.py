@@ -10,7 +10,7 @@ from repl.api.schema import BlockerStatus, ServicesStatus
 from repl.errors import ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.services.peer_calls import shortened
-from repl.node.supervisor.services.runner import Runner, State
+from repl.node.supervisor.services.runner import Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.sanitize import escaped_strings
 
@@ -100,6 +100,10 @@ def _own_blockers(runner: Runner, site: Site) -> list[Message]:
         step = f"on {site.node}:  {error.next_step}" if error.next_step else "remove the cause"
         retry = f"{step}; then:  replctl services start {site.volume}"
         found.append(_blocker("SERVICE_FAILED", error, retry))
+    if Hold.CLOSING in runner.holds and runner.services:
+        why = f"{site.node} starts no service, because its daemon is about to stop"
+        step = f"if it keeps running:  replctl services start {site.volume}"
+        found.append({"code": "SERVICE_UNAVAILABLE", "why": why, "next": step})
     return found + [
         _blocker("SERVICE_UNAVAILABLE", each, f"on {site.node}:  {each.next_step}")
         for each in runner.obstacles
