@@ -369,6 +369,7 @@ def _evidence(volume: VolumeState) -> Evidence:
         return Evidence(_removed_refusal(volume, removed))
     for peer in volume.peers.values():
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
+            # Provisional: `Roles.promote` still has to ask this peer.
             return Evidence(granted(f"{peer.name} is connected and agreed"), peer)
     peers = ", ".join(volume.peers)
     survives = volume.is_sole_survivor and not volume.superseded
