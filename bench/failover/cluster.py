@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke, missing_command
 from repl.cluster.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
-from tests.support.daemon import VolumeSpec, wait_for
+from tests.support.daemon import VolumeSpec
 from tests.support.etcd import ETCD
 from tests.support.lab import Lab
 
@@ -44,13 +44,3 @@ def serving_cluster(lease_s: float) -> Iterator[Lab]:
             yield lab
     except AssertionError as error:
         raise ContenderBroke(str(error)) from error
-
-
-def make_leader(lab: Lab, name: str) -> None:
-    """Move etcd's leadership to the voter of this machine."""
-    wanted = lab.voters[name]
-    member = wanted.etcdctl("endpoint", "status")[0]["Status"]["header"]["member_id"]
-    leader = wait_for(lambda: next((v for v in lab.voters.values() if v.is_leader), None))
-    if leader is not wanted:
-        leader.etcdctl("move-leader", f"{member:x}")
-        wait_for(lambda: wanted.is_leader, what=f"{name} leads")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench.failover.clients import Writer
-from bench.failover.cluster import make_leader, serving_cluster
+from bench.failover.cluster import serving_cluster
 from bench.processes import ContenderBroke
 from bench.scale.curves import Figures
 from repl.api.client import Client
@@ -24,7 +24,7 @@ def power_cut(_folder: Path, lease_s: float, *, of_leader: bool) -> Figures:
     """The primary's machine loses power, and its voter with it."""
     with serving_cluster(lease_s) as lab:
         leader = "alpha" if of_leader else "witness"
-        make_leader(lab, leader)
+        lab.make_leader(leader)
 
         def cut() -> None:
             if not lab.voters[leader].is_leader:

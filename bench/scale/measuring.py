@@ -161,6 +161,8 @@ def measure(
     tables = [planned for planned in planned_tables if re.search(only, planned.key)]
     if not tables:
         raise click.UsageError(f"no table's key matches {only!r}")
+    if all(planned.is_sampled_once for planned in tables):
+        repetitions = 1
     for repetition in range(repetitions):
         measured = measuring.repeat(folder, tables, repetition)
         run = ScaleRun(
