@@ -95,7 +95,7 @@ class Volume:
             )
         first, *parts = self.mount.split("/")
         is_plain = self.mount.isprintable() and not {"", ".", ".."} & set(parts)
-        if first or not is_plain:
+        if first or not is_plain or self.mount.endswith(" "):
             raise ValueError(f"{self.mount!r} is not a plain absolute path like /srv/data")
 
 

@@ -24,6 +24,10 @@ def _key(key: str) -> str:
 
 
 def _value(value: object) -> str:
+    if isinstance(value, list):
+        return f"[{', '.join(map(_value, value))}]"
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_key(key)} = {_value(each)}" for key, each in value.items()) + "}"
     # JSON's form is TOML's too, except that TOML forbids a bare DEL. A date is valid for no key,
     # and becomes text.
     return json.dumps(value, ensure_ascii=False, default=str).replace("\x7f", "\\u007f")

@@ -36,6 +36,7 @@ addresses = ["10.0.0.2:7790"]
 size = "5GiB"
 backing = "/dev/vdb"
 peers = ["beta"]
+start = [{service = "mount:/srv/data", options = "noatime"}, "unit:nfs-server"]
 """
 
 

@@ -5,6 +5,12 @@
     <!-- file: alpha /etc/x.toml --> the fence's text is that file on alpha
     <!-- crash: alpha -->            no fence: alpha crashes and reboots here
 
+The guides for three machines also know the machine `witness`, and these markers without a fence:
+
+    <!-- power-off: alpha -->        alpha loses its power, once a failover would work
+    <!-- boot: alpha -->             alpha boots, and starts its enabled units
+    <!-- reinstall: beta -->         beta loses its power and its disk, and boots blank
+
 Markers are carried out in the order in which they stand. A fence of language `sh` or `bash` is one
 script (`bash -euo pipefail`). In a fence of language `console` the lines that begin with `$ ` are
 the script and all others are what it prints, for the reader. The comments do not show on a page.
@@ -17,9 +23,10 @@ import re
 from dataclasses import dataclass
 
 NODES = ("alpha", "beta")
-#: The pages with markers, in the order of execution. Each starts where the previous one ended.
-PAGES = (
-    "docs/getting-started.md",
+MACHINES = (*NODES, "witness")
+#: The pages for two nodes, in the order of execution. Each starts where the previous one ended.
+PAIR_PAGES = (
+    "docs/two-nodes.md",
     "docs/operations/daily.md",
     "docs/operations/split-brain.md",
     "docs/operations/tls.md",
@@ -29,7 +36,11 @@ PAGES = (
 FAILOVER_PAGE = "docs/operations/failover.md"
 #: The same for a cluster with a blank volume and a `mount:` service.
 SERVICES_PAGE = "docs/operations/services.md"
-_MARKER = re.compile(r"<!--\s*(?P<kind>run|file|crash)\s*:\s*(?P<rest>.*?)\s*-->\s*")
+#: The same for three machines. The README's guide starts on blank machines of its own.
+CLUSTER_PAGES = ("docs/getting-started.md", "docs/operations/cluster.md")
+PAGES = ("README.md", *PAIR_PAGES, *CLUSTER_PAGES)
+_KINDS = "run|file|crash|power-off|boot|reinstall"
+_MARKER = re.compile(rf"<!--\s*(?P<kind>{_KINDS})\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
 _FILE = re.compile(r"(?P<node>\w+)\s+(?P<path>/\S+)")
 _FENCE = re.compile(r"```(?P<language>\w*)\s*")
@@ -41,7 +52,7 @@ class ReadmeMalformed(ValueError):
 
 @dataclass(frozen=True)
 class Step:
-    """One thing to do: `kind` is run, file or crash; `text` the script or the file's content."""
+    """One thing to do: `kind` is the marker's word; `text` the script or the file's content."""
 
     line: int
     kind: str
@@ -59,18 +70,18 @@ def steps_of(markdown: str) -> list[Step]:
         marker = _MARKER.fullmatch(line.strip())
         if marker is not None:
             steps.append(_step(lines, index, marker["kind"], marker["rest"]))
-        elif re.match(r"\s*<!--\s*(run|file|crash)\b", line):
+        elif re.match(rf"\s*<!--\s*({_KINDS})\b", line):
             raise ReadmeMalformed(f"line {index + 1}: not a marker: {line.strip()}")
     return steps
 
 
 def _step(lines: list[str], index: int, kind: str, rest: str) -> Step:
-    pattern = {"run": _RUN, "file": _FILE, "crash": re.compile(r"(?P<node>\w+)")}[kind]
+    pattern = {"run": _RUN, "file": _FILE}.get(kind, re.compile(r"(?P<node>\w+)"))
     fields = pattern.fullmatch(rest)
-    if fields is None or fields["node"] not in NODES:
+    if fields is None or fields["node"] not in MACHINES:
         raise ReadmeMalformed(f"line {index + 1}: {kind} of what and where? {rest!r}")
     node = fields["node"]
-    if kind == "crash":
+    if kind not in ("run", "file"):
         return Step(index + 1, kind, node)
     language, body = _fence_at(lines, index + 1)
     if kind == "file":

@@ -1,4 +1,4 @@
-"""`cluster replace` and `cluster rebuild` with real etcd and real daemons, on loopback.
+"""Changes to a running cluster, with real etcd and real daemons, on loopback.
 
 The machines are roots in one folder, and run the commands that `cluster join --root` prints.
 """
@@ -20,7 +20,9 @@ from repl.api.client import Client
 from repl.cluster import files, membership
 from repl.errors import ReplError
 from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
-from tests.support.daemon import process_group_members, wait_for
+from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_for
+
+pytestmark = pytest.mark.slow
 
 NAMES = ("alpha", "beta", "witness")
 DATA = b"written before the loss"
@@ -33,8 +35,8 @@ class Trial:
         self.folder, self.directory = folder, folder / "cluster"
         *self.addresses, self.spare_address = loopback_addresses(4)
         self._processes = {}
-        machines = map("=".join, zip(NAMES, self.addresses, strict=True))
-        done("init", self.directory, *machines, "--volume", "r0=4MiB", "--lease", "1s")
+        self.machines = list(map("=".join, zip(NAMES, self.addresses, strict=True)))
+        done("init", self.directory, *self.machines, "--volume", "r0=4MiB", "--lease", "1s")
 
     def joining(self, name, *options):
         return ("join", self.directory / f"{name}.tgz", "--root", self.folder / name, *options)
@@ -42,8 +44,9 @@ class Trial:
     def join(self, name, *options, daemon=True):
         """Join, and start the voter and the daemon unless they run."""
         commands = done(*self.joining(name, *options))["commands"]
-        for program, command in zip(("voter", "daemon")[: 1 + daemon], commands, strict=False):
-            if (name, program) not in self._processes:
+        for command in commands:
+            program = "voter" if command.startswith("sh ") else "daemon"
+            if (name, program) not in self._processes and (daemon or program == "voter"):
                 with (self.folder / f"{name}-{program}.log").open("ab") as log:
                     self._processes[name, program] = subprocess.Popen(
                         shlex.split(command)[:-1], stdout=log, stderr=log, start_new_session=True
@@ -56,6 +59,11 @@ class Trial:
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
                 wait_for(lambda group=process.pid: not process_group_members(group))
+
+    def stop_daemon(self, name):
+        process = self._processes.pop((name, "daemon"))
+        process.terminate()
+        assert process.wait(STOP_DEADLINE_S) == 0
 
     def lose(self, name):
         self.kill(name)
@@ -77,9 +85,12 @@ class Trial:
     def wait_voters(self, addresses):
         wait_for(lambda: all(self.post(each) for each in addresses), what="the voters answer")
 
+    def client(self, name):
+        return Client(str(self.folder / name / "run/repl/repld.sock"))
+
     def volume(self, name):
         try:
-            return Client(str(self.folder / name / "run/repl/repld.sock")).status()["volumes"][0]
+            return self.client(name).status()["volumes"][0]
         except ReplError as error:
             raise AssertionError(error) from error
 
@@ -137,7 +148,6 @@ def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial):
     trial.wait_voters(trial.addresses[1:])
 
 
-@pytest.mark.slow
 def test_lost_primary_is_replaced_at_a_new_address_and_takes_over(trial):
     for name in NAMES:
         trial.join(name)
@@ -149,14 +159,13 @@ def test_lost_primary_is_replaced_at_a_new_address_and_takes_over(trial):
     replaced = done("replace", f"alpha={trial.spare_address}", "--dir", trial.directory)
     assert list(replaced["bundles"]) == ["alpha", "beta"]
     trial.join("alpha")
-    trial.kill("beta", ["daemon"])
+    trial.stop_daemon("beta")
     trial.join("beta", "--overwrite")
     trial.wait_ready()
     trial.kill("beta")
     assert trial.has_data("alpha")
 
 
-@pytest.mark.slow
 def test_rebuilt_voters_need_no_backup(trial, monkeypatch):
     for name in NAMES:
         trial.join(name)
@@ -178,5 +187,25 @@ def test_rebuilt_voters_need_no_backup(trial, monkeypatch):
     trial.join("alpha", "--overwrite")
     trial.wait_voters(trial.addresses)
     trial.wait_ready()
+    trial.kill("alpha")
+    assert trial.has_data("beta")
+
+
+def test_manual_pair_gets_a_witness_and_keeps_its_data(trial):
+    with_witness, trial.directory = trial.directory, trial.folder / "pair"
+    done("init", trial.directory, *trial.machines[:2], "--volume", "r0=8MiB")
+    for name in NAMES[:2]:
+        trial.join(name)
+    wait_for(lambda: trial.volume("alpha")["promotable"]["ok"], what="promotable")
+    trial.client("alpha").act("r0", "promote", {})
+    trial.write("alpha")
+
+    trial.directory = with_witness
+    trial.join("witness")
+    for name in ("beta", "alpha"):
+        trial.stop_daemon(name)
+        trial.join(name, "--overwrite")
+    trial.wait_ready()
+    assert trial.has_data("alpha")
     trial.kill("alpha")
     assert trial.has_data("beta")

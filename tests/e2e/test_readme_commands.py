@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.machines import Machine, two_machines
-from tests.e2e.readme_blocks import NODES, PAGES, Step, steps_of
+from tests.e2e.readme_blocks import NODES, PAIR_PAGES, Step, steps_of
 from tests.support.attached import dead_devices, loop_devices
 from tests.support.daemon import ROOT, wait_for
 from tests.support.probes import no_network_namespaces
@@ -46,8 +46,8 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
         )
 
 
-def test_getting_started_shows_commands_for_both_nodes() -> None:
-    steps = steps_of((ROOT / "docs/getting-started.md").read_text())
+def test_guide_for_two_nodes_shows_commands_for_both_nodes() -> None:
+    steps = steps_of((ROOT / "docs/two-nodes.md").read_text())
     run_on = {step.node for step in steps if step.kind == "run"}
     assert run_on == set(NODES)
     commands = "\n".join(step.text for step in steps)
@@ -61,7 +61,7 @@ def test_readme_commands_work_on_two_nodes(tmp_path: Path) -> None:
     output = tmp_path / "said.txt"
     others = loop_devices()
     with two_machines() as machines:
-        for page in PAGES:
+        for page in PAIR_PAGES:
             for step in steps_of((ROOT / page).read_text()):
                 carry_out(page, step, machines[step.node], output)
     # The devices belonged to machines that were switched off; the kernel clears them with those.

@@ -124,6 +124,7 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
     it can be repeated.
     """
     from repl.cluster import bundle as bundles
+    from repl.cluster.files import FRAGMENTS
     from repl.cluster.join import join as install
 
     try:
@@ -150,8 +151,9 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
         session.data(command)
     if bundle.is_for_node and not joined.volumes:
         session.say(
-            "There is no volume yet. On both nodes, write /etc/repl/conf.d/r0.toml, then restart "
-            'repld. Here:\n  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
+            f"There is no volume yet. On both nodes, write {root / FRAGMENTS}/r0.toml, then "
+            "restart repld. Here:\n"
+            '  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
             f'  peers = ["{bundle.cluster.peer_of(bundle.machine).name}"]'
         )
 
