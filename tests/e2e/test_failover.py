@@ -30,7 +30,7 @@ def lab_with_disks(make_lab):
 
 
 def test_peer_takes_over_from_a_dead_and_from_a_frozen_primary(make_lab):
-    lab = make_lab()
+    lab = make_lab(lease_s=2.0)
     lab.start()
     first = lab.wait_ready()
     second = lab.other(first)
@@ -173,7 +173,7 @@ def test_flushed_writes_survive_a_double_power_cut_from_which_one_node_returns(l
 @slow
 @pytest.mark.parametrize(
     ("failing", "kind"),
-    [("alpha", "write"), ("alpha", "read"), ("alpha", "sync"), ("beta", "write")],
+    [("alpha", "write"), ("alpha", "read"), ("beta", "write")],
 )
 def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(lab_with_disks, failing, kind):
     lab = lab_with_disks

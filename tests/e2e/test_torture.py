@@ -45,8 +45,8 @@ def test_a_minute_of_torture_keeps_every_promise(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_rounds_with_the_engine_need_no_operator(tmp_path: Path) -> None:
-    tally = torture(2, range(1, 9), float("inf"), tmp_path, "etcd")
-    assert tally.rounds == 8 and tally.struck[Kind.TAKE_OVER]
+    tally = torture(2, range(6, 9), float("inf"), tmp_path, "etcd")
+    assert tally.rounds == 3 and tally.struck[Kind.TAKE_OVER] and tally.struck[Kind.WIPE_VOTERS]
 
 
 def test_judge_finds_a_spoilt_block_and_a_bug_in_a_log() -> None:

@@ -18,14 +18,12 @@ from repl.etcd.voters import VoterWatch
 
 
 class EtcdArbiter:
-    """One node's use of etcd. Create it in a running loop, and `close` it."""
+    """One node's use of etcd. Create it in a running loop, and `close` it.
 
-    def __init__(
-        self,
-        settings: FailoverSettings,
-        node: str,
-        emit: Callable[..., None] = lambda *_args, **_fields: None,
-    ) -> None:
+    `emit` takes an event's code, text and fields.
+    """
+
+    def __init__(self, settings: FailoverSettings, node: str, emit: Callable[..., None]) -> None:
         self._prefix = settings.prefix
         self._node = node
         files = settings.tls_files(node)
