@@ -203,4 +203,7 @@ def test_clusters_may_share_a_prefix_unless_one_is_a_clone():
             node.failover += ('prefix = "/clone"',)
             node.write_config()
         second.start()
+        # The primary cannot see that the clone has gone, so it forgets it with the connection.
+        first.beta.stop()
+        first.beta.start()
         wait_ready(first, second)
