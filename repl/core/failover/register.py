@@ -438,7 +438,8 @@ class RegisterArbiter:
             found.append(Blocker("ARBITER_UNREACHABLE", why, f"bring up a majority of {name}"))
         elif self._is_shared:
             why = f"another cluster writes the record of {volume.name} in {name}"
-            found.append(Blocker("RECORD_SHARED", why, "give a clone its own [failover] prefix"))
+            fix = "give the clone its own [failover] prefix; then restart this pair's secondary"
+            found.append(Blocker("RECORD_SHARED", why, fix))
         elif record is None and self._has_read:
             holds = "no record" if self._value is None else "something that is not a record"
             found.append(Blocker("RECORD_MISSING", f"{name} has {holds} of {volume.name}", meets))
