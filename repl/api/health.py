@@ -1,10 +1,10 @@
 """The health verdict of a volume and of a node: OK, DEGRADED or CRITICAL, with the reason.
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
-frozen or does not serve, services that have failed on the primary, or clients that wait for a
-volume without a primary. DEGRADED is lost redundancy, a silent worker, a slow peer, any other
-waiting client, services that are held or would not start, an automatic failover that would not
-work, or a listener that waits for its address.
+frozen or does not serve, a takeover that is due and blocked, services that have failed on the
+primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a silent
+worker, a slow peer, any other waiting client, services that are held or would not start, an
+automatic failover that would not work, or a listener that waits for its address.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -74,6 +74,10 @@ def _critical(volume: Volume) -> Finding | None:
             "its worker process does not respond" if volume.worker_silent else "it does not serve"
         )
         return Finding(Level.CRITICAL, f"primary, but {reason}")
+    if volume.failover is not None and volume.failover.is_stranded:
+        reasons = [b.why for b in volume.failover.blockers if b.code != "PEER_NOT_IN_SYNC"]
+        what = "no primary is known, and this node cannot take over"
+        return Finding(Level.CRITICAL, ": ".join([what, *reasons[:1]]))
     clients = volume.waiting_clients
     if clients is not None and (clients.no_primary or (clients.device and not volume.serving)):
         return Finding(Level.CRITICAL, clients.why)

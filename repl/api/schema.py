@@ -240,6 +240,7 @@ class FailoverStatus(TypedDict):
     prefer: Annotated[str | None, "The volume's `prefer`."]
     paused: Annotated[bool, "True while an operator has paused it."]
     armed: Annotated[bool, "True while this node may claim the volume."]
+    stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]
     has_lease: Annotated[bool, "False while the read lease from a member has lapsed."]
     blockers: Annotated[list[BlockerStatus], "Empty if a failover would work now."]
 

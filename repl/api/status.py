@@ -147,6 +147,8 @@ class Failover:
 
     engine: str
     blockers: tuple[Blocker, ...]
+    #: No primary is known, and this node cannot take over.
+    is_stranded: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,7 +276,11 @@ def _volume(volume: VolumeStatus) -> Volume:
 def _failover(volume: VolumeStatus) -> Failover | None:
     if (found := volume.get("failover")) is None:
         return None
-    return Failover(found.get("engine") or UNKNOWN, tuple(map(_blocker, found.get("blockers", ()))))
+    return Failover(
+        found.get("engine") or UNKNOWN,
+        tuple(map(_blocker, found.get("blockers", ()))),
+        found.get("stranded", False),
+    )
 
 
 def _blocker(found: BlockerStatus) -> Blocker:

@@ -50,6 +50,8 @@ def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     promotable = _promotable(volume)
     serving = volume.is_primary and not volume.failed
     why, next_step = _why_and_next(parts, cut_by)
+    if parts.failover is not None and parts.failover.is_stranded:
+        next_step = _to_unblock_takeover(volume, parts.failover) + next_step
     return {
         "name": volume.name,
         "size_bytes": volume.size_bytes,
@@ -299,6 +301,16 @@ def _claim_why_and_next(volume: VolumeState, failover: Failover, peer: str) -> t
     why += "".join(f"; {blocker.why}" for blocker in blockers)
     returns = f"{peer} or {engine}" if failover.arbiter.is_armed else peer
     return why, f"bring {returns} back; or, {peer_dead_advice(volume, peer)}"
+
+
+def _to_unblock_takeover(volume: VolumeState, failover: Failover) -> str:
+    """Return the advice that lets the takeover happen, which is safer than `--peer-dead`, or ""."""
+    arbiter = failover.arbiter
+    if not arbiter.is_armed or failover.wanted_claim() is None:
+        return ""
+    steps = [blocker.next_step for blocker in arbiter.blockers()]
+    steps += [f"replctl failover resume {volume.name}"] if arbiter.is_paused else []
+    return f"to let this node take over: {', then: '.join(steps)}; or " if steps else ""
 
 
 def _resync_order(volume: VolumeState) -> dict[str, Any]:

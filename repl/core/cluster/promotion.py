@@ -282,8 +282,8 @@ def _record_refusal(volume: VolumeState) -> Verdict | None:
     if record.outdated:
         return refused(
             "PROMOTE_OUTDATED",
-            "this replica is outdated: its node marked it so, either when it was stopped or when "
-            "a split-brain was resolved, or its disks were restored to an earlier time",
+            "this replica is outdated: its peer has continued without it, it lost a split-brain, "
+            "or its disks were restored to an earlier time",
             f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
         )
     if record.cache_lost and not record.alone:

@@ -7,6 +7,7 @@ follows from a grant. The `Arbiter` decides whether there is one. The rules are 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -74,6 +75,8 @@ class Failover:
         self.wait: ClaimWait | None = None
         self.frozen_s_total = 0.0
         self._wanted: Claim | None = None
+        #: When the arbiter last showed that the peer has claimed the volume, or moved on.
+        self._peer_claimed_s = -math.inf
         self._lapsed_since_s: float | None = None
         self._vacant_since_s: float | None = None
         self._promote_at_s = 0.0
@@ -141,6 +144,19 @@ class Failover:
             return False  # a plain promotion needs no claim
         return all(peer.shares_arbiter is not False and self._is_silent(peer) for peer in peers)
 
+    @property
+    def is_stranded(self) -> bool:
+        """Whether a takeover is overdue, and nothing shows that the peer serves the volume."""
+        volume = self._volume
+        if volume.is_primary or volume.is_changing_role or volume.record.fresh:
+            return False
+        limit_s = self.takeover_wait_s + volume.timeouts.meeting_s
+        return bool(volume.peers) and all(
+            peer.shares_arbiter is not False
+            and self._peer_claimed_s < peer.heard_s <= volume.now - limit_s
+            for peer in volume.peers.values()
+        )
+
     def _is_silent(self, peer: Peer) -> bool:
         volume, wait_s = self._volume, self.takeover_wait_s
         silent_s = volume.now - peer.heard_s
@@ -181,6 +197,7 @@ class Failover:
 
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
         volume = self._volume
+        self._peer_claimed_s = volume.now
         if volume.is_primary:
             if volume.is_changing_generation or not self._lost_members():
                 return  # the peer is back, and the rewrite rule clears its claim

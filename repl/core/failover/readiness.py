@@ -77,6 +77,7 @@ class Readiness:
             "prefer": failover.policy.prefer or None,
             "paused": failover.arbiter.is_paused,
             "armed": failover.arbiter.is_armed,
+            "stranded": failover.is_stranded,
             "has_lease": not volume.reads_wait,
             "blockers": [{"node": node, **_to_json(blocker)} for node, blocker in found],
         }

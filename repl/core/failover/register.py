@@ -29,6 +29,8 @@ EAGER_INTERVAL_S: Final = 0.25
 REWRITE_INTERVAL_S: Final = 10.0
 #: After this time without a result, the outcome of a request is unknown.
 REQUEST_TIMEOUT_S: Final = 5.0
+#: The caller gives up on the register sooner than that, so a missing result means that it hangs.
+_NO_RESULT: Final = "the main process of repld does not respond"
 PAUSE_TIMEOUT_S: Final = 8.0
 #: Each claim closes the connection. If claims fail, the wait before the next doubles up to this,
 #: so that a peer that has returned can finish its resync.
@@ -102,7 +104,7 @@ class RegisterArbiter:
     def tick(self) -> None:
         volume, awaited, pause = self._volume, self._awaited, self._pause
         if awaited is not None and volume.now - awaited.began_s > REQUEST_TIMEOUT_S:
-            self.on_result(RegisterResult(awaited.number, error="no answer in time"))
+            self.on_result(RegisterResult(awaited.number, error=_NO_RESULT))
         if pause is not None and volume.now > pause.deadline_s:
             self._pause = None
             volume.answer(pause.number, self._pause_refusal())
@@ -435,7 +437,9 @@ class RegisterArbiter:
         meets = "nothing to do once both nodes are in sync and one is primary"
         if self._error:
             why = f"{node} cannot use {name}: {self._error}"
-            found.append(Blocker("ARBITER_UNREACHABLE", why, f"bring up a majority of {name}"))
+            hangs = self._error == _NO_RESULT
+            fix = f"kill repld on {node}" if hangs else f"bring up a majority of {name}"
+            found.append(Blocker("ARBITER_UNREACHABLE", why, fix))
         elif self._is_shared:
             why = f"another cluster writes the record of {volume.name} in {name}"
             fix = "give the clone its own [failover] prefix; then restart this pair's secondary"

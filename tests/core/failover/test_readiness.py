@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from repl.api.health import Level, judge_volume
+from repl.api.status import read_volume
 from tests.sim.failover import blockers
 from tests.sim.script import Script
 
@@ -39,6 +41,23 @@ def shown(node):
 def test_status_names_each_blocker_and_its_node(ready, lines, node, expected):
     ready.play(*lines.split(";"), "run 5s")
     assert shown(ready.world.nodes[node]) == set(filter(None, expected.split(", ")))
+
+
+@pytest.mark.parametrize(
+    ("lines", "level", "advice"),
+    [
+        ("cut", Level.DEGRADED, ""),
+        ("cut; run 5s; etcd down beta", Level.DEGRADED, ""),
+        ("crash alpha", Level.DEGRADED, ""),
+        ("etcd down beta; crash alpha", Level.CRITICAL, "majority of etcd"),
+        ("beta pause; run 1s; crash alpha", Level.CRITICAL, "replctl failover resume r0"),
+    ],
+)
+def test_a_blocked_takeover_is_critical_unless_the_peer_has_continued(ready, lines, level, advice):
+    ready.play(*lines.split(";"), "run 9s")
+    status = ready.world.beta.core.status()
+    assert judge_volume(read_volume(status)).level is level
+    assert advice in status["next"].partition("--peer-dead")[0]
 
 
 def test_nodes_with_different_arbiters_do_not_arm(script):
