@@ -82,7 +82,8 @@ class SystemdMachine:
     def install(self, name):
         """Install or upgrade the code and the units, as a package would. Restarts nothing."""
         self.run(
-            f"""rm -rf /opt/repl
+            f"""udevadm wait --timeout=120 --initialized=no /dev/vdb {SPARE_DISK}
+            rm -rf /opt/repl
             tar -x -f /dev/vdb -C / --strip-components=1 --no-overwrite-dir {name}
             systemctl daemon-reload
             udevadm control --reload"""
