@@ -24,6 +24,12 @@ POLL_TIMEOUT_S: Final = 1.5
 #: One failed poll may be an election, or a connection that the voter had closed.
 FAILURES_UNTIL_DOWN: Final = 2
 _ALARM: Final = re.compile(r"alarm:([A-Z]{1,20})")
+#: A member's name goes into a command only if the shell takes it as one plain word.
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+class _NoLeaderError(EtcdError):
+    """The voter runs, but is not part of a majority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +52,15 @@ class VoterWatch:
         self._client = client
         self._emit = emit
         self._endpoints = [str(each) for each in settings.endpoints]
-        hosts = Counter(each.address.host for each in settings.endpoints)
+        self._hosts = {str(each): each.address.host for each in settings.endpoints}
+        hosts = Counter(self._hosts.values())
         #: How many voters the loss of one machine can take. Voters on loopback stand for machines.
         self._lost_with_a_machine = 1 if settings.is_on_loopback else max(hosts.values())
         #: Each endpoint is in exactly one of `_views` and `_why_down`.
         self._views: dict[str, _View] = {}
-        self._why_down = {each: f"{each}: no answer yet" for each in self._endpoints}
+        self._why_down = {each: EtcdError(f"{each}: no answer yet") for each in self._endpoints}
+        #: The name that etcd last listed for an endpoint. `replctl cluster` uses the machine's.
+        self._names: dict[str, str] = {}
         self._failures: Counter[str] = Counter()
 
     async def run(self) -> None:
@@ -72,18 +81,23 @@ class VoterWatch:
             )
             view = _view(endpoint, status, listed)
         except EtcdError as error:
-            self._on_failure(endpoint, str(error))
+            self._on_failure(endpoint, error)
             return
         if self._failures.pop(endpoint, 0) >= FAILURES_UNTIL_DOWN:
             self._emit("VOTER_BACK", f"The voter {endpoint} is back.", endpoint=endpoint)
         self._why_down.pop(endpoint, None)
         self._views[endpoint] = view
+        for member in listed["members"]:
+            match member:
+                case {"name": str(name), "clientURLs": [str(url)]} if url in self._hosts:
+                    if _PLAIN_NAME.fullmatch(name):
+                        self._names[url] = name
 
-    def _on_failure(self, endpoint: str, why: str) -> None:
+    def _on_failure(self, endpoint: str, why: EtcdError) -> None:
         self._failures[endpoint] += 1
         if self._failures[endpoint] == FAILURES_UNTIL_DOWN:
             self._views.pop(endpoint, None)
-            self._emit("VOTER_LOST", f"A voter is down: {why}.", endpoint=endpoint)
+            self._emit("VOTER_LOST", f"A voter cannot be used: {why}.", endpoint=endpoint)
         if endpoint not in self._views:
             self._why_down[endpoint] = why
 
@@ -91,11 +105,7 @@ class VoterWatch:
         """Return the reasons why etcd could not grant a claim after the loss of a machine."""
         found = []
         if 2 * (len(self._views) - self._lost_with_a_machine) <= len(self._endpoints):
-            fix = "start that voter, or replace its machine:  replctl cluster replace NAME"
-            found += [
-                Blocker("VOTER_DOWN", f"a voter is down, and no other may fail: {why}", fix)
-                for _, why in sorted(self._why_down.items())
-            ]
+            found += [self._down_blocker()] if self._why_down else []
         if alarms := sorted({name for view in self._views.values() for name in view.alarms}):
             why = f"etcd refuses writes because of its alarm {', '.join(alarms)}"
             fix = "remove the cause, then:  etcdctl alarm disarm"
@@ -103,6 +113,28 @@ class VoterWatch:
         if (membership := self._membership_blocker()) is not None:
             found.append(membership)
         return found
+
+    def _down_blocker(self) -> Blocker:
+        """Return one blocker for all the voters that cannot be used."""
+        down = sorted(self._why_down)
+        has_majority = 2 * len(self._views) > len(self._endpoints)
+        if has_majority:
+            effect = "the loss of a machine would take etcd's majority"
+        else:
+            effect = "this node cannot use a majority of the voters"
+        silent = [each for each in down if not isinstance(self._why_down[each], _NoLeaderError)]
+        hosts = " and ".join(dict.fromkeys(self._hosts[each] for each in silent or down))
+        if not silent:
+            fix = f"on {hosts}, find what cuts the voter off:  journalctl --unit repl-voter"
+        else:
+            fix = f"on {hosts}, check the network and start the voter:  systemctl start repl-voter"
+            if has_majority and (name := self._names.get(silent[0])):
+                fix += (
+                    f"   (if {name} is lost:  replctl cluster replace {name} --dir DIR,  "
+                    "where DIR is the directory that `cluster init` wrote)"
+                )
+        reasons = "; ".join(str(self._why_down[each]) for each in down)
+        return Blocker("VOTER_DOWN", f"{effect}: {reasons}", fix)
 
     def _membership_blocker(self) -> Blocker | None:
         views, wanted = self._views, len(self._endpoints)
@@ -132,7 +164,7 @@ class VoterWatch:
 def _view(endpoint: str, status: dict[str, Any], listed: dict[str, Any]) -> _View:
     """Read a voter's two answers. Raises EtcdError."""
     if status.get("leader", "0") == "0":
-        raise EtcdError(f"{endpoint}: it has no leader")
+        raise _NoLeaderError(f"{endpoint}: it runs, but has no leader")
     header, members = status["header"], listed.get("members")
     if not isinstance(members, list) or not all(isinstance(each, dict) for each in members):
         raise EtcdError(f"{endpoint}: its answer does not fit the question")

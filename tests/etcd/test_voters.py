@@ -26,12 +26,12 @@ NOSPACE = {STATUS: {"leader": "1", "errors": ["memberID:1 alarm:NOSPACE "]}}
     [
         ([{}, {}, {}], []),
         ([{}, {}, DOWN], ["VOTER_DOWN"]),
-        ([{}, DOWN, DOWN], ["VOTER_DOWN"] * 2),
+        ([{}, DOWN, DOWN], ["VOTER_DOWN"]),
         ([{}, {}, {STATUS: {"errors": ["etcdserver: no leader"]}}], ["VOTER_DOWN"]),
         ([{}, {}, {STATUS: http(b"<html>")}], ["VOTER_DOWN"]),
         ([{}, {}, {MEMBERS: {"members": [None]}}], ["VOTER_DOWN"]),
         ([{}, {}, {}, {}, DOWN], []),
-        ([{}, {}, {}, DOWN, DOWN], ["VOTER_DOWN"] * 2),
+        ([{}, {}, {}, DOWN, DOWN], ["VOTER_DOWN"]),
         ([NOSPACE] * 3, ["VOTER_ALARM"]),
         ([{MEMBERS: members(0, 1)}] * 2 + [DOWN], ["VOTER_DOWN", "VOTERS_TOO_FEW"]),
         ([{MEMBERS: members(0, 1, 2, learner=2)}] * 3, ["VOTERS_TOO_FEW"]),
@@ -50,6 +50,35 @@ def test_blockers_follow_from_the_answers(changes, codes):
                     (voter.answers if key.startswith("/") else voter.header)[key] = value
             watch = VoterWatch(client, settings, lambda *_, **__: None)
             assert await poll(watch, voters) == codes
+
+    uvloop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("statuses", "name", "commands"),
+    [
+        ([b""], "witness", {"systemctl start", "replace"}),
+        ([b""], "x; reboot", {"systemctl start"}),
+        ([{}], "witness", {"journalctl"}),
+        ([b"", b"", {}], "witness", {"systemctl start"}),
+    ],
+)
+def test_advice_for_lost_voters_fits_their_state(statuses, name, commands):
+    async def scenario():
+        async with mock_voters() as (voters, client, settings):
+            for voter in voters:
+                listed = voter.answers[MEMBERS]["members"]
+                listed[0] |= {"name": name, "clientURLs": [voters[0].endpoint]}
+            watch = VoterWatch(client, settings, lambda *_, **__: None)
+            assert await poll(watch, voters, 1) == []
+            for voter, status in zip(voters, statuses, strict=False):
+                voter.answers[STATUS] = status
+            await poll(watch, voters)
+            (blocker,) = watch.blockers()
+            assert all(voter.endpoint in blocker.why for voter in voters[: len(statuses)])
+            known = ("systemctl start", "replace", "journalctl")
+            assert {each for each in known if each in blocker.next_step} == commands
+            assert (f"replace {name} --dir" in blocker.next_step) == ("replace" in commands)
 
     uvloop.run(scenario())
 

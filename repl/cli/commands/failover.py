@@ -97,6 +97,9 @@ def _render(report: dict[str, Any]) -> str:
     if report["prefer"]:
         facts.append(f"prefers {report['prefer']}")
     verdict = "a failover would work" if report["ready"] else "no automatic failover now"
+    if {blocker["code"] for blocker in report["blockers"]} == {"VOTER_DOWN"}:
+        # A crash of the daemon takes no voter with it, and may still fail over.
+        verdict = "no automatic failover if a machine is lost"
     lines = [f"{report['name']}: {verdict} ({', '.join(facts)})"]
     for blocker in report["blockers"]:
         lines.append(f"  {one_line(blocker['code'])} on {one_line(blocker['node'])}")
@@ -126,7 +129,8 @@ def _set_paused(session: Session, volume: str | None, verb: str) -> None:
         outcome = f"{verb.capitalize()}d: {', '.join(done) or 'none'}. Not {verb}d: {left}."
         what = f"{first.what.rstrip('.')}. {outcome}"
         raise type(first)(what, first.why, first.next_step, code=first.code)
-    sentence = f"The failover of {', '.join(done)} is {verb}d on both nodes."
+    sentence = f"The failover of {', '.join(done)} is {verb}d."
+    sentence += " That is stored in etcd, and holds for both nodes."
     if verb == "pause":
         sentence += f" To end the pause:  replctl failover resume {volume or ''}".rstrip()
     reply = {"paused": verb == "pause", "volumes": done}
