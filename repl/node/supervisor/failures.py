@@ -3,6 +3,8 @@
 Each one is a bug and is logged at once. If a callback or a connection's task fails, only that call
 or connection is lost, and the daemon continues. If a thread or an essential task fails, the daemon
 would look healthy without working. It therefore stops its volumes cleanly and exits with status 1.
+
+One harmless race inside uvloop is no bug of the daemon, and is logged only at the debug level.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -32,6 +35,9 @@ class FailureWatch:
         threading.excepthook = self._on_thread_failure
 
     def _on_loop_failure(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if _is_write_to_closed_tls(context):
+            logger("node").debug("A TLS connection was closed with output pending.")
+            return
         self._report(context["message"], context.get("exception"), context.get(ESSENTIAL, False))
 
     def _on_thread_failure(self, failure: threading.ExceptHookArgs) -> None:
@@ -49,3 +55,17 @@ class FailureWatch:
                 "start it again, and report the traceback in its log:  journalctl --unit repld",
             )
             self._stop()
+
+
+def _is_write_to_closed_tls(context: dict[str, Any]) -> bool:
+    """Return whether uvloop's TLS layer wrote to a socket that had just been closed.
+
+    That can happen to requests that time out while the process is stalled. The socket is closed
+    already, so nothing is lost. If the traceback has a frame outside uvloop, it is another error.
+    """
+    error = context.get("exception")
+    if context["message"] != "Fatal error on SSL protocol" or not isinstance(error, RuntimeError):
+        return False
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    is_inside_uvloop = bool(files) and all(each.startswith("uvloop/") for each in files)
+    return is_inside_uvloop and str(error).endswith("the handler is closed")
