@@ -291,7 +291,7 @@ class Supervisor:
         exceptions = {"peer": [], "peer_dead": removed, "keep": own, "to": own, "source": own}
         for key, known in exceptions.items():
             if args.get(key) not in known:
-                self._check_peer(self._config.volumes[name], args.get(key))
+                self._check_peer(self._config.volumes[name], args.get(key), known is own)
         if self._services[name].handles(verb, args):
             if caller_fd is not None and not Caller(caller_fd, math.inf).is_waiting():
                 raise caller_gone(verb)
@@ -367,11 +367,15 @@ class Supervisor:
             )
         return worker
 
-    def _check_peer(self, volume: VolumeSettings, peer: str | None) -> None:
+    def _check_peer(self, volume: VolumeSettings, peer: str | None, is_own_valid: bool) -> None:
         if peer is not None and peer not in volume.peers:
+            if is_own_valid:
+                kind, names = "node", [self._config.node.name, *volume.peers]
+            else:
+                kind, names = "peer", [*volume.peers]
             raise NoSuchThing(
-                f"{volume.name} has no peer {peer}",
-                f"its peers are: {', '.join(volume.peers) or 'none'}",
+                f"{volume.name} has no {kind} {peer}",
+                f"its {kind}s are: {', '.join(names) or 'none'}",
                 f"replctl status {volume.name}",
                 code="NO_SUCH_PEER",
             )

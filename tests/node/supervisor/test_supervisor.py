@@ -301,6 +301,7 @@ def test_a_source_that_is_no_peer_is_refused_and_this_node_is_for_the_worker(
             with pytest.raises(NoSuchThing) as failure:
                 await supervisor.request("r0", "resync-full", {"source": "gamma"}, 1.0)
             assert failure.value.code == "NO_SUCH_PEER"
+            assert "alpha, beta" in failure.value.why
             for source in ("alpha", "beta"):
                 await supervisor.request("r0", "resync-full", {"source": source}, 10.0)
 
