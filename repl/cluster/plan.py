@@ -106,7 +106,8 @@ def lost_voter(name: str, why: str) -> Refused:
     return Refused(
         f"The voter of {name} has lost its data.",
         f"{why}, and a voter must not forget its votes; nothing was changed",
-        f"make a new bundle in the cluster directory:  replctl cluster replace {name}",
+        "make a new bundle from the directory DIR that `cluster init` wrote:  "
+        f"replctl cluster replace {name} --dir DIR",
         code="CLUSTER_VOTER_LOST",
     )
 

@@ -28,7 +28,7 @@ if [ -d {log} ]; then
 elif [ -e {permit} ]; then
     state={first_state}
 else
-    echo 'This voter has lost its data. Renew it:  replctl cluster replace {name}' >&2
+    echo 'This voter has lost its data. Renew it:  replctl cluster replace {name} --dir DIR' >&2
     exit {lost_status}
 fi
 chmod 700 {data} {data}/member

@@ -7,6 +7,7 @@ import tarfile
 
 import pytest
 
+from repl.cli.main import main
 from repl.cluster import bundle, files
 from repl.cluster.voter import election_timeout_ms
 from repl.config.settings import load_config
@@ -166,6 +167,12 @@ def test_damaged_directory_is_refused(folder, name, is_missing):
     before = contents(folder)
     assert refusal("rebuild", "beta=10.0.0.4", "--dir", folder) == "CLUSTER_DIRECTORY"
     assert contents(folder) == before
+
+
+def test_replacing_a_node_names_the_files_that_its_bundle_may_lack(tmp_path, capsys):
+    done("init", tmp_path, *PAIR)
+    assert main(["cluster", "replace", "beta", "--dir", str(tmp_path)]) == 0
+    assert files.FRAGMENTS in capsys.readouterr().err
 
 
 def test_replacing_a_node_of_a_manual_pair_renews_only_its_certificate(tmp_path, monkeypatch):

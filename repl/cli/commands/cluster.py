@@ -168,6 +168,7 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     With IP, the new machine has another address. This machine must reach the other two voters.
     """
     from repl.cluster import directory
+    from repl.cluster.files import FRAGMENTS
 
     name = machine.partition("=")[0]
     try:
@@ -179,6 +180,13 @@ def replace(session: Session, machine: str, folder: Path) -> None:
     others = [each for each in described.nodes if each != new and has_moved]
     _list_bundles(session, folder, described, [new, *others])
     session.say(f"On the new {name}, run:  replctl cluster join {name}.tgz")
+    if new in described.nodes:
+        session.say(
+            "Warning: the bundle has only the volumes and mounts of `cluster init`. Copy later "
+            "changes, such as other volumes and `start` entries, from "
+            f"{described.peer_of(new).name}: join with --no-start, copy /{FRAGMENTS}, correct "
+            "`peers` in it, and join again."
+        )
     for each in others:
         session.say(
             f"On {each.name}, which needs the new address:  "
