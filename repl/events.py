@@ -75,6 +75,8 @@ EVENTS: dict[str, tuple[str, str]] = {
     "SERVICE_STOPPED": (INFO, "A service of the volume was stopped."),
     "SERVICE_FAILED": (ERROR, "A service did not start, keep running or stop."),
     "SERVICES_UNFORMATTED": (WARNING, "The services wait until the volume has a filesystem."),
+    "MOUNT_HIDES_FILES": (WARNING, "A `mount:` service has mounted over files in its directory."),
+    "MOUNT_FORCED_OFF": (WARNING, "The daemon stops, and has force-detached a mount in use."),
     "SWITCH_STARTED": (INFO, "This primary has begun to move the volume to its peer."),
     "SWITCHED": (INFO, "The volume and its services have moved to the peer."),
     "SWITCH_FAILED": (ERROR, "A switch did not complete; the text says which node is primary."),

@@ -37,6 +37,7 @@ CODES: Final[dict[str, str]] = {
     "SERVICE_FAILED": "A service did not start, keep running or stop on the node.",
     "SERVICE_UNAVAILABLE": "A service lacks its directory, unit, program or interface on the node.",
     "SERVICES_MISSING": "Only one of the nodes has a `start` list.",
+    "SERVICES_DIFFER": "The `start` lists of the nodes differ.",
     "UNFORMATTED": "The volume holds no filesystem that a `mount:` entry could mount.",
 }
 

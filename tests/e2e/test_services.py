@@ -1,6 +1,7 @@
 """Services follow the primary through stops, crashes, failed starts and failed disks."""
 
 import contextlib
+import json
 import shlex
 import signal
 
@@ -25,6 +26,10 @@ from tests.support.services import (
 
 def health(node):
     return node.volume()["health"]["level"]
+
+
+def failure(node, *arguments):
+    return json.loads(node.ctl("--json", *arguments).stdout)["error"]
 
 
 def mounting(pair):
@@ -107,7 +112,9 @@ def test_busy_or_foreign_mount_keeps_the_volume_here():
         on_alpha, _ = mounting(pair)
         start_formatted(pair)
         with open(mount_point(alpha) / "open", "w"):
-            assert outcome(alpha, "switch", "r0") == "SWITCH_FAILED"
+            error = failure(alpha, "switch", "r0")
+        assert error["code"] == "SWITCH_FAILED"
+        assert error["next"].endswith("replctl switch r0") and "umount" not in error["next"]
         assert on_alpha.take_calls() == ["start a", "stop a", "start a"]
 
         alpha.ctl_ok("umount", str(mount_point(alpha)))
@@ -130,6 +137,59 @@ def test_busy_or_foreign_mount_keeps_the_volume_here():
         assert alpha.volume()["services"]["state"] == "held"
         assert (on_alpha.calls(), mount_point(alpha).is_mount()) == (["stop a"], False)
         assert blockers(alpha) == {("alpha", "SERVICE_UNAVAILABLE")}
+
+
+@pytest.mark.slow
+def test_stray_file_in_the_mount_point_is_hidden_with_a_warning():
+    with attaching_pair() as pair:
+        (stray := mount_point(pair.beta) / "stray").touch()
+        mounting(pair)
+        start_formatted(pair)
+        pair.alpha.ctl_ok("switch", "r0")
+        assert mount_point(pair.beta).is_mount() and not stray.exists()
+        assert blockers(pair.beta) == set()
+        warned = ["MOUNT_HIDES_FILES" in node.ctl_ok("--json", "events") for node in pair.nodes]
+        assert warned == [False, True]
+        pair.alpha.ctl_ok("switch", "r0")
+        assert stray.exists()
+
+
+@pytest.mark.slow
+def test_stop_of_the_daemon_syncs_and_removes_a_busy_mount():
+    with attaching_pair() as pair:
+        alpha, beta = pair.nodes
+        mounting(pair)
+        start_formatted(pair)
+        with open(mount_point(alpha) / "file", "wb", buffering=0) as file:
+            file.write(b"not synced")
+            assert alpha.stop() == 0
+            assert not mount_point(alpha).is_mount()
+        beta.promote("r0", "--peer-dead", "alpha")
+        wait_services(beta, "running")
+        assert (mount_point(beta) / "file").read_bytes() == b"not synced"
+
+
+@pytest.mark.slow
+def test_failed_service_names_the_command_to_repeat(small_pair):
+    on_alpha, _ = scripted_pair(small_pair, "a")
+    small_pair.start_in_sync(primary=small_pair.alpha)
+    wait_services(small_pair.alpha, "running")
+    on_alpha.make("fail-stop-a")
+    on_alpha.make("fail-start-a")
+    for command in ("demote r0", "services start r0"):
+        error = failure(small_pair.alpha, *command.split())
+        assert error["code"] == "SERVICE_FAILED"
+        assert error["next"].endswith(f"replctl {command}")
+
+
+@pytest.mark.slow
+def test_different_lists_show_on_both_nodes(small_pair):
+    for node, name in zip(small_pair.nodes, "ab", strict=True):
+        configure(node, Scripted(node.folder).entry(name))
+    small_pair.start_in_sync(primary=small_pair.alpha)
+    for node in small_pair.nodes:
+        wait_for(lambda node=node: {code for _, code in blockers(node)} == {"SERVICES_DIFFER"})
+        assert health(node) == "degraded"
 
 
 @pytest.mark.slow

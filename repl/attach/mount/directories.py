@@ -23,7 +23,7 @@ def real_path(given: str) -> str:
         raise _inaccessible(f"{given!r} cannot be accessed.", given, error) from error
 
 
-def empty_directory(host: Host, given: str) -> str:
+def mount_point(host: Host, given: str, *, allow_nonempty: bool) -> str:
     """Return the real path of a directory to mount on. Raises Refused (MOUNT_DIRECTORY)."""
     quoted = shell.quoted(given)
     try:
@@ -32,7 +32,7 @@ def empty_directory(host: Host, given: str) -> str:
             raise _bad(given, "is not a directory", "choose another path")
         if mounts.at(host.mounts(), real) is not None:
             raise _bad(given, "has something mounted on it", f"findmnt {quoted}")
-        if os.listdir(given):
+        if not allow_nonempty and os.listdir(given):
             raise _bad(given, "is not empty; what is in it would be hidden", f"ls -A {quoted}")
     except FileNotFoundError:
         # mkdir does not follow a symbolic link whose target is missing.

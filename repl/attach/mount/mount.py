@@ -27,7 +27,7 @@ from repl.attach.host.usage import listed, usage_of
 from repl.attach.host.zeroes import Extents
 from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
-from repl.attach.mount.directories import empty_directory, real_path
+from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.request import Attempt, MountRequest
 from repl.errors import Refused, ReplError, UsageError
 
@@ -93,7 +93,9 @@ class Mounting:
             if there is not None:
                 return there
             self._check_not_mounted(request.volume)
-            directory = empty_directory(self._host, request.directory)
+            directory = mount_point(
+                self._host, request.directory, allow_nonempty=request.allow_nonempty
+            )
             role = self._volumes.role(request.volume)
             if role != "primary" and not request.promote:
                 raise not_primary(request.volume, role, request.command(promote=True))
@@ -123,7 +125,7 @@ class Mounting:
     def _directory_locked(self, directory: str) -> Iterator[None]:
         """Lock the directory, so that two commands cannot both find it empty and mount on it."""
         with contextlib.ExitStack() as locks:
-            # A missing directory is reported by `empty_directory` later.
+            # A missing directory is reported by `mount_point` later.
             with contextlib.suppress(OSError):
                 locks.enter_context(self._attachments.locked_directory(directory))
             yield

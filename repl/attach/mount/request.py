@@ -23,6 +23,8 @@ class MountRequest:
     driver: str = ""
     #: Succeed if the volume is already mounted on this directory.
     if_needed: bool = False
+    #: Mount even if that hides files in the directory.
+    allow_nonempty: bool = False
 
     def command(self, **changes: Any) -> str:
         """Return this command line with some fields changed."""
@@ -33,6 +35,7 @@ class MountRequest:
         words += ["--mkfs", request.mkfs] if request.mkfs else []
         words += ["--options", request.options] if request.options else []
         words += ["--if-needed"] if request.if_needed else []
+        words += ["--allow-nonempty"] if request.allow_nonempty else []
         return shell.command(*words, *request.attach_flags)
 
     @property

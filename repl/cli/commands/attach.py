@@ -145,21 +145,29 @@ def attach(session: Session, volume: str, dead_after_s: float, driver: str | Non
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @click.option("--force", is_flag=True, help="Detach it even if it is in use or frozen.")
+@click.option(
+    "--release",
+    is_flag=True,
+    help="Unmount it first. If it is still in use after 10 s, sync it and force-detach it.",
+)
 @pass_session
-def detach(session: Session, volume: str, force: bool) -> None:
+def detach(session: Session, volume: str, force: bool, release: bool) -> None:
     """Remove the block device of VOL from this node.
 
     Refused while the device is mounted or in use. With --force, unflushed writes are lost.
     """
     here = attachments(session)
     here.check_allowed()
-    with here.locked(volume, force=force):
-        try:
-            here.detach(volume, force=force)
-        except Refused as refusal:
-            if refusal.code == "NOT_ATTACHED":
-                _check_known(session, volume)
-            raise
+    if release and not force and volume in here.recorded():
+        _release_all(here, [volume])
+    else:
+        with here.locked(volume, force=force):
+            try:
+                here.detach(volume, force=force)
+            except Refused as refusal:
+                if refusal.code == "NOT_ATTACHED":
+                    _check_known(session, volume)
+                raise
     session.done({"volume": volume, "detached": True}, f"{volume} is detached.")
 
 
@@ -200,7 +208,8 @@ def detach_all(session: Session, unit: str | None) -> None:
     _stop_services(session.client)
     if unit is not None:
         systemd.stop_attachments_of(unit)
-    volumes = _release_all(here)
+    volumes = here.recorded()
+    _release_all(here, volumes)
     session.done({"detached": volumes}, "No volume is attached on this node any more.")
 
 
@@ -218,9 +227,8 @@ def _stop_services(client: Client) -> None:
         list(pool.map(stop, volumes))
 
 
-def _release_all(here: Attachments) -> list[str]:
-    """Release all volumes side by side, so that a stuck one delays no other. Raises ReplError."""
-    volumes = here.recorded()
+def _release_all(here: Attachments, volumes: list[str]) -> None:
+    """Release the volumes side by side, so that a stuck one delays no other. Raises ReplError."""
     with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
         reasons = list(pool.map(here.release, volumes))
     forced = {volume: why for volume, why in zip(volumes, reasons, strict=True) if why}
@@ -231,4 +239,3 @@ def _release_all(here: Attachments) -> list[str]:
             "restart the programs that used it, once it is mounted again:  replctl status",
             code="WRITES_LOST",
         )
-    return volumes

@@ -65,6 +65,7 @@ class Directory(click.ParamType[str]):
 )
 @click.option("--options", metavar="OPTIONS", default="", help="Options for mount(8).")
 @click.option("--if-needed", is_flag=True, help="Do nothing if VOL is mounted at DIR already.")
+@click.option("--allow-nonempty", is_flag=True, help="Mount even if that hides files in DIR.")
 @dead_after_option
 @driver_option
 @pass_session
@@ -77,6 +78,7 @@ def mount(
     mkfs: str | None,
     options: str,
     if_needed: bool,
+    allow_nonempty: bool,
     dead_after_s: float,
     driver: str | None,
 ) -> None:
@@ -94,6 +96,7 @@ def mount(
         dead_after_s,
         driver or "",
         if_needed,
+        allow_nonempty,
     )
     if peer_dead is not None and not promote:
         raise UsageError(

@@ -64,7 +64,10 @@ def services(volume: Volume) -> str:
     names = [name if is_uniform else f"{name} ({state})" for name, state in found.entries]
     places = [f"{found.state} here"]
     places += [f"{found.peer_state} on {peer.name}" for peer in volume.peers if found.peer_state]
-    return ", ".join(places) + (f": {', '.join(names)}" if names else "")
+    listed = f": {', '.join(names)}" if names else ""
+    if any(each.code in ("SERVICES_DIFFER", "SERVICES_MISSING") for each in found.blockers):
+        return "; ".join([places[0] + listed, *places[1:]])
+    return ", ".join(places) + listed
 
 
 def _contact(peer: Peer, now_s: float | None) -> Iterator[str]:

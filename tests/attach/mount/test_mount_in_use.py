@@ -81,3 +81,11 @@ def test_device_that_is_being_detached_is_refused_before_the_promotion(stage: St
     stage.host.held_by = ["77 (dd)"]
     assert "77 (dd)" in stage.refused("ATTACH_BUSY", promote=True).why
     assert stage.diary == []
+
+
+def test_directory_with_files_is_mounted_on_only_on_request(stage: Stage) -> None:
+    (stage.directory / "stray").touch()
+    stage.refused("MOUNT_DIRECTORY")
+    request = stage.request(promote=True, allow_nonempty=True)
+    assert stage.mounting.mount(request).directory == str(stage.directory)
+    assert "--allow-nonempty" in request.command()

@@ -68,3 +68,9 @@ def test_wait_for_services_needs_them_running_here():
     assert not judge(read_volume(secondary("stopped", "running")), "services").reached
     with pytest.raises(Refused):
         judge(read_volume(recorded.volume()), "services")
+
+
+def test_own_entries_are_not_shown_as_those_of_a_peer_with_another_list():
+    volume = secondary("stopped", "running")
+    volume["services"]["blockers"] = [blocker("beta") | {"code": "SERVICES_DIFFER"}]
+    assert "stopped here: unit:app; running on" in text_of(volume)

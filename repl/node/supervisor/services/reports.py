@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import shlex
+import time
 from typing import Final, TypedDict, cast
 
 from repl.api.placeholders import error_status
@@ -29,6 +32,8 @@ class Report(TypedDict):
     state: str
     #: Each has `code`, `why` and `next`.
     blockers: list[Message]
+    #: The `digest` of the `start` list and its `names`, which may be cut. None if not known.
+    start: Message | None
 
 
 def report_of(runner: Runner, site: Site) -> Report:
@@ -37,6 +42,7 @@ def report_of(runner: Runner, site: Site) -> Report:
     return {
         "state": runner.state.value if runner.services else NONE,
         "blockers": [shortened(each, TEXT_CHARACTERS_MAX) for each in blockers],
+        "start": shortened(_start_list(runner, site), TEXT_CHARACTERS_MAX),
     }
 
 
@@ -48,7 +54,12 @@ def read_report(fields: Message) -> Report:
         match each:
             case {"code": str(code), "why": str(why), "next": str(step)} if code in _CODES:
                 blockers.append({"code": code, "why": why, "next": step})
-    return {"state": str(state) if state in _STATES else State.UNKNOWN.value, "blockers": blockers}
+    start = None
+    match fields.get("start"):
+        case {"digest": str(digest), "names": str(names)}:
+            start = {"digest": digest, "names": names}
+    state = str(state) if state in _STATES else State.UNKNOWN.value
+    return {"state": state, "blockers": blockers, "start": start}
 
 
 def status_of(
@@ -60,6 +71,7 @@ def status_of(
         return None
     blockers = [{"node": site.node, **each} for each in _own_blockers(runner, site)]
     blockers += [{"node": peer, **each} for each in (theirs["blockers"] if theirs else ())]
+    start = theirs["start"] if theirs else None
     if not runner.services or peer_state == NONE:
         lacking = peer if runner.services else site.node
         blockers.append(
@@ -68,6 +80,16 @@ def status_of(
                 "code": "SERVICES_MISSING",
                 "why": f"{lacking} has no `start` list for {site.volume}, and would run no service",
                 "next": f"add it to [volumes.{site.volume}] on {lacking}, and restart repld there",
+            }
+        )
+    elif start and start["digest"] != _start_list(runner, site)["digest"]:
+        blockers.append(
+            {
+                "node": peer,
+                "code": "SERVICES_DIFFER",
+                "why": f"{peer} has another `start` list than {site.node}: {start['names']}",
+                "next": f"make `start` in [volumes.{site.volume}] the same on both nodes, "
+                "and restart repld where it has changed",
             }
         )
     status: ServicesStatus = {
@@ -88,6 +110,20 @@ def status_of(
     return cast(ServicesStatus, escaped_strings(status))
 
 
+def _start_list(runner: Runner, site: Site) -> Message:
+    """Return the `start` list for a report. Its digest leaves out what may differ between nodes.
+
+    That is the time limits, an address's interface, and the place of the node's own run directory.
+    """
+    meanings, names = [], []
+    for each in (service.settings for service in runner.services):
+        words = each.words[:1] if each.kind == "ip" else each.words
+        meanings.append([each.kind, each.options, *(w.replace(f"{site.run}/", "") for w in words)])
+        names.append(f"{each.name} ({each.options})" if each.options else each.name)
+    digest = hashlib.sha256(json.dumps(meanings).encode()).hexdigest()
+    return {"digest": digest, "names": ", ".join(names)}
+
+
 def _own_blockers(runner: Runner, site: Site) -> list[Message]:
     """Return the last failure and the obstacles, each with the command that helps."""
     found, error = [], runner.error
@@ -99,7 +135,9 @@ def _own_blockers(runner: Runner, site: Site) -> list[Message]:
     elif error is not None:
         step = f"on {site.node}:  {error.next_step}" if error.next_step else "remove the cause"
         retry = f"{step}; then:  replctl services start {site.volume}"
-        found.append(_blocker("SERVICE_FAILED", error, retry))
+        when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(runner.error_time_s))
+        why = f"{error.what.rstrip('.')} at {when}; the cause then was: {error.why}"
+        found.append({"code": "SERVICE_FAILED", "why": why, "next": retry})
     if Hold.CLOSING in runner.holds and runner.services:
         why = f"{site.node} starts no service, because its daemon is about to stop"
         step = f"if it keeps running:  replctl services start {site.volume}"

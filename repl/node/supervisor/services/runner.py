@@ -97,6 +97,8 @@ class Runner:
         self.holds: set[Hold] = set()
         #: The last failure. It stays until a start succeeds or an operator asks for a retry.
         self.error: ReplError | None = None
+        #: When `error` happened, by the wall clock.
+        self.error_time_s = 0.0
         #: Why a start would fail, as found by the last check.
         self.obstacles: list[ReplError] = []
         self._site = site
@@ -136,6 +138,8 @@ class Runner:
 
     async def close(self) -> None:
         """Stop the services as far as possible, and end the tasks."""
+        for service in self._started:
+            service.is_last_stop = True
         with contextlib.suppress(ReplError):  # an event has reported it
             await self.stop(Hold.CLOSING)
         for task in self._tasks:
@@ -318,7 +322,11 @@ class Runner:
         return True
 
     def _give_up(self, service: Service, error: ReplError) -> None:
-        self.error, self._has_given_up, self._must_restart = error, True, True
+        if error.code == "SERVICE_UNAVAILABLE":  # it is remembered after the obstacle has gone
+            what = service.failure("start", error.why).what
+            error = type(error)(what, error.why, error.next_step, code=error.code)
+        self.error, self.error_time_s = error, time.time()
+        self._has_given_up = self._must_restart = True
         if error.code == "UNFORMATTED":
             text = f"{service.name} waits for a filesystem: {error.why}; {error.next_step}"
             self._emit("SERVICES_UNFORMATTED", text, service=service.name)
@@ -351,7 +359,8 @@ class Runner:
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
             self._enter(service, State.STOPPED)
         self._stop_error = first_error
-        self.error = self.error or first_error
+        if self.error is None:
+            self.error, self.error_time_s = first_error, time.time()
 
     async def _cut_off(self) -> None:
         """Fail the device's requests and remove the addresses, so that no stop hangs on them."""

@@ -24,6 +24,9 @@ class Site:
     is_confirmed: Callable[[], bool]
     #: Whether the daemon is about to stop.
     is_closing: Callable[[], bool]
+    #: Records an event of the volume, given its code, text and fields.
+    emit: Callable[..., None]
+    backing: Path
 
     @property
     def run(self) -> Path:

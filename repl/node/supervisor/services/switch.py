@@ -25,6 +25,7 @@ from repl.api.schema import VolumeStatus
 from repl.attach.drivers.driver import CLIENTS
 from repl.errors import NoSuchThing, Refused, ReplError
 from repl.node.ipc import Message
+from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.runner import Emit, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
@@ -122,6 +123,8 @@ class Switch:
                 self._emit("SWITCH_FAILED", f"{why}; {outcome}", peer=peer, error=error.code)
                 what = f"The switch of {volume} to {peer} failed; {outcome}."
                 advice = error.next_step or f"replctl status {volume}"
+                if error.code == "SERVICE_FAILED":
+                    advice = then_repeat(error, f"replctl switch {volume}")
                 raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
             self._emit("SWITCHED", f"{volume} has moved from {node} to {peer}", peer=peer, by=by)
             return {"unformatted": result.get("unformatted") is True}

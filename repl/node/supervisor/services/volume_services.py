@@ -21,6 +21,7 @@ from repl.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services import reports
+from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.reports import Report
 from repl.node.supervisor.services.runner import Duty, Emit, Hold, Runner, State
@@ -64,6 +65,8 @@ class VolumeServices:
             directory=next((each.words[0] for each in volume.start if each.kind == "mount"), ""),
             is_confirmed=lambda: volume_now_s() < self._confirmed_until_s,
             is_closing=lambda: Hold.CLOSING in self._runner.holds,
+            emit=emit,
+            backing=Path(volume.backing).absolute(),
         )
         self._runner: Runner = Runner(
             volume.start, site, emit, self._on_change, self._was_disturbed
@@ -130,6 +133,10 @@ class VolumeServices:
         if task.cancelled():
             what, advice = f"{verb} was interrupted.", f"replctl status {self._site.volume}"
             raise Refused(what, "the daemon is stopping", advice, code="SHUTTING_DOWN")
+        error = task.exception()
+        if isinstance(error, ReplError) and error.code == "SERVICE_FAILED":
+            command = f"replctl {verb.replace('-', ' ')} {self._site.volume}"
+            raise ReplError(error.what, error.why, then_repeat(error, command), code=error.code)
         return task.result()
 
     async def _run_command(self, verb: str, args: Message) -> Message:

@@ -44,6 +44,8 @@ class Stage(Scripted):
             "",
             lambda: True,
             lambda: Hold.CLOSING in opened.holds,
+            self._emit,
+            self.folder / "r0.img",
         )
         opened = Runner(settings, site, self._emit, lambda: None, self._was_disturbed)
         opened.open()

@@ -6,11 +6,13 @@ import asyncio
 import json
 import os
 import shlex
+import sys
 import time
+from pathlib import Path
 from typing import Any, Final
 
 from repl import errors
-from repl.attach.host import stack
+from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
 from repl.attach.mount.mount import check_options
 from repl.config.services import ServiceSettings
@@ -39,6 +41,8 @@ class MountService(Service):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         super().__init__(settings, site)
         self._directory = settings.words[0]
+        #: The last check found files in the bare directory.
+        self._has_files = False
         self._is_cut_off = False
 
     async def check(self) -> None:
@@ -55,26 +59,35 @@ class MountService(Service):
         directory, quoted = self._directory, shlex.quote(self._directory)
         try:
             with os.scandir(directory) as entries:
-                is_empty = next(entries, None) is None
+                self._has_files = next(entries, None) is not None
         except FileNotFoundError:
             return self._unavailable(f"{directory} does not exist", f"mkdir -p {quoted}")
         except OSError as error:
             return self._unavailable(f"{directory}: {error.strerror}", f"ls -ld {quoted}")
-        if not is_empty and self._site.attachment() is None:
-            return self._unavailable(f"{directory} is not empty", f"ls -A {quoted}")
+        real = os.path.realpath(directory)
+        if mounts.at(Host().mounts(), real) is not None and self._site.attachment() is None:
+            why = f"{directory} has something else mounted on it"
+            return self._unavailable(why, f"findmnt {quoted}")
+        for needed in (self._site.backing, self._site.run, sys.prefix, "/etc"):
+            if Path(os.path.realpath(needed)).is_relative_to(real):
+                why = f"a mount on {directory} would hide {needed}"
+                return self._unavailable(why, "choose another directory in `start`")
         return None
 
     async def start(self) -> None:
         self._is_cut_off = False
         options = [f"--options={self.settings.options}"] if self.settings.options else []
+        options += ["--if-needed", "--allow-nonempty"]
+        hides_files = self._has_files and not is_mounted(self._site)
         try:
-            await self._replctl(
-                "mount", self._site.volume, self._directory, "--if-needed", *options
-            )
+            await self._replctl("mount", self._site.volume, self._directory, *options)
         except ReplError as error:
             if error.code == "UNFORMATTED":
                 raise
             raise self._failed("start", error) from None
+        if hides_files:
+            text = f"{self._directory} was not empty; the mount hides files that are not replicated"
+            self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
 
     async def stop(self) -> None:
         if self._site.attachment() is None:
@@ -85,7 +98,9 @@ class MountService(Service):
             elif not (await self._unmount()).get("detached"):
                 await self._replctl("detach", self._site.volume)
         except ReplError as error:
-            if error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
+            if self.is_last_stop and error.code in ("MOUNT_BUSY", "DEVICE_IN_USE"):
+                await self._release()
+            elif error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
                 raise self._failed("stop", error) from None
 
     async def cut_off(self) -> None:
@@ -108,6 +123,20 @@ class MountService(Service):
                     raise
             await asyncio.sleep(RETRY_PAUSE_S)
 
+    async def _release(self) -> None:
+        """Sync and force-detach a busy filesystem. It would show old data after a takeover."""
+        try:
+            await self._replctl("detach", self._site.volume, "--release")
+        except ReplError as error:
+            if error.code == "WRITES_LOST":
+                text = f"{self._directory} was force-detached: {error.why}"
+                self._site.emit("MOUNT_FORCED_OFF", text, service=self.name)
+            elif error.code != "NOT_ATTACHED":
+                raise self._failed("stop", error) from None
+        finally:
+            if (record := self._site.attachment()) is not None:  # the command failed or timed out
+                record.guardian.signal(record.force_signal)
+
     async def _replctl(self, *arguments: str) -> dict[str, Any]:
         """Run a command and return its result. Waits while another one works on the device."""
         site = self._site
@@ -129,4 +158,8 @@ class MountService(Service):
 
     def _failed(self, verb: str, error: ReplError) -> ReplError:
         why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
+        if (
+            error.code == "MOUNT_BUSY"
+        ):  # its advice is `replctl umount`, which the daemon would undo
+            return self.failure(verb, why, f"stop what uses {self._directory} on {self._site.node}")
         return self.failure(verb, why, error.next_step)

@@ -22,6 +22,8 @@ class Service(ABC):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         self.settings = settings
         self.name = settings.name
+        #: The daemon exits after the next `stop`, which therefore must not give way to users.
+        self.is_last_stop = False
         self._site = site
         self._inspection: asyncio.Future[ReplError | None] | None = None
 
@@ -66,3 +68,8 @@ class Service(ABC):
     def _unavailable(self, why: str, next_step: str) -> Refused:
         what = f"{self.name} cannot start on {self._site.node}."
         return Refused(what, why, next_step, code="SERVICE_UNAVAILABLE")
+
+
+def then_repeat(error: ReplError, command: str) -> str:
+    """Return the advice for a command that has failed because a service did."""
+    return f"{error.next_step or 'remove the cause'}; then:  {command}"
