@@ -16,6 +16,7 @@ from repl.core.model.failover import LEASE_DEFAULT_S
 sys.path.insert(0, str(ROOT))
 from tests.support.daemon import PORTS
 from tests.support.etcd import ETCD, Voters
+from tests.support.immutable import make_removable
 
 PR_SET_CHILD_SUBREAPER = 36
 TAKE_DOWN_DEADLINE_S = 20.0
@@ -105,7 +106,10 @@ class Cluster:
                 os.kill(pid, signal.SIGKILL)
             with contextlib.suppress(DemoFailed):
                 wait_until(is_down, "everything ends", TAKE_DOWN_DEADLINE_S)
-        return [f"process {pid}" for pid in _children()] + self._devices()
+        left = [f"process {pid}" for pid in _children()] + self._devices()
+        if not left:
+            make_removable(self._folder)
+        return left
 
     def _devices(self) -> list[str]:
         mounts = Path("/proc/self/mounts").read_text().splitlines()

@@ -91,6 +91,8 @@ def test_crash_of_a_worker_or_the_daemon_keeps_the_mount_and_a_secondary_cleans_
 
         alpha.kill()
         wait_for(lambda: not mount_point(alpha).is_mount())
+        with pytest.raises(PermissionError):
+            (mount_point(alpha) / "stray").touch()
         alpha.start()
         wait_services(alpha, "running")
         assert on_alpha.take_calls() == ["stop a", "start a"]

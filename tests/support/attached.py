@@ -29,6 +29,7 @@ from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Record, folders
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
+from tests.support.immutable import make_removable
 from tests.support.pair import Pair
 
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
@@ -137,6 +138,9 @@ def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) ->
             raise
         finally:
             left = [entry for node in pair.nodes for entry in _clean_up(node)]
+            for node in pair.nodes:
+                node.clean_up()  # a running daemon would protect its mount point again
+                make_removable(mount_point(node))
         assert not left, f"left behind: {left}"
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.e2e.machines import UNSHARE, Machine, first_process
 from tests.support.daemon import ROOT, STOP_DEADLINE_S
+from tests.support.immutable import make_removable
 
 CLONE_NEWPID = 0x20000000
 #: The first three bytes of the addresses on eth0 and eth1.
@@ -88,6 +89,7 @@ class LabMachine(Machine):
             self._children.pop().wait(STOP_DEADLINE_S)
         holder, self._holder = self._holder, None
         holder.communicate(timeout=STOP_DEADLINE_S)
+        make_removable(self.folder / "srv")
 
     def freeze(self):
         """Stop every process. The kernel still accepts connections and acknowledges packets."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 from repl import errors
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
+from repl.attach.host.immutable import protect_if_bare
 from repl.attach.mount.mount import check_options
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
@@ -72,6 +73,8 @@ class MountService(Service):
             if Path(os.path.realpath(needed)).is_relative_to(real):
                 why = f"a mount on {directory} would hide {needed}"
                 return self._unavailable(why, "choose another directory in `start`")
+        # Services outlive their mount after a crash of the daemon. Their writes must fail then.
+        protect_if_bare(directory)
         return None
 
     async def start(self) -> None:

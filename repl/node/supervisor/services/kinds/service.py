@@ -29,7 +29,7 @@ class Service(ABC):
 
     @abstractmethod
     async def check(self) -> None:
-        """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Changes nothing."""
+        """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Starts nothing."""
 
     @abstractmethod
     async def start(self) -> None:

@@ -1,0 +1,33 @@
+"""Make a bare mount point refuse writes, as `chattr +i` does. Mounting on it still works."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+from typing import Final
+
+# See ioctl_iflags(2). The requests are numbered for a long, but the kernel passes an int.
+_GET_FLAGS: Final = 2 << 30 | struct.calcsize("l") << 16 | 0x6601
+_SET_FLAGS: Final = 1 << 30 | struct.calcsize("l") << 16 | 0x6602
+_IMMUTABLE: Final = 0x10
+
+
+def protect_if_bare(directory: str) -> None:
+    """Set the immutable attribute on an empty directory with nothing mounted on it.
+
+    Does nothing if the filesystem or the process's capabilities do not allow it.
+    """
+    with contextlib.suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            # Ask the descriptor, because the volume may be mounted on the path at any moment.
+            is_covered = os.fstat(descriptor).st_dev != os.stat("..", dir_fd=descriptor).st_dev
+            if is_covered or os.listdir(descriptor):
+                return
+            (flags,) = struct.unpack_from("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(8)))
+            if not flags & _IMMUTABLE:
+                fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I4x", flags | _IMMUTABLE))
+        finally:
+            os.close(descriptor)
