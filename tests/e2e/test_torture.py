@@ -71,11 +71,11 @@ def test_a_failed_round_says_how_to_repeat_it_and_keeps_the_evidence(
 ) -> None:
     strike = Strike(Kind.CUT, at_primary=True, at_s=0.0, lasts_s=0.1)
 
-    def becomes_never_well(scene: Scene, preferred: object) -> None:
+    def fail(scene: Scene) -> None:
         raise DeadlineMissed("not within 0 s")
 
     monkeypatch.setattr("tests.torture.run.plan_round", lambda *_: calm_round(strike))
-    monkeypatch.setattr(Scene, "become_well", becomes_never_well)
+    monkeypatch.setattr(Scene, "judge", fail)
     with pytest.raises(DeadlineMissed):
         main(["--seed", "5", "--rounds", "1", "--keep", str(tmp_path)])
     said = capsys.readouterr().out
