@@ -17,6 +17,8 @@ FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interprete
 INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/core/replication/test_writes.py \
   tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
+# These meet little of the hot path, so `make test` runs them only while it waits for the compiler.
+COLD_TESTS := tests/api tests/cli tests/cluster tests/config tests/control tests/deploy tests/etcd tests/store
 ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing \
   tests/e2e/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
@@ -24,7 +26,7 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
 # The emulated machine needs both cores: beside other tests, its commands time out.
-INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py
+INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -67,11 +69,11 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "layers" "lint-imports --no-cache" \
 	  "types" "mypy" \
 	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
-	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS)" \
+	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS) $(COLD_TESTS)" \
 	  "wait for: compile" "" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted'"
+	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS:%=--ignore %)"
 
-test-all: setup ## everything: about an hour and a half on two quiet cores
+test-all: setup ## everything: about two hours on two quiet cores
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
@@ -81,7 +83,7 @@ test-all: setup ## everything: about an hour and a half on two quiet cores
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' --ignore $(INIT_SYSTEM_TESTS)" \
+	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(INIT_SYSTEM_TESTS:%=--ignore %)" \
 	  "init system" "$(PYTHON) -m pytest -q $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"

@@ -55,6 +55,7 @@ def test_guide_for_two_nodes_shows_commands_for_both_nodes() -> None:
         assert command in commands
 
 
+@pytest.mark.slow
 def test_readme_commands_work_on_two_nodes(tmp_path: Path) -> None:
     if no_network_namespaces():
         pytest.skip("this machine allows no namespaces")

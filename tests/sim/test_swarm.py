@@ -14,7 +14,7 @@ from tests.sim.unreachable import wrongly_unreachable
 
 #: Seeds of one test of the fixed set, of which `make test` runs the first groups.
 GROUP_SEEDS = 12
-FAST_GROUPS, GROUPS = 2, 8
+FAST_GROUPS, GROUPS = 1, 8
 
 
 def _run(first: int, count: int) -> Totals:
