@@ -105,6 +105,7 @@ def test_crash_of_a_worker_or_the_daemon_keeps_the_mount_and_a_secondary_cleans_
         wait_services(alpha, "stopped", peer_state="running")
         assert on_alpha.calls() == ["stop a"]
         wait_for(lambda: not traces.left())
+        (mount_point(alpha) / "not immutable any more").touch()
 
 
 @pytest.mark.slow

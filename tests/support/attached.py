@@ -139,7 +139,7 @@ def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) ->
         finally:
             left = [entry for node in pair.nodes for entry in _clean_up(node)]
             for node in pair.nodes:
-                node.clean_up()  # a running daemon would protect its mount point again
+                node.clean_up()  # a running daemon could protect its mount point again
                 make_removable(mount_point(node))
         assert not left, f"left behind: {left}"
 

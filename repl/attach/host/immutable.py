@@ -14,20 +14,32 @@ _SET_FLAGS: Final = 1 << 30 | struct.calcsize("l") << 16 | 0x6602
 _IMMUTABLE: Final = 0x10
 
 
-def protect_if_bare(directory: str) -> None:
+def protect_if_bare(directory: str) -> bool:
     """Set the immutable attribute on an empty directory with nothing mounted on it.
 
-    Does nothing if the filesystem or the process's capabilities do not allow it.
+    Returns whether it was set already. Does nothing if the filesystem or the process's capabilities
+    do not allow it.
     """
+    return _change(directory, is_immutable=True)
+
+
+def unprotect(directory: str) -> None:
+    """Undo `protect_if_bare`, under the same conditions."""
+    _change(directory, is_immutable=False)
+
+
+def _change(directory: str, *, is_immutable: bool) -> bool:
+    flags = 0
     with contextlib.suppress(OSError):
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             # Ask the descriptor, because the volume may be mounted on the path at any moment.
             is_covered = os.fstat(descriptor).st_dev != os.stat("..", dir_fd=descriptor).st_dev
             if is_covered or os.listdir(descriptor):
-                return
+                return False
             (flags,) = struct.unpack_from("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(8)))
-            if not flags & _IMMUTABLE:
-                fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I4x", flags | _IMMUTABLE))
+            if bool(flags & _IMMUTABLE) != is_immutable:
+                fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I4x", flags ^ _IMMUTABLE))
         finally:
             os.close(descriptor)
+    return bool(flags & _IMMUTABLE)

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from repl.attach.host.immutable import protect_if_bare
+from repl.attach.host.immutable import protect_if_bare, unprotect
 from tests.support.attached import own_mounts
 from tests.support.immutable import make_removable
 
@@ -29,6 +29,9 @@ def test_bare_directory_refuses_writes_and_a_mount_on_it_takes_them(point):
         subprocess.run(["umount", point], check=True)
     with pytest.raises(PermissionError):
         (point / "file").touch()
+    assert protect_if_bare(str(point))
+    unprotect(str(point))
+    point.rmdir()
 
 
 def test_directory_with_files_or_a_missing_one_is_left_alone(point):

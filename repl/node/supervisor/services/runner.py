@@ -145,6 +145,10 @@ class Runner:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        for service in self.services:
+            if service not in self._started:
+                with contextlib.suppress(ReplError):
+                    await _limited(service, "stop", service.close(), CHECK_TIMEOUT_S)
 
     # State.
 

@@ -8,14 +8,16 @@ import os
 import shlex
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from repl import errors
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
-from repl.attach.host.immutable import protect_if_bare
+from repl.attach.host.immutable import protect_if_bare, unprotect
 from repl.attach.mount.mount import check_options
+from repl.background import in_thread
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
 from repl.node.supervisor.services import programs
@@ -44,6 +46,8 @@ class MountService(Service):
         self._directory = settings.words[0]
         #: The last check found files in the bare directory.
         self._has_files = False
+        #: Whether the directory was immutable before the start. None until a start.
+        self._was_immutable: bool | None = None
         self._is_cut_off = False
 
     async def check(self) -> None:
@@ -73,14 +77,16 @@ class MountService(Service):
             if Path(os.path.realpath(needed)).is_relative_to(real):
                 why = f"a mount on {directory} would hide {needed}"
                 return self._unavailable(why, "choose another directory in `start`")
-        # Services outlive their mount after a crash of the daemon. Their writes must fail then.
-        protect_if_bare(directory)
         return None
 
     async def start(self) -> None:
         self._is_cut_off = False
         options = [f"--options={self.settings.options}"] if self.settings.options else []
         options += ["--if-needed", "--allow-nonempty"]
+        # Services outlive their mount after a crash of the daemon. Their writes must fail then.
+        if self._site.attachment() is None:
+            was = await in_thread(partial(protect_if_bare, self._directory), f"protect {self.name}")
+            self._was_immutable = was if self._was_immutable is None else self._was_immutable
         hides_files = self._has_files and not is_mounted(self._site)
         try:
             await self._replctl("mount", self._site.volume, self._directory, *options)
@@ -93,8 +99,20 @@ class MountService(Service):
             self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
 
     async def stop(self) -> None:
-        if self._site.attachment() is None:
-            return
+        if self._site.attachment() is not None:
+            await self._take_down()
+        await self._unprotect()
+
+    async def close(self) -> None:
+        if self._was_immutable is not None:  # a start has found no filesystem
+            await self._unprotect()
+
+    async def _unprotect(self) -> None:
+        was_immutable, self._was_immutable = self._was_immutable, None
+        if not was_immutable:
+            await in_thread(partial(unprotect, self._directory), f"unprotect {self.name}")
+
+    async def _take_down(self) -> None:
         try:
             if self._is_cut_off:
                 await self._replctl("detach", self._site.volume, "--force")

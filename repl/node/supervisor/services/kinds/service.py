@@ -29,7 +29,7 @@ class Service(ABC):
 
     @abstractmethod
     async def check(self) -> None:
-        """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Starts nothing."""
+        """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Changes nothing."""
 
     @abstractmethod
     async def start(self) -> None:
@@ -41,6 +41,9 @@ class Service(ABC):
 
     async def cut_off(self) -> None:  # noqa: B027  (most kinds have nothing to do)
         """Do what cannot wait for `stop`, because this node has lost the volume."""
+
+    async def close(self) -> None:  # noqa: B027
+        """Undo what a start has left although the service is stopped. The daemon exits next."""
 
     async def why_lost(self) -> str:
         """Return why a service that was started no longer runs; "" if it does, or may."""
