@@ -42,7 +42,7 @@ def report_of(runner: Runner, site: Site) -> Report:
     return {
         "state": runner.state.value if runner.services else NONE,
         "blockers": [shortened(each, TEXT_CHARACTERS_MAX) for each in blockers],
-        "start": shortened(_start_list(runner, site), TEXT_CHARACTERS_MAX),
+        "start": shortened(_start_list(runner), TEXT_CHARACTERS_MAX),
     }
 
 
@@ -82,7 +82,7 @@ def status_of(
                 "next": f"add it to [volumes.{site.volume}] on {lacking}, and restart repld there",
             }
         )
-    elif start and start["digest"] != _start_list(runner, site)["digest"]:
+    elif start and start["digest"] != _start_list(runner)["digest"]:
         blockers.append(
             {
                 "node": peer,
@@ -110,18 +110,22 @@ def status_of(
     return cast(ServicesStatus, escaped_strings(status))
 
 
-def _start_list(runner: Runner, site: Site) -> Message:
+def _start_list(runner: Runner) -> Message:
     """Return the `start` list for a report. Its digest leaves out what may differ between nodes.
 
-    That is the time limits, an address's interface, and the place of the node's own run directory.
+    That is the time limits, an address's interface, the mount point, and directories in a command.
     """
     meanings, names = [], []
     for each in (service.settings for service in runner.services):
-        words = each.words[:1] if each.kind == "ip" else each.words
-        meanings.append([each.kind, each.options, *(w.replace(f"{site.run}/", "") for w in words)])
+        words = {"mount": (), "ip": each.words[:1]}.get(each.kind, each.words)
+        meanings.append([each.kind, each.options, *map(_without_directories, words)])
         names.append(f"{each.name} ({each.options})" if each.options else each.name)
     digest = hashlib.sha256(json.dumps(meanings).encode()).hexdigest()
     return {"digest": digest, "names": ", ".join(names)}
+
+
+def _without_directories(word: str) -> str:
+    return word.rstrip("/").rpartition("/")[2] if word.startswith("/") else word
 
 
 def _own_blockers(runner: Runner, site: Site) -> list[Message]:
