@@ -54,9 +54,15 @@ class _Read(NamedTuple):
 
 
 class EtcdClient:
-    """The client for one etcd cluster. Create it in a running loop, and `close` it."""
+    """The client for one etcd cluster. Create it in a running loop, and `close` it.
 
-    def __init__(self, endpoints: Sequence[str], context: ssl.SSLContext | None) -> None:
+    patience_s: a longer timeout for each request, for slow machines or networks.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], context: ssl.SSLContext | None, patience_s: float = 0.0
+    ) -> None:
+        self._patience_s = patience_s
         #: The voter that answered last comes first.
         self._endpoints = list(endpoints)
         self._cluster_ids: dict[str, str] = {}
@@ -143,7 +149,7 @@ class EtcdClient:
         self, endpoint: str, path: str, body: dict[str, Any], timeout_s: float
     ) -> dict[str, Any]:
         """Send one request to one voter, and return its answer. Raises EtcdError."""
-        data = b""
+        data, timeout_s = b"", max(timeout_s, self._patience_s)
         try:
             async with (
                 asyncio.timeout(timeout_s),

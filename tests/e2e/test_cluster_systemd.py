@@ -1,7 +1,7 @@
 """`cluster join` under a real systemd: the units' sandboxes, a failover and a reboot.
 
-The cluster is on the guest's loopback. alpha is the guest itself. beta and the witness are roots of
-their own, and run as transient units.
+The cluster is on the guest's loopback. alpha is the guest itself. beta has a root of its own, and
+runs as transient units. The witness stays off, so every majority needs alpha's sandboxed voter.
 """
 
 import json
@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_DEADLINE_S + 3 * DEADL
 
 ON_BETA = "replctl --socket /var/beta/run/repl/repld.sock"
 START_OTHERS = """
-systemd-run --unit=witness-voter sh /var/witness/etc/repl/voter/start.sh
 systemd-run --unit=beta-voter sh /var/beta/etc/repl/voter/start.sh
 systemd-run --unit=beta repld --config /var/beta/etc/repl/repld.toml
 """
@@ -45,7 +44,7 @@ def guest():
             systemctl daemon-reload"""
         )
         yield machine
-        print(machine.attempt("journalctl --no-pager -n 200 -u 'repl*' -u beta")[1])
+        print(machine.attempt("journalctl --no-pager -n 200; systemctl status 'repl*'")[1])
 
 
 def wait_ready(guest):
@@ -54,7 +53,8 @@ def wait_ready(guest):
             status, output = guest.attempt(f"{replctl} --json status")
             assert status == 0, output
             failover = json.loads(output)["volumes"][0].get("failover")
-            assert failover and not failover["blockers"], failover
+            assert failover and failover["armed"], failover
+            assert {each["code"] for each in failover["blockers"]} <= {"VOTER_DOWN"}, failover
         return True
 
     wait_for(is_ready, DEADLINE_S, "a failover would work")
@@ -66,7 +66,6 @@ def test_joined_machine_mounts_votes_and_comes_back_after_a_reboot(guest):
         replctl cluster init c alpha=127.0.0.1 beta=127.0.0.2 witness=127.0.0.3 --lease 20s \\
             --volume r0=64MiB --mount r0=/srv/data
         replctl cluster join c/beta.tgz --root /var/beta
-        replctl cluster join c/witness.tgz --root /var/witness
         replctl cluster join c/alpha.tgz
         systemctl is-enabled repld repl-voter
         {START_OTHERS}"""
@@ -79,10 +78,8 @@ def test_joined_machine_mounts_votes_and_comes_back_after_a_reboot(guest):
     )
     wait_ready(guest)
 
-    # Without the witness, beta's claim needs the vote of the sandboxed voter.
     guest.run(
-        f"""systemctl stop witness-voter
-        systemctl kill --signal=STOP repld
+        f"""systemctl kill --signal=STOP repld
         {ON_BETA} wait r0 --for services --timeout 300
         grep kept /var/beta/srv/data/file
         systemctl kill --signal=CONT repld"""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.background import spawn
@@ -15,6 +15,9 @@ from repl.config.failover import FailoverSettings
 from repl.core.model.failover import RegisterRequest, RegisterResult
 from repl.etcd.client import EtcdClient, EtcdError, client_context
 from repl.etcd.voters import VoterWatch
+
+#: Less than the time for which the core waits for a result.
+PATIENCE_MAX_S: Final = 4.0
 
 
 class EtcdArbiter:
@@ -28,7 +31,9 @@ class EtcdArbiter:
         self._node = node
         files = settings.tls_files(node)
         context = None if files is None else client_context(files)
-        self._client = EtcdClient([str(each) for each in settings.endpoints], context)
+        # A long lease is for slow machines, where a TLS handshake can outlast a short timeout.
+        patience_s = min(settings.lease_s / 2, PATIENCE_MAX_S)
+        self._client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch = VoterWatch(self._client, settings, emit)
         self._spawn(self._watch.run(), "watch the etcd voters")
