@@ -214,7 +214,7 @@ class RegisterArbiter:
     def _act(self) -> None:
         """Make the write that is due after a read, if any."""
         record, claim = self._record, self._claimant.wanted_claim()
-        if self._pause is not None and record is not None and self._is_current(record):
+        if self._pause is not None and record is not None and self._may_pause_in(record):
             self._write_pause(record, self._pause)
         elif claim is not None:
             self._claim(claim)
@@ -397,6 +397,14 @@ class RegisterArbiter:
             return
         self._pause = _PauseCommand(number, paused, by, volume.now + PAUSE_TIMEOUT_S)
         self.refresh()
+
+    def _may_pause_in(self, record: ArbiterRecord) -> bool:
+        """Whether this node may change `paused` and leave the rest of the record as it is.
+
+        The write raises the serial, which would hide a restored record from the peer. An armed node
+        has seen no restore, so it may also use the record that a dead primary did not update.
+        """
+        return self._is_current(record) or (self.is_armed and self._is_in_lineage(record))
 
     def _write_pause(self, record: ArbiterRecord, pause: _PauseCommand) -> None:
         def done(result: RegisterResult) -> None:

@@ -82,3 +82,9 @@ def test_a_cloned_cluster_with_the_same_record_is_noticed(ready):
     (noticed,) = [each for each in (ready, clone) if "RECORD_SHARED" in blockers(each.world.beta)]
     assert {"alpha RECORD_SHARED", "alpha NOT_ARMED"} <= shown(noticed.world.alpha)
     noticed.play("alpha write 0 4k v1", "expect ack v1")
+
+
+def test_resume_works_when_the_primary_died_before_it_updated_the_record(ready):
+    ready.play("beta pause", "run 3s", "crash beta", "run 5s", "etcd down alpha", "start beta")
+    ready.play("run 10s", "crash alpha", "run 5s", "beta resume", "run 5s")
+    ready.play("expect beta role primary")
