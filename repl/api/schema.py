@@ -263,7 +263,7 @@ class ServicesStatus(TypedDict):
         "`held` by `replctl services stop`, or `none` without a `start` list.",
     ]
     peer_state: Annotated[str | None, "The same on the peer; null while it is not known."]
-    error: Annotated[ErrorStatus | None, "The last failure on this node, until it is mended."]
+    error: Annotated[ErrorStatus | None, "The last failure on this node, until a retry."]
     entries: Annotated[list[ServiceStatus], "The services on this node, in their order."]
     blockers: Annotated[list[BlockerStatus], "Why they fail or would fail, on either node."]
 

@@ -161,7 +161,7 @@ class Failover:
         volume, wait_s = self._volume, self.takeover_wait_s
         silent_s = volume.now - peer.heard_s
         if peer.phase is Phase.HANDSHAKE and peer.their_hello is not None:
-            # A restarted primary is on its way back. A hung one accepts connections too, but it
+            # A restarted primary is reconnecting. A hung one accepts connections too, but it
             # sends no HELLO.
             is_alive = volume.now - peer.live.received_s < wait_s
             if is_alive and silent_s < wait_s + volume.timeouts.peer_timeout_s:

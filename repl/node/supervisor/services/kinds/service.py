@@ -22,7 +22,7 @@ class Service(ABC):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         self.settings = settings
         self.name = settings.name
-        #: The daemon exits after the next `stop`, which therefore must not give way to users.
+        #: The daemon exits after the next `stop`, which must use force if the service is busy.
         self.is_last_stop = False
         self._site = site
         self._inspection: asyncio.Future[ReplError | None] | None = None
