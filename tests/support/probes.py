@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import tempfile
 from collections.abc import Callable
 
 PROBE_DEADLINE_S = 20.0
@@ -53,8 +54,16 @@ def no_systemd_guest() -> bool:
     return os.geteuid() != 0 or os.uname().machine != "x86_64"
 
 
+def no_immutable_attribute() -> bool:
+    """This user, or the filesystem of temporary files, cannot make a directory immutable."""
+    with tempfile.TemporaryDirectory(prefix="repl-") as folder:
+        command = ["sh", "-c", 'chattr +i "$0" && chattr -i "$0"', folder]
+        return subprocess.run(command, capture_output=True, check=False).returncode != 0
+
+
 PROBES: dict[str, Callable[[], bool]] = {
     "no_network_namespaces": no_network_namespaces,
     "no_network_faults": no_network_faults,
     "no_systemd_guest": no_systemd_guest,
+    "no_immutable_attribute": no_immutable_attribute,
 }

@@ -8,14 +8,14 @@ import pytest
 from repl.attach.host.immutable import protect_if_bare, unprotect
 from tests.support.attached import own_mounts
 from tests.support.immutable import make_removable
+from tests.support.probes import no_immutable_attribute
 
 
 @pytest.fixture
 def point(tmp_path):
     (point := tmp_path / "point").mkdir()
-    if subprocess.run(["chattr", "+i", point], capture_output=True, check=False).returncode:
+    if no_immutable_attribute():
         pytest.skip("this user or filesystem cannot set the attribute")
-    make_removable(point)
     yield point
     make_removable(point)
 
