@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 LEASE_DEFAULT_S: Final = 2.0
+FENCE_AFTER_DEFAULT_S: Final = 15.0
 #: The longest text that one node's supervisor may send to the other's.
 NOTICE_CHARACTERS_MAX: Final = 4000
 
@@ -20,6 +21,8 @@ class FailoverPolicy:
     lease_s: float = LEASE_DEFAULT_S
     #: The node to promote when the pair is in sync and has no primary, or "".
     prefer: str = ""
+    #: Under Pacemaker: how long a primary waits for its peer's consent before it has it fenced.
+    fence_after_s: float = FENCE_AFTER_DEFAULT_S
 
 
 class RegisterRequest(NamedTuple):
@@ -45,8 +48,38 @@ class RegisterResult(NamedTuple):
     error: str = ""
 
 
+class ClusterRequest(NamedTuple):
+    """A request to Pacemaker. The caller reports its end with `cluster_done`.
+
+    The caller publishes `note` for the peer to read, or withdraws the last one if it is empty. With
+    `fence` it also starts to fence the peer, unless that is under way, and does not wait for the
+    end. Then it reads a `ClusterView`. That read must begin after the request arrived.
+    """
+
+    number: int
+    peer: str
+    note: str = ""
+    fence: bool = False
+
+
+class ClusterView(NamedTuple):
+    """What Pacemaker knows of the peer. After an `error`, the other fields mean nothing."""
+
+    number: int
+    #: How often the peer was confirmed as fenced, or its volume as stopped. The count never falls
+    #: while the daemon runs, and includes no event twice.
+    stops: int = 0
+    #: A fencing of the peer has begun and not ended.
+    is_fencing: bool = False
+    #: The note that the peer publishes, or "".
+    note: str = ""
+    error: str = ""
+
+
 class Arming(NamedTuple):
-    """Whether a replica may claim the volume, and the highest serial that it has read.
+    """Whether a replica may claim the volume, and the last serial that it has read.
+
+    Under Pacemaker, `serial` is the count of the peer's stops that no longer prove anything.
 
     The caller hands the last one to the next worker of the same daemon, and never stores it on
     disk. It must take effect before anything else in its outbox.
