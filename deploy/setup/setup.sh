@@ -2,7 +2,7 @@
 # Installs what a make target needs. It costs a few milliseconds when everything is there.
 #
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
-#   setup.sh         also the tests' packages, and a kernel for their emulated machine in .cache
+#   setup.sh         also the tests' packages; in .cache a kernel, Pacemaker and the recipes' servers
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh fuzz    also the coverage-guided fuzzer
 #
@@ -173,6 +173,7 @@ fi
 install_packages "$DEMO_PACKAGES$TEST_PACKAGES"
 deploy/setup/fetch-guest-kernel.sh .cache/guest-kernel
 deploy/setup/fetch-etcd.sh .cache/etcd
+deploy/setup/fetch-services.sh .cache/services
 make_venv
 add_extra test || fail "pip could not install the tests' packages (above)"
 if [[ ${1-} == bench ]]; then

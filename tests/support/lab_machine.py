@@ -17,13 +17,15 @@ from pathlib import Path
 from tests.e2e.machines import UNSHARE, Machine, first_process
 from tests.support.daemon import ROOT, STOP_DEADLINE_S
 from tests.support.immutable import make_removable
+from tests.support.lab_packages import INSTALL, PACKAGES
 
 CLONE_NEWPID = 0x20000000
 #: The first three bytes of the addresses on eth0 and eth1.
 NETWORKS = ("10.0.0", "10.0.1")
 
 #: `$1` is the host name, `$2` the machine's folder, `$3` the project's and `$4` the folder for
-#: temporary files. A copy of another test's mount would keep that test's device busy.
+#: temporary files. `$5` is `PACKAGES`, or empty. A copy of another test's mount would keep that
+#: test's device busy.
 BOOT = """
 set -eu
 hostname "$1"
@@ -41,18 +43,23 @@ for folder in /etc /srv /var/lib /var/log; do mount --bind "$2$folder" "$folder"
 mount -t tmpfs -o mode=755 none /run
 [ -e "$3/pyproject.toml" ] || { mkdir -p "$3"; mount --bind "$2/project" "$3"; }
 mount --bind "$2/boot_id" /proc/sys/kernel/random/boot_id
+[ -z "$5" ] || install_packages "$5"
 echo up
 while read -r _; do :; done
 """
 
 
 class LabMachine(Machine):
-    """One machine. It has the address NETWORK.`number` on each of the switch's networks."""
+    """One machine. It has the address NETWORK.`number` on each of the switch's networks.
 
-    def __init__(self, name, number, folder, switch):
+    packages: whether it has the cluster stack and the servers of `lab_packages`.
+    """
+
+    def __init__(self, name, number, folder, switch, *, packages=False):
         super().__init__(name, 0, folder / "etc")
         self.number, self.folder, self._switch = number, folder, switch
         self.address = f"{NETWORKS[0]}.{number}"
+        self._packages = PACKAGES if packages else ""
         self._holder = None
         self._children = []
         self._drop_rules = []
@@ -66,8 +73,9 @@ class LabMachine(Machine):
         """Start the machine with nothing running on it, and plug it in."""
         assert not self.is_on, f"{self.name} is on already"
         (self.folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
-        arguments = [self.name, self.folder, ROOT, tempfile.gettempdir()]
-        self._holder = _hold([*UNSHARE, "bash", "-c", BOOT, "machine", *arguments])
+        arguments = [self.name, self.folder, ROOT, tempfile.gettempdir(), self._packages]
+        script = INSTALL + BOOT
+        self._holder = _hold([*UNSHARE, "--ipc", "bash", "-c", script, "machine", *arguments])
         self.pid = first_process(self._holder.pid)
         self._switch.plug(self)
         if self._drop_rules:
@@ -122,7 +130,8 @@ class LabMachine(Machine):
     def popen(self, command, *, cwd=ROOT, **options):
         """Start a command on the machine. It is a direct child, so signals and `wait` reach it."""
         assert self.is_on, f"{self.name} is off"
-        enter = ["nsenter", "-t", str(self.pid), "--mount", "--uts", "--net", "env", "-C", cwd]
+        enter = ["nsenter", "-t", str(self.pid), "--mount", "--uts", "--net", "--ipc"]
+        enter += ["env", "-C", cwd]
         with _children_in(self.pid):
             child = subprocess.Popen([*enter, *command], **options)
         self._children = [each for each in self._children if each.poll() is None] + [child]
