@@ -10,7 +10,7 @@ Spec: proto.md, "TLS support" (NOTLS, FORCEDTLS and SELECTIVETLS modes).
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
@@ -38,6 +38,18 @@ class TlsMode(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class Signature:
+    """How a client has negotiated so far. It can identify a program, but it authenticates nothing.
+
+    `options` are the numbers of all its options, in order. `infos` are the information types that
+    the last one requested.
+    """
+
+    options: tuple[int, ...] = ()
+    infos: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
 class Credentials:
     """A client's transport and identity.
 
@@ -49,6 +61,7 @@ class Credentials:
     encrypted: bool = False
     names: tuple[str, ...] = ()
     fingerprint: str = ""
+    signature: Signature = field(default=Signature(), compare=False)
 
     @property
     def shown(self) -> str:

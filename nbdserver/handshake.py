@@ -29,11 +29,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from nbdserver.admission import TlsMode
+from nbdserver.admission import Signature, TlsMode
 from nbdserver.errors import HandshakeLimit, HandshakeViolation, LocalError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
@@ -95,6 +95,7 @@ class Agreed:
     export: ExportInfo
     terms: Terms
     leftover: bytes
+    signature: Signature = field(default=Signature(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,13 +182,19 @@ class Handshake:
         self._pending: _PendingOption | None = None
         self._fixed_newstyle = False
         self._no_zeroes = False
-        self._options_seen = 0
+        self._options: list[int] = []
+        self._infos: frozenset[int] = frozenset()
         self._negotiated = _Negotiated()
 
     @property
     def state(self) -> State:
         """The current state. The caller's handshake deadline is paused in `State.ANSWER`."""
         return self._state
+
+    @property
+    def signature(self) -> Signature:
+        """The options that the client has sent so far."""
+        return Signature(tuple(self._options), self._infos)
 
     def receive_data(self, received: bytes | bytearray | memoryview) -> None:
         """Process bytes from the client.
@@ -320,8 +327,9 @@ class Handshake:
         end = OPTION_HEADER.size + length
         if len(self._received) < end:
             return False
-        self._options_seen += 1
-        if self._options_seen > self._limits.options:
+        self._options.append(number)
+        self._infos = frozenset()
+        if len(self._options) > self._limits.options:
             raise HandshakeLimit("options", f"sent over {self._limits.options} options")
         option_data = bytes(self._received[OPTION_HEADER.size : end])
         del self._received[:end]
@@ -420,6 +428,7 @@ class Handshake:
 
     def _ask(self, pending: _PendingOption) -> None:
         self._pending = pending
+        self._infos = pending.infos
         self._state = State.ANSWER
         self._events.append(
             ListAsked()
@@ -437,7 +446,7 @@ class Handshake:
 
     def _agree(self, export: ExportInfo, terms: Terms) -> None:
         self._state = State.OVER
-        self._events.append(Agreed(export, terms, bytes(self._received)))
+        self._events.append(Agreed(export, terms, bytes(self._received), self.signature))
         self._received.clear()
 
     def _end(self, reason: str) -> None:

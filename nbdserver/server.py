@@ -347,7 +347,8 @@ class _Negotiation:
 
     async def _answer_export(self, asked: ExportAsked) -> None:
         server = self._server
-        find = server._lookup.find(asked.name, asked.option, self._credentials)
+        client = dataclasses.replace(self._credentials, signature=self._handshake.signature)
+        find = server._lookup.find(asked.name, asked.option, client)
         lookup_call = self._loop.create_task(find)
         if server.held >= self._limits.held and not await _completes_at_once(lookup_call):
             server.counters.turned_away("held")

@@ -171,7 +171,7 @@ class PeerStatus(TypedDict):
 class ExportStatus(TypedDict):
     """A volume's NBD export on this node."""
 
-    serving: Annotated[bool, "True while new clients are accepted."]
+    serving: Annotated[bool, "True while this node serves new clients from its own replica."]
     pending: NotRequired[Annotated[bool, "True while clients are held until the role is decided."]]
     reason: Annotated[str, "The text for a client that is refused."]
     primary: Annotated[str | None, "The node that is known to be primary."]
@@ -210,6 +210,52 @@ class VolumeNbdStatus(TypedDict):
     bytes_held: Annotated[int, "The bytes that count against `total_bytes` now."]
 
 
+class ClientStatus(TypedDict):
+    """An NBD client that is connected to this node."""
+
+    name: Annotated[str, "Its address or process id, and the names in its certificate."]
+    route: Annotated[str, "Where its requests go: `here`, `peer` or `waiting`."]
+    primary_only: Annotated[bool, "True for a block device of `replctl`. It is never forwarded."]
+
+
+class ForwardingRefusalStatus(TypedDict):
+    """Why requests cannot be forwarded to the peer."""
+
+    code: Annotated[str, "The stable code of the reason."]
+    why: Annotated[str, "The reason in words."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class ClosedClientsStatus(TypedDict):
+    """Clients that were closed because staying connected could have hidden lost writes."""
+
+    reason: Annotated[str, "The stable name of the reason."]
+    why: Annotated[str, "The reason in words."]
+    clients: Annotated[int, "How many were closed."]
+    at_s: Annotated[float | None, "When they were closed."]
+
+
+class ForwardingStatus(TypedDict):
+    """The clients of a volume with `export = "any"`. The totals restart at zero with the worker."""
+
+    route: Annotated[str, "Where requests go now: `here`, `peer` or `waiting`."]
+    to: Annotated[str | None, "The node that executes them; null while they wait."]
+    accepts: Annotated[bool, "True while the worker takes new clients in either role."]
+    refusal: Annotated[
+        ForwardingRefusalStatus | None, "Set if the peer takes no forwarded requests."
+    ]
+    waiting_s: Annotated[float | None, "While requests wait for a primary: for how long."]
+    clients: Annotated[list[ClientStatus], "The first 32 clients, beginning with `primary_only`."]
+    primary_only_clients: Annotated[int, "The number of clients that are never forwarded."]
+    peer_clients: Annotated[int, "The peer's clients whose requests this node executes."]
+    kept_requests: Annotated[int, "Unanswered requests, which are kept to be sent again."]
+    kept_bytes: Annotated[int, "Their size."]
+    forwarded_requests_total: Annotated[int, "Requests that were sent to the peer."]
+    replayed_requests_total: Annotated[int, "Requests that were sent again."]
+    closed_total: Annotated[dict[str, int], "Clients that could not stay connected, by reason."]
+    last_closed: Annotated[ClosedClientsStatus | None, "The last time that happened."]
+
+
 class WaitingClientsStatus(TypedDict):
     """The clients on this node that wait for a volume."""
 
@@ -219,6 +265,9 @@ class WaitingClientsStatus(TypedDict):
         bool, "True while a client keeps being refused: 3 times or more, over a second or more."
     ]
     stalled: Annotated[int, "Connected clients with requests in flight and no reply for 5 s."]
+    unrouted: NotRequired[
+        Annotated[int, 'With `export = "any"`: connected clients that reach no primary.']
+    ]
     no_primary: Annotated[bool, "True if no node is known to be primary."]
     why: Annotated[str, "One sentence that names the clients and the cause."]
 
@@ -316,6 +365,7 @@ class VolumeStatus(TypedDict):
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]
     nbd: NotRequired[Annotated[VolumeNbdStatus, "The counters of its NBD clients."]]
+    forwarding: NotRequired[Annotated[ForwardingStatus | None, 'Null unless `export = "any"`.']]
 
     # The supervisor adds these. They are not in the `volume` of a command's result.
     worker_state: NotRequired[

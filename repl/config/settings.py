@@ -90,7 +90,8 @@ class NbdSettings:
         Key(
             "when_secondary",
             kinds.choice("refuse", "hold"),
-            "Whether a secondary refuses an NBD client, or holds it until the volume is served.",
+            "Whether a secondary refuses an NBD client that it does not forward, or holds it until "
+            "the volume is served.",
         ),
         default="refuse",
     )
@@ -234,6 +235,15 @@ class VolumeSettings:
             default_text="any client",
         ),
         default=(),
+    )
+    export: str = setting(
+        Key(
+            "export",
+            kinds.choice("primary", "any"),
+            'With `"any"`, [either node serves](../operations/either-node.md) NBD clients, which '
+            "stay connected when the primary changes. Set the same value on both nodes.",
+        ),
+        default="primary",
     )
     spin: bool = setting(
         Key(

@@ -19,6 +19,7 @@ MAGIC = b"REPLPEER"
 VERSION = 1
 NAME_BYTES = 64
 FLAG_TLS = 1
+FLAG_FORWARDING = 2
 
 _LAYOUT = struct.Struct(">8sHH64s64s64s48xI")
 assert _LAYOUT.size == PREAMBLE_BYTES
@@ -37,6 +38,8 @@ class Preamble:
     expected: str
     #: Whether a TLS handshake follows the preamble.
     tls: bool = False
+    #: Whether the connection carries the requests of the sender's NBD clients, not replication.
+    forwarding: bool = False
 
 
 def encode(preamble: Preamble) -> bytes:
@@ -44,7 +47,7 @@ def encode(preamble: Preamble) -> bytes:
     body = _LAYOUT.pack(
         MAGIC,
         VERSION,
-        FLAG_TLS if preamble.tls else 0,
+        (FLAG_TLS if preamble.tls else 0) | (FLAG_FORWARDING if preamble.forwarding else 0),
         _name(preamble.volume),
         _name(preamble.sender),
         _name(preamble.expected),
@@ -64,9 +67,10 @@ def decode(data: bytes) -> Preamble:
         raise PreambleError(f"the preamble has version {version}, this node speaks {VERSION}")
     if crc32c(data[:-4]) != checksum:
         raise PreambleError("the preamble's checksum is wrong")
-    if flags & ~FLAG_TLS:
+    if flags & ~(FLAG_TLS | FLAG_FORWARDING):
         raise PreambleError(f"the preamble has flags that this node does not know: {flags:#x}")
-    return Preamble(_text(volume), _text(sender), _text(expected), bool(flags & FLAG_TLS))
+    tls, forwarding = bool(flags & FLAG_TLS), bool(flags & FLAG_FORWARDING)
+    return Preamble(_text(volume), _text(sender), _text(expected), tls, forwarding)
 
 
 def encode_refusal(code: str, sentence: str, *, primary: bool = False) -> bytes:

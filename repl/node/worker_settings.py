@@ -34,6 +34,7 @@ class WorkerVolume:
     spin: bool = False
     alone: str = "continue"
     resync_rate_bytes_max: int = 0
+    export: str = "primary"
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -102,6 +103,7 @@ class WorkerSettings:
                 spin=volume.spin,
                 alone=volume.alone,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
+                export=volume.export,
             ),
             state_dir=config.node.state_dir,
             peer=None if peer is None else WorkerPeer(peer.name, peer.addresses, peer.fingerprint),

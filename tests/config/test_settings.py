@@ -115,8 +115,9 @@ def test_defaults_are_those_of_the_design(tmp_path: Path) -> None:
 
 def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
     options = 'alone = "ask"\nresync_rate_limit = "100MB/s"\nspin = false\nwriters = "one"\n'
+    options += 'export = "any"\n'
     volume = load(tmp_path, NODE + NBD + PEER + VOLUME + options).volumes["r0"]
-    assert volume.writers == "one"
+    assert (volume.writers, volume.export) == ("one", "any")
     assert (volume.alone, volume.resync_rate_bytes_max, volume.spin) == ("ask", 100_000_000, False)
     volume = load(tmp_path, NODE + NBD + PEER + VOLUME).volumes["r0"]
     assert (volume.alone, volume.resync_rate_bytes_max, volume.spin) == ("continue", 0, True)

@@ -22,9 +22,8 @@ NAMES = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, 
 GOOD = Preamble("r0", "alpha", "beta")
 
 
-@given(NAMES, NAMES, NAMES)
-def test_a_preamble_reads_back_as_it_was_written(volume: str, sender: str, expected: str) -> None:
-    preamble = Preamble(volume, sender, expected)
+@given(st.builds(Preamble, NAMES, NAMES, NAMES, st.booleans(), st.booleans()))
+def test_a_preamble_reads_back_as_it_was_written(preamble: Preamble) -> None:
     data = encode(preamble)
     assert len(data) == PREAMBLE_BYTES
     assert decode(data) == preamble

@@ -39,7 +39,10 @@ LOOPS = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 
 def configuration(
-    folder: Path, volumes: tuple[str, ...] = ("r0",), when_secondary: str = "refuse"
+    folder: Path,
+    volumes: tuple[str, ...] = ("r0",),
+    when_secondary: str = "refuse",
+    export: str = "primary",
 ) -> Config:
     """Return the configuration of a node "alpha" with a peer "beta", all of it in `folder`."""
     node = NodeSettings(
@@ -56,7 +59,9 @@ def configuration(
         nbd=NbdSettings(str(folder / "nbd.sock"), None, when_secondary),
         peers={"beta": PeerSettings("beta", (Address("127.0.0.1", 7799),))},
         volumes={
-            name: VolumeSettings(name, SIZE_BYTES, str(folder / f"{name}.img"), ("beta",))
+            name: VolumeSettings(
+                name, SIZE_BYTES, str(folder / f"{name}.img"), ("beta",), export=export
+            )
             for name in volumes
         },
         timeouts=TimeoutSettings(),

@@ -1,9 +1,9 @@
 """A worker program that speaks the channel and serves nothing, for tests of the supervisor.
 
 Its role lives in files of the state directory, so that a test sees what a restarted one resumes:
-`NAME.primary` makes it serve, `NAME.pending` makes a resume pending, `NAME.cut` cuts it off. Every
-client and peer that it is given gets a greeting (what came with the socket) and then its own bytes
-back.
+`NAME.primary` makes it serve, `NAME.pending` makes a resume pending, `NAME.cut` cuts it off. With
+`export = "any"`, `NAME.refused` makes its peer refuse forwarded requests. Every client and peer
+that it is given gets a greeting (what came with the socket) and then its own bytes back.
 """
 
 from __future__ import annotations
@@ -70,11 +70,20 @@ class FakeWorker:
                 "primary": peer["name"] if peer else None,
                 "read_only": False,
             },
+            "forwarding": self._forwarding() if volume["export"] == "any" else None,
             "problem": None,
             "cut_by": "somebody" if self._path("cut").exists() else "",
             "worker_pid": os.getpid(),
             "why": "",
             "next": "",
+        }
+
+    def _forwarding(self) -> Message:
+        refusal = {"code": "PEER_TOO_OLD", "why": "beta runs 0.1.0", "next": "upgrade beta"}
+        return {
+            "accepts": True,
+            "refusal": refusal if self._path("refused").exists() else None,
+            "waiting_s": None,
         }
 
     async def heartbeat(self) -> None:
@@ -100,11 +109,14 @@ class FakeWorker:
                 self._request(message["id"], message["verb"], message["args"])
             case "client":
                 leftover = base64.b64decode(message["leftover"])
+                name = message["agreed"]["export"]["name"].encode()
                 self._serve(
-                    fds.pop(), message["agreed"]["export"]["name"].encode() + b"|" + leftover
+                    fds.pop(), name + (b"!" if message["primary_only"] else b"|") + leftover
                 )
             case "peer":
-                self._serve(fds.pop(), message["from"].encode() + b"|")
+                self._serve(
+                    fds.pop(), message["from"].encode() + (b">" if message["forwarding"] else b"|")
+                )
             case "stop":
                 self._path("stopped").touch()
                 self.done.set()

@@ -46,13 +46,16 @@ MESSAGE = {
 def test_the_message_of_the_first_release_reads_back_unchanged():
     settings = WorkerSettings.from_message(MESSAGE)
     assert settings.peer.addresses[0] == Address("fe80::2%eth0", 7790)
-    assert {key: settings.to_message()[key] for key in MESSAGE} == MESSAGE
+    message = settings.to_message()
+    assert message["volume"].pop("export") == "primary"
+    assert {key: message[key] for key in MESSAGE} == MESSAGE
     assert settings.failover.engine == "manual"
 
 
 def test_settings_survive_the_channel(tmp_path):
-    config = configuration(tmp_path)
+    config = configuration(tmp_path, export="any")
     settings = WorkerSettings.of(config, config.volumes["r0"])
+    assert settings.volume.export == "any"
     message = json.loads(json.dumps(settings.to_message()))
     assert WorkerSettings.from_message(message) == settings
     assert not message["volume"].keys() & {"resync_order", "cut_by", "lost_writes"}

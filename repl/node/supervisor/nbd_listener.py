@@ -1,7 +1,7 @@
 """The NBD listener: grants, holds or refuses each client, then passes its socket to the worker.
 
 `nbdserver` runs the negotiation. This module decides the replies to GO, INFO, EXPORT_NAME and LIST.
-It must never grant an export unless the worker reports that it is serving.
+It must never grant an export unless the worker reports that it serves or forwards.
 
 It must also never turn a restart into an error for the client. A client is refused only for a cause
 that an operator must change, such as the volume being secondary. Otherwise it is held until the
@@ -10,6 +10,7 @@ worker has decided, or is disconnected so that it reconnects.
 | The volume | GO |
 |---|---|
 | is served | granted |
+| has `export = "any"` | granted, unless the client is a block device or the peer refuses |
 | waits to resume its role after a restart | held |
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
@@ -26,11 +27,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
 from nbdserver import terms
-from nbdserver.admission import Credentials, TlsMode, refusal
+from nbdserver.admission import Credentials, Signature, TlsMode, refusal
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed
 from nbdserver.limits import Limits
-from nbdserver.protocol import Option, Reply
+from nbdserver.protocol import Info, Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
 from repl.api.schema import NegotiationStatus, VolumeStatus
@@ -46,6 +47,10 @@ HOLD_RECHECK_S: Final = 5.0
 #: The most bytes that a client may send before negotiation ends. They are passed to the worker as
 #: base64 and must fit in one channel message.
 LEFTOVER_BYTES_MAX: Final = 64 << 10
+#: The handshake of `replctl attach`, `replctl mount` and a remote device, in every release. These
+#: block devices are never forwarded, or a filesystem could be mounted on both nodes. Their
+#: processes outlive an upgrade, so they cannot be asked to announce themselves in a new way.
+DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
 
 
 class NbdListener:
@@ -138,9 +143,10 @@ class NbdListener:
         if refused is not None:
             return refused
         begins = option in (Option.GO, Option.EXPORT_NAME)
+        is_device = client.signature == DEVICE_SIGNATURE
         self._held[worker.name] += 1
         try:
-            decision = await self._await_decision(worker, begins=begins)
+            decision = await self._await_decision(worker, begins=begins, is_device=is_device)
         finally:
             self._held[worker.name] -= 1
         if begins and isinstance(decision, Refusal):
@@ -149,12 +155,14 @@ class NbdListener:
             self._refusals[worker.name].clear()
         return decision
 
-    async def _await_decision(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal:
+    async def _await_decision(
+        self, worker: WorkerProcess, *, begins: bool, is_device: bool
+    ) -> ExportInfo | Refusal:
         waits_left_s = WORKER_WAIT_S
         while True:
             if worker.is_responsive:
                 waits_left_s = WORKER_WAIT_S
-                decision = self._decide(worker, begins=begins)
+                decision = self._decide(worker, begins=begins, is_device=is_device)
                 if decision is not None:
                     return decision
                 await worker.changed(HOLD_RECHECK_S)
@@ -176,15 +184,18 @@ class NbdListener:
             return next(iter(self._workers.values()))
         return self._workers.get(name)
 
-    def _decide(self, worker: WorkerProcess, *, begins: bool) -> ExportInfo | Refusal | None:
+    def _decide(
+        self, worker: WorkerProcess, *, begins: bool, is_device: bool
+    ) -> ExportInfo | Refusal | None:
         """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
         export = volume["export"]
-        if begins and export["serving"] and volume["clients"] >= self._limits.clients:
+        is_granted = export["serving"] or (_forwards(volume) and not is_device)
+        if begins and is_granted and volume["clients"] >= self._limits.clients:
             self._server.counters.turned_away("clients")
             message = f"{volume['clients']} clients are attached to {worker.name}, the limit"
             return Refusal(Reply.ERR_POLICY, message)
-        if export["serving"]:
+        if is_granted:
             return ExportInfo(
                 name=worker.name,
                 size_bytes=volume["size_bytes"],
@@ -196,7 +207,12 @@ class NbdListener:
             )
         if export.get("pending") or self._hold_secondary:
             return None
-        return Refusal(Reply.ERR_POLICY, self._description(volume))
+        message, forwarding = self._description(volume), volume.get("forwarding")
+        if forwarding is not None and is_device:
+            message += "; a client that negotiates like `replctl attach` is never forwarded"
+        elif forwarding is not None and forwarding["refusal"] is not None:
+            message += f"; it cannot forward: {forwarding['refusal']['why']}"
+        return Refusal(Reply.ERR_POLICY, message)
 
     def _description(self, volume: VolumeStatus) -> str:
         """Describe in one line the volume's state on this node, and name its primary if known."""
@@ -226,6 +242,7 @@ class NbdListener:
             "peer_name": client,
             "leftover": base64.b64encode(agreed.leftover).decode(),
             "agreed": terms.to_json(agreed.export, agreed.terms),
+            "primary_only": agreed.signature == DEVICE_SIGNATURE,
         }
         name = agreed.export.name
         with sock, wire or contextlib.nullcontext():
@@ -236,3 +253,11 @@ class NbdListener:
                     volume=name,
                     client=client,
                 )
+
+
+def _forwards(volume: VolumeStatus) -> bool:
+    """Return whether the worker takes clients although it may not be primary."""
+    forwarding = volume.get("forwarding")
+    if forwarding is None or volume["problem"] is not None:
+        return False
+    return forwarding["accepts"] and forwarding["refusal"] is None

@@ -52,8 +52,14 @@ class PeerListener:
         tls: bool,
         peers_of: Mapping[str, Collection[str]],
         workers: Mapping[str, WorkerProcess],
+        exported_anywhere: Collection[str] = (),
     ) -> None:
-        """`peers_of` maps each volume of this node to the names of its peers."""
+        """`peers_of` maps each volume of this node to the names of its peers.
+
+        `exported_anywhere` names the volumes with `export = "any"`. Only these take a forwarding
+        connection.
+        """
+        self._exported_anywhere = exported_anywhere
         self._node_name = node_name
         self._insecure = insecure
         self._tls = tls
@@ -137,7 +143,7 @@ class PeerListener:
         refusal = self._refusal(asked, host)
         if refusal is not None:
             code, sentence = refusal
-            if code != CUT_OFF and asked.volume in self._peers_of:
+            if code != CUT_OFF and not asked.forwarding and asked.volume in self._peers_of:
                 self._mismatches[asked.volume] = sentence, time.monotonic()
             self._limit.write(
                 self._log.warning,
@@ -153,7 +159,12 @@ class PeerListener:
         worker = self._workers[asked.volume]
         while not worker.is_responsive:
             await worker.changed(PREAMBLE_TIMEOUT_S)
-        message = {"kind": "peer", "from": asked.sender, "address": str(Address(host, port))}
+        message = {
+            "kind": "peer",
+            "from": asked.sender,
+            "address": str(Address(host, port)),
+            "forwarding": asked.forwarding,
+        }
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
 
@@ -190,6 +201,11 @@ class PeerListener:
             )
         if by := self._workers[asked.volume].cut_by:
             return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
+        if asked.forwarding and asked.volume not in self._exported_anywhere:
+            return "export-primary", (
+                f"{me} takes no forwarded requests for {asked.volume}: its configuration does not "
+                'say export = "any".'
+            )
         return None
 
     def _drop(self, host: str, why: str) -> None:

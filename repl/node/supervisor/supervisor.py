@@ -209,6 +209,7 @@ class Supervisor:
             self._config.tls is not None,
             {name: volume.peers for name, volume in self._config.volumes.items()},
             self.workers,
+            [name for name, volume in self._config.volumes.items() if volume.export == "any"],
         )
         self._stack.push_async_callback(peers.close)
         self._serve_tcp(listener, peers.serve)

@@ -22,6 +22,7 @@ from nbdserver.admission import Credentials
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
 from nbdserver.protocol import Option, Reply
+from repl.attach.client.connect import NoConnection, dial
 from repl.node.supervisor import nbd_listener
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.supervisor import Supervisor
@@ -140,6 +141,59 @@ def test_secondary_is_refused_with_the_primarys_name_and_haggling_goes_on(tmp_pa
                 ]
             await client.ask(Option.GO, "r9")
             assert (await client.replies())[0][0] == Reply.ERR_UNKNOWN
+            await promoted(supervisor)
+            await client.ask(Option.GO, "r0")
+            assert (await client.replies())[-1][0] == Reply.ACK
+
+    run(scenario)
+
+
+def greeting_of_a_device(folder: Path) -> bytes:
+    """Negotiate as an attached or remote device does, and return the fake worker's greeting."""
+    sock, _ = dial(str(socket_of(folder)), "r0", 30)
+    with sock:
+        return sock.recv(3)
+
+
+def test_secondary_that_forwards_takes_every_client_but_a_block_device(tmp_path: Path) -> None:
+    def open_with_libnbd() -> None:
+        client = nbd.NBD()
+        client.set_opt_mode(True)
+        client.set_export_name("r0")
+        client.connect_unix(str(socket_of(tmp_path)))
+        client.opt_info()
+        assert client.get_size() == 1 << 20
+        client.opt_abort()
+
+    async def scenario() -> None:
+        async with running(configuration(tmp_path, export="any")) as supervisor:
+            await asyncio.to_thread(open_with_libnbd)
+            async with Client(socket_of(tmp_path)) as client:
+                await client.ask(Option.GO, "r0")
+                assert (await client.replies())[-1][0] == Reply.ACK
+                assert await client.receive(3) == b"r0|"
+            with pytest.raises(NoConnection, match="its primary is beta"):
+                await asyncio.to_thread(greeting_of_a_device, tmp_path)
+            await promoted(supervisor)
+            assert await asyncio.to_thread(greeting_of_a_device, tmp_path) == b"r0!"
+            await supervisor.request("r0", "demote", {}, 20.0)
+            with pytest.raises(NoConnection, match="never forwarded"):
+                await asyncio.to_thread(greeting_of_a_device, tmp_path)
+
+    run(scenario)
+
+
+def test_secondary_whose_peer_is_too_old_refuses_with_its_version(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with (
+            running(configuration(tmp_path, export="any")) as supervisor,
+            Client(socket_of(tmp_path)) as client,
+        ):
+            (tmp_path / "state" / "r0.refused").touch()
+            await supervisor.status()
+            await client.ask(Option.GO, "r0")
+            [(kind, said)] = await client.replies()
+            assert (kind, b"0.1.0" in said) == (Reply.ERR_POLICY, True)
             await promoted(supervisor)
             await client.ask(Option.GO, "r0")
             assert (await client.replies())[-1][0] == Reply.ACK

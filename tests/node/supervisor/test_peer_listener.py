@@ -75,6 +75,30 @@ def test_verified_connection_reaches_the_worker_with_every_byte_behind_the_pream
     run(scenario, loop)
 
 
+@pytest.mark.parametrize(
+    ("export", "asked", "code"),
+    [
+        ("any", Preamble("r0", "beta", "alpha", forwarding=True), ""),
+        ("primary", Preamble("r0", "beta", "alpha", forwarding=True), "export-primary"),
+        ("any", Preamble("r0", "gamma", "alpha", forwarding=True), "unknown-sender"),
+        ("any", Preamble("r0", "beta", "alpha", tls=True, forwarding=True), "tls-unknown"),
+    ],
+)
+def test_forwarding_connection_is_for_a_peer_of_a_volume_that_either_node_serves(
+    tmp_path: Path, export: str, asked: Preamble, code: str
+) -> None:
+    async def scenario() -> None:
+        async with running(configuration(tmp_path, export=export)) as supervisor:
+            with await dial(supervisor) as sock:
+                await asyncio.get_running_loop().sock_sendall(sock, preamble.encode(asked))
+                if code:
+                    assert f'"{code}"'.encode() in await received_until_closed(sock)
+                else:
+                    assert await received(sock, 5) == b"beta>"
+
+    run(scenario)
+
+
 def test_preamble_may_come_byte_by_byte(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
