@@ -11,6 +11,7 @@ import os
 from shlex import quote
 
 from repl.config.backing_checks import PathProblem
+from repl.config.backing_content import Objection
 from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store.stamp import BackingKind
 
@@ -170,6 +171,16 @@ def small_backing(
         "A backing must be at least as large as its volume.",
         f"{keep} If another node has every write, {_replace_small(name, path, kind)}",
         code="BACKING_SIZE",
+    )
+
+
+def not_adoptable(name: str, objection: Objection) -> Refused:
+    """Build the error for a backing whose content speaks against its adoption."""
+    return Refused(
+        f"The backing of volume {name} was not adopted, and nothing was changed.",
+        _sentence(objection.cause),
+        objection.advice,
+        code=objection.code,
     )
 
 
