@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec
 from tests.support.lab import Lab
+from tests.support.lab_pacemaker import PacemakerLab
 from tests.support.ledger import Ledger
 from tests.support.pair import Pair
 from tests.support.probes import no_network_faults
@@ -56,21 +57,31 @@ def short_folder() -> Iterator[Path]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-@pytest.fixture
-def make_lab():
-    """`Lab.make` for the length of the test."""
+def _lab_maker(kind):
     if no_network_faults():
         pytest.skip("this machine allows no namespaces with nftables")
     with contextlib.ExitStack() as stack:
         labs = []
 
         def make(*arguments, **options):
-            labs.append(stack.enter_context(Lab.make(*arguments, **options)))
+            labs.append(stack.enter_context(kind.make(*arguments, **options)))
             return labs[-1]
 
         yield make
-        for node in (node for lab in labs for node in lab.nodes):
-            print(node.log_tail(100))  # pytest shows it if the test has failed
+        for lab in labs:
+            lab.print_logs()  # pytest shows them if the test has failed
+
+
+@pytest.fixture
+def make_lab():
+    """`Lab.make` for the length of the test."""
+    yield from _lab_maker(Lab)
+
+
+@pytest.fixture
+def make_pacemaker_lab():
+    """`PacemakerLab.make` for the length of the test."""
+    yield from _lab_maker(PacemakerLab)
 
 
 @pytest.fixture

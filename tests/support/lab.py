@@ -141,94 +141,66 @@ class Voter:
         return base64.b64decode(found["key"]).decode()
 
 
-class Lab(Pair):
-    """A `Pair` on machines. Where a method takes a machine, it also takes its node or its name."""
+class BaseLab(Pair):
+    """A `Pair` on machines, whatever decides on a failover.
+
+    Where a method takes a machine, it also takes its node or its name.
+    """
 
     @classmethod
     @contextlib.contextmanager
-    def make(
-        cls,
-        volumes=(VOLUME,),
-        timeouts=None,
-        *,
-        lease_s=1.0,
-        separate_networks=False,
-        failing_disks=False,
-    ):
-        """Boot the machines and write the configurations. No voter or daemon runs yet.
-
-        separate_networks: replicate over eth1, and leave eth0 to etcd and the clients.
-        failing_disks: put each node's backings on a `FailingDisk`, `node.disk`. A power cut then
-        loses what was not synced.
-        """
+    def _make(cls, volumes, timeouts, *, names, separate_networks, failing_disks, packages):
+        """Yield a lab whose machines are off, and whose configurations are not written yet."""
         with contextlib.ExitStack() as stack:
             # Short, because the path of a Unix socket ends at 107 bytes.
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
             nodes = [
                 LabNode(name, folder / name, volumes, PEER_PORT, timeouts=timeouts or {})
-                for name in NAMES[:2]
+                for name in names[:2]
             ]
             lab = cls(folder, *nodes)
             for node in nodes if failing_disks else ():
                 node.disk = stack.enter_context(FailingDisk.make(folder / f"{node.name}-disk"))
                 node.disk.remember_syncs()
                 node.disk_folder = node.disk.mount
-            lab._build(stack, 2 if separate_networks else 1)
-            lab._configure(lease_s, NETWORKS[1 if separate_networks else 0])
+            lab._build(stack, names, 2 if separate_networks else 1, packages)
             try:
                 yield lab
             except BaseException:
-                for node in nodes:
-                    print(node.log_tail(100))
+                lab.print_logs()
                 raise
 
-    def _build(self, stack, networks):
+    def _build(self, stack, names, networks, packages):
         self.switch = Switch(networks)
         stack.callback(self.switch.end)
         self.machines = {}
-        for number, name in enumerate(NAMES, 1):
+        for number, name in enumerate(names, 1):
             self.machines[name] = machine = LabMachine(
-                name, number, self.folder / name, self.switch
+                name, number, self.folder / name, self.switch, packages=packages
             )
             stack.callback(machine.end)
-            machine.boot()
-        self.witness = self.machines["witness"]
-        self.certificates = _certify(self.folder / "voters", self.machines.values())
-        self.voters = {
-            name: Voter(machine, self.machines.values(), self.certificates)
-            for name, machine in self.machines.items()
-        }
-        self._drop_rules = {name: [] for name in NAMES}
+        self.witness = self.machines.get("witness")
+        self._replication_network = NETWORKS[networks - 1]
+        self._drop_rules = {name: [] for name in names}
 
-    def _configure(self, lease_s, network):
-        #: The lines of the `[failover]` table.
-        self.failover = (
-            'engine = "etcd"',
-            f"endpoints = {[voter.endpoint for voter in self.voters.values()]}",
-            f'certificates = "{self.certificates}"',
-            f"lease_s = {lease_s}",
-        )
+    def _set_up(self, failover):
+        """Boot the machines, and write the configurations with these lines in `[failover]`."""
+        self.failover = failover
+        for machine in self.machines.values():
+            machine.boot()
         for node in self.nodes:
             node.machine, other = self.machines[node.name], self.other(node)
-            node.place = Place(f"{network}.{node.machine.number}", node.machine.pid)
-            node.peer, other.peer_address = (other.name, PEER_PORT), node.place.address
-            node.failover = self.failover
+            address = f"{self._replication_network}.{node.machine.number}"
+            node.place = Place(address, node.machine.pid)
+            node.peer, other.peer_address = (other.name, PEER_PORT), address
+            node.failover = failover
         for node in self.nodes:
             node.write_config()
         self.ledger = Ledger(self.alpha.volumes[0].size_bytes // BLOCK_BYTES, seed=28)
 
-    def start(self):
-        """Start the voters and the daemons, and wait until every volume could fail over."""
-        self.start_voters()
-        super().start()
-        for volume in self.alpha.volumes:
-            self.wait_ready(volume.name)
-
-    def start_voters(self):
-        """Start the voters that do not run, on the machines that are on."""
-        for voter in self.voters.values():
-            if voter.machine.is_on and not voter.is_running:
-                voter.start()
+    def print_logs(self):
+        for node in self.nodes:
+            print(node.log_tail(100))
 
     def wait_ready(self, volume="r0"):
         """Wait until one node serves and both say that a failover would work; return that node."""
@@ -265,16 +237,20 @@ class Lab(Pair):
                     node.disk.lose_power()
 
     def boot(self, *machines):
-        """Boot the machines with their voters and daemons, and wait until the daemons answer."""
+        """Boot the machines with their daemons, and wait until the daemons answer."""
         machines = [self.machine(each) for each in machines]
         nodes = [node for node in self.nodes if node.machine in machines]
         for machine in machines:
             machine.boot()
-            self.voters[machine.name].start()
+            self._on_booted(machine)
         for node in nodes:
             node.start(wait=False)
         for node in nodes:
             node.wait_answering()
+
+    def _on_booted(self, machine):
+        """Start what runs on the machine before `repld`."""
+        raise NotImplementedError
 
     def freeze(self, machine):
         self.machine(machine).freeze()
@@ -302,7 +278,7 @@ class Lab(Pair):
         self.cut(self.alpha, self.beta, replication_only=True)
 
     def isolate(self, machine):
-        """Cut a machine off from the other two, until `mend`. The switch still reaches it."""
+        """Cut a machine off from the others, until `mend`. The switch still reaches it."""
         for other in self.machines.values():
             if other is not self.machine(machine):
                 self.cut(machine, other)
@@ -312,30 +288,6 @@ class Lab(Pair):
             if rules:
                 rules.clear()
                 self.machines[name].drop_arriving(rules)
-
-    def make_leader(self, machine):
-        """Move etcd's leadership to the machine, whose loss then costs an election."""
-        wanted = self.voters[self.machine(machine).name]
-        member_id = f"{wanted.status()['header']['member_id']:x}"
-
-        def is_moved():
-            for voter in self.voters.values():
-                if voter is not wanted and voter.is_leader:
-                    voter.etcdctl("move-leader", member_id)
-            return wanted.is_leader
-
-        wait_for(is_moved, what=f"{wanted.machine.name} leads etcd")
-
-    def kill_voters(self, *machines):
-        """Kill the voters of these machines, or all. `start_voters` brings them back."""
-        for name in [self.machine(each).name for each in machines] or NAMES:
-            self.voters[name].kill()
-
-    def wipe_voters(self):
-        """Kill all voters and delete their data. `start_voters` then founds an empty cluster."""
-        self.kill_voters()
-        for voter in self.voters.values():
-            shutil.rmtree(voter.data_dir)
 
     # The client, and the judge.
 
@@ -371,6 +323,92 @@ class Lab(Pair):
         for node in self.nodes:
             assert "Traceback" not in node.log_text(), node.log_text()
         return primary
+
+
+class Lab(BaseLab):
+    """Three machines, each with an etcd voter."""
+
+    voters: dict[str, Voter]
+
+    @classmethod
+    @contextlib.contextmanager
+    def make(
+        cls,
+        volumes=(VOLUME,),
+        timeouts=None,
+        *,
+        lease_s=1.0,
+        separate_networks=False,
+        failing_disks=False,
+        packages=False,
+    ):
+        """Boot the machines and write the configurations. No voter or daemon runs yet.
+
+        separate_networks: replicate over eth1, and leave eth0 to etcd and the clients.
+        failing_disks: put each node's backings on a `FailingDisk`, `node.disk`. A power cut then
+        loses what was not synced.
+        packages: give the machines the servers of `lab_packages`.
+        """
+        with cls._make(
+            volumes,
+            timeouts,
+            names=NAMES,
+            separate_networks=separate_networks,
+            failing_disks=failing_disks,
+            packages=packages,
+        ) as lab:
+            machines = lab.machines.values()
+            lab.certificates = _certify(lab.folder / "voters", machines)
+            lab.voters = {each.name: Voter(each, machines, lab.certificates) for each in machines}
+            lab._set_up(
+                (
+                    'engine = "etcd"',
+                    f"endpoints = {[voter.endpoint for voter in lab.voters.values()]}",
+                    f'certificates = "{lab.certificates}"',
+                    f"lease_s = {lease_s}",
+                )
+            )
+            yield lab
+
+    def start(self):
+        """Start the voters and the daemons, and wait until every volume could fail over."""
+        self.start_voters()
+        super().start()
+        for volume in self.alpha.volumes:
+            self.wait_ready(volume.name)
+
+    def start_voters(self):
+        """Start the voters that do not run, on the machines that are on."""
+        for voter in self.voters.values():
+            if voter.machine.is_on and not voter.is_running:
+                voter.start()
+
+    def _on_booted(self, machine):
+        self.voters[machine.name].start()
+
+    def make_leader(self, machine):
+        """Move etcd's leadership to the machine, whose loss then costs an election."""
+        wanted = self.voters[self.machine(machine).name]
+        member_id = f"{wanted.status()['header']['member_id']:x}"
+
+        def is_moved():
+            for voter in self.voters.values():
+                if voter is not wanted and voter.is_leader:
+                    voter.etcdctl("move-leader", member_id)
+            return wanted.is_leader
+
+        wait_for(is_moved, what=f"{wanted.machine.name} leads etcd")
+
+    def kill_voters(self, *machines):
+        """Kill the voters of these machines, or all. `start_voters` brings them back."""
+        for name in [self.machine(each).name for each in machines] or NAMES:
+            self.voters[name].kill()
+
+    def wipe_voters(self):
+        """Kill all voters and delete their data. `start_voters` then founds an empty cluster."""
+        self.kill_voters()
+        for voter in self.voters.values():
+            shutil.rmtree(voter.data_dir)
 
 
 @dataclass

@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import tempfile
+import threading
 import uuid
 from pathlib import Path
 
@@ -43,7 +44,7 @@ for folder in /etc /srv /var/lib /var/log; do mount --bind "$2$folder" "$folder"
 mount -t tmpfs -o mode=755 none /run
 [ -e "$3/pyproject.toml" ] || { mkdir -p "$3"; mount --bind "$2/project" "$3"; }
 mount --bind "$2/boot_id" /proc/sys/kernel/random/boot_id
-[ -z "$5" ] || install_packages "$5"
+[ -z "$5" ] || install_packages "$5" "$2/usr"
 echo up
 while read -r _; do :; done
 """
@@ -52,7 +53,8 @@ while read -r _; do :; done
 class LabMachine(Machine):
     """One machine. It has the address NETWORK.`number` on each of the switch's networks.
 
-    packages: whether it has the cluster stack and the servers of `lab_packages`.
+    packages: whether it has the cluster stack and the servers of `lab_packages`. What lies in
+    `folder`/usr at a boot then appears in /usr too.
     """
 
     def __init__(self, name, number, folder, switch, *, packages=False):
@@ -63,6 +65,8 @@ class LabMachine(Machine):
         self._holder = None
         self._children = []
         self._drop_rules = []
+        # A power switch ends the machine from another thread.
+        self._ending = threading.Lock()
         folder.mkdir()
 
     @property
@@ -88,8 +92,11 @@ class LabMachine(Machine):
 
     def end(self):
         """Kill every process of the machine. Idempotent."""
-        if not self.is_on:
-            return
+        with self._ending:
+            if self.is_on:
+                self._kill_all()
+
+    def _kill_all(self):
         for pid in [*self.processes(), self.pid]:
             _signal(pid, signal.SIGKILL)
         # The kernel ends a process tree only after the children of outside processes are reaped.
@@ -129,12 +136,13 @@ class LabMachine(Machine):
 
     def popen(self, command, *, cwd=ROOT, **options):
         """Start a command on the machine. It is a direct child, so signals and `wait` reach it."""
-        assert self.is_on, f"{self.name} is off"
         enter = ["nsenter", "-t", str(self.pid), "--mount", "--uts", "--net", "--ipc"]
         enter += ["env", "-C", cwd]
-        with _children_in(self.pid):
-            child = subprocess.Popen([*enter, *command], **options)
-        self._children = [each for each in self._children if each.poll() is None] + [child]
+        with self._ending:
+            assert self.is_on, f"{self.name} is off"
+            with _children_in(self.pid):
+                child = subprocess.Popen([*enter, *command], **options)
+            self._children = [each for each in self._children if each.poll() is None] + [child]
         return child
 
     def call(self, *command, cwd=ROOT, timeout=60.0):

@@ -8,13 +8,15 @@ from tests.support.daemon import ROOT
 
 PACKAGES = (ROOT / ".cache/services/root").resolve()
 
-#: A shell function that does what dpkg would. `$1` is `PACKAGES`. /etc, /run, /var/lib and /var/log
-#: must be private and writable. /usr is covered piece by piece, since the project may lie in it.
+#: A shell function that does what dpkg would. `$1` is `PACKAGES`, and `$2` a folder with further
+#: files for /usr. /etc, /run, /var/lib and /var/log must be private and writable. /usr is covered
+#: piece by piece, since the project may lie in it.
 INSTALL = """
 install_packages() {
     [ -d "$1" ] || { echo "$1 is missing: run make setup"; exit 1; }
     for part in bin sbin lib libexec share; do
-        mount -t overlay -o "ro,lowerdir=$1/usr/$part:/usr/$part" packages "/usr/$part"
+        mkdir -p "$2/$part"
+        mount -t overlay -o "ro,lowerdir=$2/$part:$1/usr/$part:/usr/$part" packages "/usr/$part"
     done
     # Pacemaker reboots the machine through this file when it panics.
     [ ! -e /proc/sysrq-trigger ] || mount --bind /dev/null /proc/sysrq-trigger
@@ -48,7 +50,7 @@ mkdir /run/etc
 cp -a /etc/. /run/etc 2>/dev/null || true
 mount --bind /run/etc /etc
 for folder in /var/lib /var/log; do mount -t tmpfs -o mode=755 none "$folder"; done
-install_packages "$0"
+install_packages "$0" /run/usr
 export PATH="$PATH:/usr/sbin"
 exec "$@"
 """
