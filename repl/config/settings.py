@@ -277,8 +277,8 @@ class VolumeSettings:
             "start",
             SERVICES,
             "The [services](../operations/services.md) that run where the volume is primary: "
-            '`"mount:DIR"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and `"command:PROGRAM"`. They '
-            "start in this order and stop in reverse.",
+            '`"mount:DIR"`, `"device"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and '
+            '`"command:PROGRAM"`. They start in this order and stop in reverse.',
             default_text="none",
         ),
         default=(),
