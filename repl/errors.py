@@ -65,6 +65,8 @@ CODES: dict[str, str] = {
     "DEMOTE_CLIENTS": "NBD clients are connected to the export.",
     "ADOPT_NOT_NEEDED": "The volume's metadata already records data.",
     "ADOPT_LAST_COPY": "The replica to be discarded may be the only one with all the data.",
+    "ADOPT_SIZE": "The volume would cut off the backing's data, or include DRBD's metadata.",
+    "ADOPT_STALE": "DRBD's metadata marks the backing as outdated or inconsistent.",
     "ADOPT_PRIMARY": "A primary's replica cannot be discarded.",
     "RESYNC_PRIMARY": "A primary's replica cannot be the target of a full resync.",
     "RESYNC_SOURCE": "The named node's replica cannot be the source of a full resync now.",

@@ -38,6 +38,7 @@ EVENTS: dict[str, tuple[str, str]] = {
         WARNING,
         "A backing device's identity could not be verified at this start.",
     ),
+    "BACKING_DRBD": (WARNING, "A backing still carries DRBD's metadata."),
     "BACKING_LARGER": (WARNING, "An adopted backing extends beyond the end of the volume."),
     "CACHE_LOST": (WARNING, "This node lost power, and its replica may have lost unsynced writes."),
     "DISK_FULL": (ERROR, "No space is left for the local replica. Requests wait; none fails."),
