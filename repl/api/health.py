@@ -4,7 +4,8 @@ CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a
 frozen or does not serve, a takeover that is due and blocked, services that have failed on the
 primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a silent
 worker, a slow peer, any other waiting client, services that are held or would not start, an
-automatic failover that would not work, or a listener that waits for its address.
+automatic failover that would not work, a peer that takes no forwarded requests, or a listener
+that waits for its address.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -145,6 +146,8 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, blocker.why)
     if volume.peers and volume.failover is not None and volume.failover.blockers:
         return Finding(Level.DEGRADED, f"no failover now: {volume.failover.blockers[0].why}")
+    if volume.forwarding is not None and volume.forwarding.refusal is not None:
+        return Finding(Level.DEGRADED, f"no forwarding: {volume.forwarding.refusal.why}")
     return None
 
 
@@ -196,7 +199,8 @@ def judge_node(node: Node) -> Finding:
         return Finding(Level.DEGRADED, f"{unhealthy[0][0].name}: {unhealthy[0][1].sentence}.")
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(unhealthy) == 1 else "have"
-    service = "; service is up" if any(volume.serving for volume, _ in found) else ""
+    is_up = any(volume.serving or volume.is_forwarding for volume, _ in found)
+    service = "; service is up" if is_up else ""
     sentence = f"{len(unhealthy)} of {total} {noun} {verb} lost redundancy{service}."
     return Finding(Level.DEGRADED, sentence)
 

@@ -131,8 +131,43 @@ class WaitingClients:
 
 
 @dataclass(frozen=True, slots=True)
+class Client:
+    """An NBD client of this node. `route` is `here`, `peer` or `waiting`."""
+
+    name: str
+    route: str
+    is_primary_only: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ClosedClients:
+    """Clients that were closed because staying connected could have hidden lost writes."""
+
+    count: int
+    why: str
+    at_s: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Forwarding:
+    """The clients of a volume with `export = "any"`."""
+
+    route: str
+    #: The node that executes their requests; "" while they wait.
+    to: str
+    #: The first 32 clients, and the number of all.
+    clients: tuple[Client, ...]
+    client_count: int
+    #: The peer's clients whose requests this node executes.
+    peer_clients: int
+    #: Why the peer takes no forwarded requests.
+    refusal: Blocker | None
+    last_closed: ClosedClients | None
+
+
+@dataclass(frozen=True, slots=True)
 class Blocker:
-    """A reason why a failover would not work now."""
+    """A reason why a failover, the services or forwarding would not work now."""
 
     code: str
     why: str
@@ -196,6 +231,13 @@ class Volume:
     failover: Failover | None = None
     #: None if neither node has a `start` list.
     services: Services | None = None
+    #: None unless `export = "any"`.
+    forwarding: Forwarding | None = None
+
+    @property
+    def is_forwarding(self) -> bool:
+        """True while the peer executes the requests of this node's clients."""
+        return self.forwarding is not None and self.forwarding.route == "peer"
 
     @property
     def is_in_sync(self) -> bool:
@@ -270,6 +312,38 @@ def _volume(volume: VolumeStatus) -> Volume:
         waiting_clients=_waiting_clients(volume),
         failover=_failover(volume),
         services=_services(volume),
+        forwarding=_forwarding(volume),
+    )
+
+
+def clients_that_hold(status: Mapping[str, object]) -> list[str]:
+    """Return the names of a volume's clients that a demotion would have to disconnect."""
+    volume = conform(VolumeStatus, status)
+    if (forwarding := _forwarding(volume)) is None:
+        return volume.get("client_names", [])
+    return [client.name for client in forwarding.clients if client.is_primary_only]
+
+
+def _forwarding(volume: VolumeStatus) -> Forwarding | None:
+    if (found := volume.get("forwarding")) is None:
+        return None
+    refusal = last_closed = None
+    if (no := found.get("refusal")) is not None:
+        refusal = Blocker(no.get("code") or UNKNOWN, no.get("why", ""), no.get("next", ""))
+    if (closed := found.get("last_closed")) is not None:
+        why = closed.get("why") or closed.get("reason") or UNKNOWN
+        last_closed = ClosedClients(closed.get("clients", 0), why, closed.get("at_s"))
+    return Forwarding(
+        route=found.get("route") or UNKNOWN,
+        to=found.get("to") or "",
+        clients=tuple(
+            Client(c.get("name") or UNKNOWN, c.get("route") or UNKNOWN, c.get("primary_only", True))
+            for c in found.get("clients", ())
+        ),
+        client_count=volume.get("clients", 0),
+        peer_clients=found.get("peer_clients", 0),
+        refusal=refusal,
+        last_closed=last_closed,
     )
 
 

@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from repl.api.client import ACTION_TIMEOUT_S, Client
-from repl.api.status import read_node, read_volume
+from repl.api.status import clients_that_hold, read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
 from repl.config.addresses import Address, parse_address
 from repl.errors import Refused, ReplError, from_json
@@ -36,11 +36,13 @@ class DaemonVolumes:
         volumes = read_node(self._client.status()).volumes
         return [volume.name for volume in volumes if volume.role == "primary"]
 
-    def other_clients(self, volume: str, own_pid: int, own_clients: int) -> list[str]:
+    def other_clients(
+        self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
+    ) -> list[str]:
         """Return the export's clients other than `own_pid`; see `Volumes.other_clients`."""
         deadline_s = time.monotonic() + CLIENT_LEAVES_S
         while True:
-            others = _without(own_pid, own_clients, self._client.volume(volume))
+            others = _without(own_pid, own_clients, self._client.volume(volume), demoting)
             if not others or time.monotonic() > deadline_s:
                 return others
             time.sleep(POLL_PAUSE_S)
@@ -99,16 +101,18 @@ class DaemonVolumes:
             raise _not_understood(volume) from error
 
 
-def _without(own_pid: int, own_clients: int, fields: dict[str, Any]) -> list[str]:
+def _without(own_pid: int, own_clients: int, fields: dict[str, Any], demoting: bool) -> list[str]:
     """Return the names of a primary's clients without those of this process."""
-    found = fields.get("client_names")
-    if read_volume(fields).role != "primary" or not isinstance(found, list):
+    volume, found = read_volume(fields), fields.get("client_names")
+    if volume.role != "primary" or not isinstance(found, list):
         return []
-    names = [str(name) for name in found]
+    names = clients_that_hold(fields) if demoting else [str(name) for name in found]
     others = [name for name in names if name.partition(" (")[0] != f"unix pid {own_pid}"]
-    if len(others) < len(names):
-        return others
-    return names if len(names) > own_clients else []
+    if len(others) == len(names) <= own_clients:
+        others = []
+    if not demoting and volume.forwarding is not None and volume.forwarding.peer_clients:
+        others += [f"{volume.forwarding.peer_clients} on {peer.name}" for peer in volume.peers]
+    return others
 
 
 def _local(listen: str) -> str:

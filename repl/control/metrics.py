@@ -27,6 +27,7 @@ from repl.api.commands import Backend
 from repl.api.schema import (
     EventCounts,
     FailoverStatus,
+    ForwardingStatus,
     NegotiationStatus,
     NodeStatus,
     PeerStatus,
@@ -44,6 +45,7 @@ DISK_STATES: Final = (
     "up-to-date",
 )
 CONNECTION_STATES: Final = ("disconnected", "connecting", "connected", "split-brain", "refused")
+ROUTES: Final = ("here", "peer", "waiting")
 #: The names of the counters for the ways in which an NBD handshake or connection can end.
 HandshakeOutcome = Literal["agreed", "ended", "dropped", "timed_out", "over_limit", "tls_refused"]
 ConnectionEnd = Literal[
@@ -120,6 +122,9 @@ _PEER: Scope[PeerStatus] = Scope(
 _FAILOVER: Scope[FailoverStatus] = Scope(
     ("volume",), lambda s: [((v["name"],), f) for v in s["volumes"] if (f := v.get("failover"))]
 )
+_FORWARDING: Scope[ForwardingStatus] = Scope(
+    ("volume",), lambda s: [((v["name"],), f) for v in s["volumes"] if (f := v.get("forwarding"))]
+)
 # Either set of NBD counters is absent until counting has begun.
 _NBD: Scope[NegotiationStatus] = Scope(
     (), lambda s: [((), s["nbd"])] if "accepted" in s["nbd"] else []
@@ -135,13 +140,24 @@ def _one_of(states: Iterable[str], current: str) -> dict[str, float]:
 
 def _waiting_clients(volume: VolumeStatus) -> dict[str, float]:
     if (clients := volume.get("waiting_clients")) is None:
-        return dict.fromkeys(("device", "held", "retrying", "stalled"), 0)
+        return dict.fromkeys(("device", "held", "retrying", "stalled", "unrouted"), 0)
     return {
         "device": bool(clients["device"]),
         "held": clients["held"],
         "retrying": clients["retrying"],
         "stalled": clients["stalled"],
+        "unrouted": clients.get("unrouted", 0),
     }
+
+
+def _clients_by_route(volume: VolumeStatus) -> dict[str, float]:
+    counts: dict[str, float] = dict.fromkeys(ROUTES, 0)
+    counts["here"] = volume["clients"]
+    if (forwarding := volume.get("forwarding")) is not None:
+        routed = volume["clients"] - forwarding["primary_only_clients"]
+        counts["here"] -= routed
+        counts[forwarding["route"]] += routed
+    return counts
 
 
 METRICS: Final = (
@@ -188,9 +204,58 @@ METRICS: Final = (
     ),
     _VOLUME.metric(
         "repl_volume_waiting_clients",
-        "Clients on this node that get no replies: `device`, `held`, `retrying` or `stalled`.",
+        "Clients on this node that get no replies: `device`, `held`, `retrying`, `stalled`, or "
+        "`unrouted` for connected ones that reach no primary.",
         _waiting_clients,
         by="kind",
+    ),
+    _VOLUME.metric(
+        "repl_volume_client_routes",
+        "Connected NBD clients, by where their requests go: `here`, `peer` or `waiting`.",
+        _clients_by_route,
+        by="route",
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_route",
+        'Where requests go now. All `repl_forwarding` metrics need `export = "any"`.',
+        lambda forwarding: _one_of(ROUTES, forwarding["route"]),
+        by="route",
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_refused",
+        "1 while the peer takes no forwarded requests; status gives the reason.",
+        lambda forwarding: forwarding["refusal"] is not None,
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_waiting_seconds",
+        "How long requests have waited for a primary; 0 if none waits.",
+        lambda forwarding: forwarding["waiting_s"] or 0,
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_peer_clients",
+        "The peer's NBD clients whose requests this node executes.",
+        lambda forwarding: forwarding["peer_clients"],
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_kept_bytes",
+        "The size of the unanswered requests, which are kept to be sent again.",
+        lambda forwarding: forwarding["kept_bytes"],
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_requests_total",
+        "Requests that were sent to the peer.",
+        lambda forwarding: forwarding["forwarded_requests_total"],
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_replayed_requests_total",
+        "Requests that were sent again, after a change of primary or a lost connection.",
+        lambda forwarding: forwarding["replayed_requests_total"],
+    ),
+    _FORWARDING.metric(
+        "repl_forwarding_closed_clients_total",
+        "NBD clients that were closed because staying connected could have hidden lost writes.",
+        lambda forwarding: forwarding["closed_total"],
+        by="reason",
     ),
     _NODE.metric(
         "repl_listener_waiting",

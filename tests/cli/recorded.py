@@ -203,3 +203,25 @@ def hostile() -> dict[str, Any]:
         "promotable": True,
         "export": 3,
     }
+
+
+def forwarding(name: str = "r0", **changed: Any) -> dict[str, Any]:
+    """A secondary with `export = "any"` and two clients. `changed` goes into `forwarding`."""
+    names, route = ["unix pid 7", "10.0.0.9:4711"], changed.get("route", "peer")
+    fields = {
+        "route": "peer",
+        "to": "beta",
+        "accepts": True,
+        "refusal": None,
+        "waiting_s": None,
+        "clients": [{"name": each, "route": route, "primary_only": False} for each in names],
+        "primary_only_clients": 0,
+        "peer_clients": 0,
+        "kept_requests": 3,
+        "kept_bytes": 12288,
+        "forwarded_requests_total": 900,
+        "replayed_requests_total": 32,
+        "closed_total": {"data-lost": 1},
+        "last_closed": None,
+    }
+    return secondary(name, clients=2, client_names=names, forwarding=fields | changed)

@@ -26,6 +26,7 @@ from repl.control.metrics import (
 )
 from repl.node.supervisor.sockets import listen_tcp
 from repl.resolver import Endpoint
+from tests.cli import recorded
 from tests.control.test_server import RecordingBackend, run
 from tests.support.daemon import PORTS
 
@@ -50,6 +51,7 @@ R2: JsonObject = R0 | {
     "alone": {"peer": "beta", "for_s": 3.0},
     "frozen_s_total": 12.5,
     "worker_starts_total": 2,
+    "forwarding": recorded.forwarding(primary_only_clients=1)["forwarding"],
     "failover": {"armed": True, "paused": False, "blockers": []},
     "resync_order": {"paused": True, "rate_limit_bytes_per_s": 5000, "by": "", "since_s": 1},
     "peers": [
@@ -223,6 +225,15 @@ def test_every_defined_metric_has_samples_under_its_name_and_labels() -> None:
         for sample in family.samples
     }
     assert found == {(metric.name, metric.labels) for metric in metrics.METRICS}
+
+
+def test_clients_are_counted_by_route_and_have_no_label_of_their_own() -> None:
+    found = asyncio.run(scraped())
+    for volume, counts in {"r0": [3, 0, 0], "r2": [1, 2, 0]}.items():
+        assert [found["repl_volume_client_routes", r, volume] for r in metrics.ROUTES] == counts
+    assert found["repl_forwarding_closed_clients_total", "data-lost", "r2"] == 1
+    assert found["repl_forwarding_replayed_requests_total", "r2"] == 32
+    assert ("repl_forwarding_requests_total", "r0") not in found
 
 
 def test_orders_waits_and_copies_are_shown() -> None:

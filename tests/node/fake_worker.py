@@ -81,6 +81,7 @@ class FakeWorker:
     def _forwarding(self) -> Message:
         refusal = {"code": "PEER_TOO_OLD", "why": "beta runs 0.1.0", "next": "upgrade beta"}
         return {
+            "route": "peer",
             "accepts": True,
             "refusal": refusal if self._path("refused").exists() else None,
             "waiting_s": None,

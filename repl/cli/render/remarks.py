@@ -1,4 +1,4 @@
-"""The remarks below the status table: failover, services, absences, throttling and permits.
+"""The remarks below the status table: failover, services, clients, absences, throttles and permits.
 
 Each remark is a clause without a full stop. Times are shown in local time. They come from a daemon
 and may have any value, so one that is out of range is treated as unknown.
@@ -19,6 +19,8 @@ _KINDS = {
     "peer-dead": "promotion after confirming that the peer is down",
     "data-lost": "promotion that accepts data loss",
 }
+#: The most clients that are named for one route.
+_NAMES_MAX = 8
 
 
 def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
@@ -33,6 +35,7 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
         if peer.slow is not None and not volume.why.startswith(f"{peer.name} is slow"):
             yield describe_slow(peer, peer.slow)
     yield from _throttling(volume, now_s)
+    yield from _closed_clients(volume, now_s)
     if volume.waiting_clients is None:
         yield from _no_primary(volume)
 
@@ -68,6 +71,31 @@ def services(volume: Volume) -> str:
     if any(each.code in ("SERVICES_DIFFER", "SERVICES_MISSING") for each in found.blockers):
         return "; ".join([places[0] + listed, *places[1:]])
     return ", ".join(places) + listed
+
+
+def clients(volume: Volume) -> str:
+    """Return where each client's requests go; "" without clients, or without `export = "any"`."""
+    if (found := volume.forwarding) is None:
+        return ""
+    words = {"here": "served here", "peer": f"forwarded to {found.to}", "waiting": "waiting"}
+    by_route: dict[str, list[str]] = {}
+    for client in found.clients:
+        name = f"{client.name} (primary only)" if client.is_primary_only else client.name
+        by_route.setdefault(words.get(client.route, client.route), []).append(name)
+    parts = [f"{route}: {', '.join(names[:_NAMES_MAX])}" for route, names in by_route.items()]
+    unnamed = found.client_count - sum(len(names[:_NAMES_MAX]) for names in by_route.values())
+    parts += [f"{unnamed} more"] if unnamed > 0 else []
+    if found.peer_clients and volume.peers:
+        parts.append(f"{found.peer_clients} on {volume.peers[0].name}, forwarded to this node")
+    return "; ".join(parts)
+
+
+def _closed_clients(volume: Volume, now_s: float | None) -> Iterator[str]:
+    if volume.forwarding is None or (closed := volume.forwarding.last_closed) is None:
+        return
+    who = "1 NBD client was" if closed.count == 1 else f"{closed.count} NBD clients were"
+    when = moment(closed.at_s, now_s)
+    yield f"{who} closed{f' at {when}' if when else ''}: {closed.why.rstrip('.')}"
 
 
 def _contact(peer: Peer, now_s: float | None) -> Iterator[str]:

@@ -16,7 +16,7 @@ from repl.api import health
 from repl.api.health import Finding, Level
 from repl.api.status import Node, Peer, Volume
 from repl.cli.render import progress
-from repl.cli.render.remarks import failover, permits, remarks, services
+from repl.cli.render.remarks import clients, failover, permits, remarks, services
 from repl.sanitize import one_line
 
 if TYPE_CHECKING:
@@ -155,6 +155,8 @@ def _service(volume: Volume) -> str:
         return "no response"
     if volume.problem is not None:
         return "closed"
+    if volume.is_forwarding:
+        return "forwarding"
     if volume.resume_pending:
         return "resuming"
     return "not serving" if volume.role == "primary" else "standby"
@@ -179,11 +181,11 @@ def _peer_state(peer: Peer) -> str:
 
 
 def _summaries(node: Node) -> Iterator[tuple[str, str]]:
-    """Yield the state of each volume's failover and services, if it has them."""
+    """Yield the state of each volume's failover, services and clients, if it has them."""
     for volume in node.volumes:
         prefix = f"{volume.name}: " if len(node.volumes) > 1 else ""
-        for word, sentence in (("Failover", failover(volume)), ("Services", services(volume))):
-            if sentence:
+        for word, summary in (("Failover", failover), ("Services", services), ("Clients", clients)):
+            if sentence := summary(volume):
                 yield word, one_line(prefix + sentence)
 
 
@@ -228,4 +230,6 @@ def _default_next_step(volume: Volume) -> str:
         return f"free some space under the backing of {volume.name} on this node"
     if volume.is_in_sync and volume.failover is not None and volume.failover.blockers:
         return volume.failover.blockers[0].next_step
+    if volume.forwarding is not None and volume.forwarding.refusal is not None:
+        return volume.forwarding.refusal.next_step
     return ""

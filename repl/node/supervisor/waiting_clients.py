@@ -25,6 +25,8 @@ RETRY_PAUSE_MAX_S: Final = 20.0
 #: A retrying client has given up once it is silent for 2.5 times its last pause, and for at least
 #: this long.
 SILENCE_MIN_S: Final = 3.0
+#: Requests that reach no primary are reported after this time. A switch takes less.
+UNROUTED_MIN_S: Final = 1.0
 
 
 class Refusals:
@@ -75,16 +77,28 @@ def with_waiting_clients(
     # device is already reported. And if the peer is primary, a client that knows both nodes may be
     # refused here before it connects there.
     is_retrying = is_retrying and (no_primary or serving) and not device
-    stalled = volume["nbd"].get("stalled_clients", 0) if serving and "nbd" in volume else 0
+    forwarding = volume.get("forwarding")
+    is_forwarding = forwarding is not None and forwarding["route"] == "peer"
+    has_route = serving or is_forwarding
+    stalled = volume["nbd"].get("stalled_clients", 0) if has_route and "nbd" in volume else 0
+    unrouted = 0
+    if forwarding is not None and (forwarding["waiting_s"] or 0) >= UNROUTED_MIN_S:
+        unrouted = volume["clients"] - forwarding["primary_only_clients"]
 
     who = [f"the attached device {device}"] if device else []
     who += [_clients(held, "held NBD client")] if held else []
     who += ["an NBD client that keeps retrying"] if is_retrying else []
-    who += [_clients(stalled, "connected NBD client")] if stalled else []
+    connected = max(stalled, unrouted)
+    who += [_clients(connected, "connected NBD client")] if connected else []
     if not who:
         return volume | {"waiting_clients": None}
 
-    if not serving:
+    if unrouted and primary is not None:
+        cause, step = _not_forwarded(volume, primary)
+    elif is_forwarding and stalled and not device:
+        cause = f"{primary} has completed no forwarded request for several seconds"
+        step = f"on {primary}:  replctl status {name}"
+    elif not serving:
         cause, step = _not_served(volume, primary)
     elif device:
         assert record is not None
@@ -105,12 +119,23 @@ def with_waiting_clients(
             "held": held,
             "retrying": is_retrying,
             "stalled": stalled,
+            "unrouted": unrouted,
             "no_primary": no_primary,
             "why": why,
         },
         "why": f"{why}; {volume['why']}" if volume["why"] else why,
         "next": step,
     }
+
+
+def _not_forwarded(volume: VolumeStatus, primary: str) -> tuple[str, str]:
+    """Return why requests do not reach a node that is known to be primary, and what to run."""
+    forwarding = volume["forwarding"]
+    assert forwarding is not None
+    if not volume["serving"] and (refusal := forwarding["refusal"]) is not None:
+        return refusal["why"], refusal["next"]
+    step = volume["next"] or f"on both nodes:  replctl events {volume['name']}"
+    return f"{primary} is primary, but takes no requests from these clients yet", step
 
 
 def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
