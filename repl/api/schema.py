@@ -179,6 +179,14 @@ class ExportStatus(TypedDict):
     can_multi_conn: NotRequired[Annotated[bool, "True if a client may use several connections."]]
 
 
+class DiskIoStatus(TypedDict):
+    """How a worker reads and writes its backing."""
+
+    cache: Annotated[str, "The mode in effect: `direct` or `writeback`."]
+    engine: Annotated[str, "What carries out the requests: `io_uring`, `aio` or `threads`."]
+    fallback: Annotated[str, "Why direct I/O or io_uring was refused; empty if neither was."]
+
+
 class SpaceStatus(TypedDict):
     """The free space under a backing file."""
 
@@ -362,6 +370,7 @@ class VolumeStatus(TypedDict):
     ]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
+    disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]
     nbd: NotRequired[Annotated[VolumeNbdStatus, "The counters of its NBD clients."]]

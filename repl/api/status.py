@@ -233,6 +233,8 @@ class Volume:
     services: Services | None = None
     #: None unless `export = "any"`.
     forwarding: Forwarding | None = None
+    #: The disk I/O in effect and why, if it is not what was configured; else "".
+    io_fallback: str = ""
 
     @property
     def is_forwarding(self) -> bool:
@@ -313,7 +315,15 @@ def _volume(volume: VolumeStatus) -> Volume:
         failover=_failover(volume),
         services=_services(volume),
         forwarding=_forwarding(volume),
+        io_fallback=_io_fallback(volume),
     )
+
+
+def _io_fallback(volume: VolumeStatus) -> str:
+    found = volume.get("disk_io")
+    if found is None or not found.get("fallback"):
+        return ""
+    return f"{found.get('cache', UNKNOWN)}, {found.get('engine', UNKNOWN)} ({found['fallback']})"
 
 
 def clients_that_hold(status: Mapping[str, object]) -> list[str]:

@@ -254,6 +254,16 @@ class VolumeSettings:
         ),
         default=True,
     )
+    cache: str = setting(
+        Key(
+            "cache",
+            kinds.choice("direct", "writeback"),
+            'With `"direct"`, the backing is read and written past the page cache. With '
+            '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
+            "and the nodes may differ.",
+        ),
+        default="writeback",
+    )
     writers: str = setting(
         Key(
             "writers",

@@ -32,6 +32,7 @@ class WorkerVolume:
     backing: str
     preallocate: bool = False
     spin: bool = False
+    cache: str = "writeback"
     alone: str = "continue"
     resync_rate_bytes_max: int = 0
     export: str = "primary"
@@ -101,6 +102,7 @@ class WorkerSettings:
                 backing=volume.backing,
                 preallocate=volume.preallocate,
                 spin=volume.spin,
+                cache=volume.cache,
                 alone=volume.alone,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 export=volume.export,

@@ -125,6 +125,13 @@ class VolumeSpec:
     options: tuple[str, ...] = ()
 
 
+def _cache_lines(volume: VolumeSpec) -> list[str]:
+    """Return the `cache` key that `REPL_TEST_CACHE` asks for, unless the volume has its own."""
+    mode = os.environ.get("REPL_TEST_CACHE")
+    has_own = any(line.startswith("cache ") for line in volume.options)
+    return [f'cache = "{mode}"'] if mode and not has_own else []
+
+
 @dataclass(frozen=True)
 class Place:
     """Where a node is on the network: its address, and the process whose network it shares."""
@@ -229,6 +236,7 @@ class Node:
             peers = f'["{self.peer[0]}"]' if self.peer is not None else "[]"
             lines += [
                 f"[volumes.{volume.name}]",
+                *_cache_lines(volume),
                 f"size = {volume.size_bytes}",
                 f'backing = "{self.backing(volume.name)}"',
                 f"peers = {peers}",

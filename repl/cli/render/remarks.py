@@ -36,6 +36,8 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
             yield describe_slow(peer, peer.slow)
     yield from _throttling(volume, now_s)
     yield from _closed_clients(volume, now_s)
+    if volume.io_fallback:
+        yield f"disk I/O: {volume.io_fallback}"
     if volume.waiting_clients is None:
         yield from _no_primary(volume)
 

@@ -172,3 +172,10 @@ def test_picture_shows_the_permits_that_matter(
     daemon.serve_status(recorded.status(fields))
     [shown] = [line for line in replctl("status").out.splitlines() if line.startswith(" Given ")]
     assert shown.endswith("(by uid 0)") and "2026-09-2" in shown
+
+
+@pytest.mark.parametrize("fallback", ["", "the filesystem refuses O_DIRECT"])
+def test_disk_io_is_mentioned_only_after_a_fallback(fallback):
+    disk_io = {"cache": "writeback", "engine": "threads", "fallback": fallback}
+    notes = list(remarks(read_volume(recorded.volume(disk_io=disk_io))))
+    assert [fallback in note for note in notes] == [True] * bool(fallback)
