@@ -59,6 +59,8 @@ class Hello:
     arbiter: str = ""
     #: The read lease that the sender gives, and expects in return; 0 if it uses none.
     lease_ms: int = 0
+    #: Whether the sender has `export = "any"`. None if its version cannot forward requests.
+    forwards: bool | None = None
 
     @property
     def fresh(self) -> bool:
@@ -78,6 +80,7 @@ def build(
     discarded_id: int = 0,
     arbiter: str = "",
     lease_s: float = 0.0,
+    forwards: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -105,6 +108,7 @@ def build(
         discarded_id=discarded_id if record.fresh else 0,
         arbiter=arbiter,
         lease_ms=int(lease_s * 1000),
+        forwards=forwards,
     )
 
 
@@ -185,6 +189,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["arbiter"] = hello.arbiter
     if hello.lease_ms:
         body["lease_ms"] = hello.lease_ms
+    if hello.forwards is not None:
+        body["forwards"] = hello.forwards
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -215,6 +221,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         discarded_id=fields.number("discarded_id") if fields.has("discarded_id") else 0,
         arbiter=fields.text("arbiter", 100) if fields.has("arbiter") else "",
         lease_ms=fields.number("lease_ms") if fields.has("lease_ms") else 0,
+        forwards=fields.flag("forwards") if fields.has("forwards") else None,
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")
