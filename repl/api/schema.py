@@ -298,6 +298,7 @@ class FailoverStatus(TypedDict):
     paused: Annotated[bool, "True while an operator has paused it."]
     armed: Annotated[bool, "True while this node may claim the volume."]
     stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]
+    score: Annotated[int | None, "Under Pacemaker: the promotion score; null if it has none."]
     has_lease: Annotated[bool, "False while the read lease from a member has lapsed."]
     blockers: Annotated[list[BlockerStatus], "Empty if a failover would work now."]
 
