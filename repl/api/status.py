@@ -329,7 +329,7 @@ def _io_fallback(volume: VolumeStatus) -> str:
 def clients_that_hold(status: Mapping[str, object]) -> list[str]:
     """Return the names of a volume's clients that a demotion would have to disconnect."""
     volume = conform(VolumeStatus, status)
-    if (forwarding := _forwarding(volume)) is None:
+    if (forwarding := _forwarding(volume)) is None or forwarding.refusal is not None:
         return volume.get("client_names", [])
     return [client.name for client in forwarding.clients if client.is_primary_only]
 

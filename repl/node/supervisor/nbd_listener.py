@@ -10,10 +10,12 @@ worker has decided, or is disconnected so that it reconnects.
 | The volume | GO |
 |---|---|
 | is served | granted |
-| has `export = "any"` | granted, unless the client is a block device or the peer refuses |
+| has `export = "any"`, and the peer does not refuse | granted once the worker accepts clients |
 | waits to resume its role after a restart | held |
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
+
+For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply.
 """
 
 from __future__ import annotations
@@ -190,7 +192,10 @@ class NbdListener:
         """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
         export = volume["export"]
-        is_granted = export["serving"] or (_forwards(volume) and not is_device)
+        forwarding = volume.get("forwarding")
+        may_forward = forwarding is not None and forwarding["refusal"] is None and not is_device
+        is_accepted = forwarding is not None and forwarding["accepts"]
+        is_granted = export["serving"] or (may_forward and is_accepted)
         if begins and is_granted and volume["clients"] >= self._limits.clients:
             self._server.counters.turned_away("clients")
             message = f"{volume['clients']} clients are attached to {worker.name}, the limit"
@@ -205,9 +210,9 @@ class NbdListener:
                 can_fast_zero=True,
                 contexts=contexts_of(peer["name"] for peer in volume["peers"]),
             )
-        if export.get("pending") or self._hold_secondary:
+        if may_forward or export.get("pending") or self._hold_secondary:
             return None
-        message, forwarding = self._description(volume), volume.get("forwarding")
+        message = self._description(volume)
         if forwarding is not None and is_device:
             message += "; a client that negotiates like `replctl attach` is never forwarded"
         elif forwarding is not None and forwarding["refusal"] is not None:
@@ -253,11 +258,3 @@ class NbdListener:
                     volume=name,
                     client=client,
                 )
-
-
-def _forwards(volume: VolumeStatus) -> bool:
-    """Return whether the worker takes clients although it may not be primary."""
-    forwarding = volume.get("forwarding")
-    if forwarding is None or volume["problem"] is not None:
-        return False
-    return forwarding["accepts"] and forwarding["refusal"] is None

@@ -52,6 +52,7 @@ def test_only_block_devices_hold_a_volume_that_either_node_serves():
     volume = recorded.forwarding(clients=[DEVICE, MACHINE])
     assert clients_that_hold(volume) == ["unix pid 71"]
     assert clients_that_hold(volume | {"forwarding": None}) == volume["client_names"]
+    assert clients_that_hold(recorded.forwarding(refusal=TOO_OLD)) == volume["client_names"]
 
 
 @pytest.mark.parametrize(("demoting", "others"), [(False, ["unix pid 7", "3 on beta"]), (True, [])])

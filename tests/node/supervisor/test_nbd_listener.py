@@ -183,6 +183,25 @@ def test_secondary_that_forwards_takes_every_client_but_a_block_device(tmp_path:
     run(scenario)
 
 
+def test_client_is_held_until_a_worker_that_forwards_accepts_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(configuration(tmp_path, export="any")) as supervisor:
+            worker = supervisor.workers["r0"]
+            volume = worker.last_volume()
+            volume["forwarding"] |= {"accepts": False}
+            stub = SimpleNamespace(
+                name="r0", is_responsive=True, last_volume=lambda: volume, changed=worker.changed
+            )
+            front = NbdListener("alpha", cast(Any, {"r0": stub}), hold_secondary=False)
+            asked = asyncio.create_task(front.find("r0", Option.GO, LOCAL))
+            await worker.changed(20.0)
+            assert not asked.done()
+            volume["forwarding"]["accepts"] = True
+            assert isinstance(await asked, ExportInfo)
+
+    run(scenario)
+
+
 def test_secondary_whose_peer_is_too_old_refuses_with_its_version(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with (
