@@ -16,6 +16,7 @@ from repl.backing_layers import Layer, layers_of, overlap
 from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
+from repl.config.backing_content import read_content
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.errors import ConfigInvalid
 from repl.sanitize import one_line
@@ -109,4 +110,17 @@ def _check_backing(volume: VolumeSettings) -> _Findings:
     if size_bytes is not None and size_bytes < volume.size_bytes:
         return _Findings(f"{path} has {size_bytes} bytes; the volume needs {volume.size_bytes}")
     warnings = [backing_checks.ram_warning("the backing", path), backing_checks.udev_warning(path)]
+    if size_bytes is not None:
+        warnings.append(_content_warning(volume))
     return _Findings(warnings=warnings, layers=layers_of(path))
+
+
+def _content_warning(volume: VolumeSettings) -> str:
+    """Return what an operator must know before adopting an existing backing."""
+    try:
+        content = read_content(volume.backing)
+    except OSError:
+        return ""  # `repld` reports a backing that it cannot read, and this user may lack access
+    if objection := content.objection(volume.name, volume.size_bytes):
+        return f"{objection.cause}, so `volume adopt` would refuse it. {objection.advice}"
+    return content.drbd_warning(volume.size_bytes)
