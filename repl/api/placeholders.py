@@ -1,4 +1,4 @@
-"""The status of a volume that is not open, or whose worker is not responding.
+"""The status of a volume that is stopped or not open, or whose worker is not responding.
 
 None of these shows the volume as served, because that needs an open volume and a responding worker.
 """
@@ -70,6 +70,13 @@ def unanswered_volume(last: VolumeStatus, problem: ReplError) -> VolumeStatus:
         "why": problem.what,
         "next": problem.next_step,
     }
+
+
+def stopped_volume(
+    name: str, size_bytes: int, peer_names: Iterable[str], why_stopped: ReplError
+) -> VolumeStatus:
+    """Return the status of a volume that is stopped, and so has no worker."""
+    return closed_volume(name, size_bytes, peer_names, why_stopped, 0) | {"worker_pid": None}
 
 
 def error_status(error: ReplError) -> ErrorStatus:

@@ -17,6 +17,10 @@ from repl.tls.files import TlsFiles, problem_of
 
 VOTERS_MIN, VOTERS_MAX = 3, 7
 _PREFIX = re.compile(r"[A-Za-z0-9/._-]{1,100}", re.ASCII)
+_PACEMAKERS_JOBS = {
+    "start": "make the services resources of Pacemaker, with ocf:repl:mount for the filesystem",
+    "prefer": "use a location constraint for the Promoted role",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +60,8 @@ class FailoverSettings:
         Key(
             "engine",
             kinds.choice("manual", "etcd"),
-            "Who decides that a node continues without its peer: an operator, or etcd. The other "
-            "keys are for etcd.",
+            "Who decides that a node continues without its peer: an operator, etcd or Pacemaker. "
+            "`endpoints`, `certificates` and `prefix` are for etcd.",
         ),
         default="manual",
     )
@@ -99,12 +103,23 @@ class FailoverSettings:
         ),
         default="/repl",
     )
+    fence_after_s: float = setting(
+        Key(
+            "fence_after_s",
+            kinds.seconds(1, 3600),
+            "For Pacemaker: how long a primary that has lost its peer waits for the peer's "
+            "consent to continue alone. It then has the peer fenced. Writes wait meanwhile.",
+        ),
+        default=15.0,
+    )
 
     @property
     def arbiter_id(self) -> str:
         """A text that is equal on two nodes if they use the same records. Empty for "manual"."""
         if self.engine == "manual":
             return ""
+        if self.engine == "pacemaker":
+            return self.engine
         named = " ".join([self.prefix, *sorted(str(each.address) for each in self.endpoints)])
         return f"{self.engine}:{hashlib.sha256(named.encode()).hexdigest()[:32]}"
 
@@ -134,8 +149,27 @@ class FailoverSettings:
 
 def check_failover(failover: FailoverSettings, node: str, contents: FileContents) -> None:
     """Report the mistakes between the keys of `[failover]`."""
-    if failover.engine == "manual":
-        return
+    if failover.engine == "pacemaker":
+        for key in ("endpoints", "certificates", "prefix"):
+            if contents.has("failover", key):
+                problem = 'is for engine = "etcd"; remove it, because Pacemaker needs no voters'
+                contents.report(("failover", key), problem)
+    elif failover.engine == "etcd":
+        if contents.has("failover", "fence_after_s"):
+            problem = 'is for engine = "pacemaker"; remove it, because etcd fences no node'
+            contents.report(("failover", "fence_after_s"), problem)
+        _check_voters(failover, node, contents)
+
+
+def check_pacemaker_volume(volume: str, contents: FileContents) -> None:
+    """Report the keys of a volume whose job Pacemaker does."""
+    for key, advice in _PACEMAKERS_JOBS.items():
+        if contents.has("volumes", volume, key):
+            problem = f'does not go with engine = "pacemaker"; {advice}'
+            contents.report(("volumes", volume, key), problem)
+
+
+def _check_voters(failover: FailoverSettings, node: str, contents: FileContents) -> None:
     path, endpoints = ("failover", "endpoints"), failover.endpoints
     voters = len({each.address for each in endpoints})
     if voters != len(endpoints) or not VOTERS_MIN <= voters <= VOTERS_MAX:

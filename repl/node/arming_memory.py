@@ -1,8 +1,9 @@
 """The memory through which a worker leaves its failover arming to its successor.
 
-Arming must survive a restart of the worker, but not of the daemon. It must also be withdrawn before
-the worker's next frame leaves. A message to the supervisor could still be queued when the worker
-dies. So the supervisor creates an anonymous file, and each worker writes to it directly.
+Arming must survive a restart of the worker, but neither a restart of the daemon nor a stop of the
+volume. It must also be withdrawn before the worker's next frame leaves. A message to the supervisor
+could still be queued when the worker dies. So the supervisor creates an anonymous file whenever the
+volume starts, and each worker writes to it directly.
 """
 
 from __future__ import annotations

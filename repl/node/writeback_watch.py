@@ -33,6 +33,11 @@ class WritebackWatch:
         self.close()
         self._lost = LostWrites(fd)
 
+    @property
+    def is_open(self) -> bool:
+        """Whether a file is being watched."""
+        return self._lost is not None
+
     def saw_loss(self) -> bool:
         """Return whether a writeback error has occurred since the file was opened. Stays true."""
         return self._lost is not None and self._lost.look()

@@ -28,10 +28,10 @@ from itertools import count
 from typing import Any, Final, cast
 
 from repl import errors
-from repl.api.placeholders import error_status, unanswered_volume, unknown_volume
+from repl.api.placeholders import error_status, stopped_volume, unanswered_volume, unknown_volume
 from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.background import in_thread, spawn
-from repl.core.model.failover import RegisterRequest, RegisterResult
+from repl.core.model.failover import ClusterRequest, ClusterView, RegisterRequest, RegisterResult
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
 from repl.node import arming_memory, signals
@@ -59,6 +59,7 @@ WORKER_COMMAND: Final = own_program("repl.node.worker")
 
 #: Starts a request to the arbiter, and calls back with its result.
 ServeRegister = Callable[[RegisterRequest, Callable[[RegisterResult], object]], None]
+ServeCluster = Callable[[ClusterRequest, Callable[[ClusterView], object]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,8 +159,11 @@ class WorkerProcess:
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._writeback_watch = WritebackWatch()
         self._arming_fds: tuple[int, ...] = ()
-        #: Set by the supervisor if the node has an arbiter.
+        #: While the volume is stopped and the daemon is not: the error for its commands.
+        self.why_stopped: ReplError | None = None
+        #: The supervisor sets one of these if the node has an arbiter.
         self.serve_register: ServeRegister | None = None
+        self.serve_cluster: ServeCluster | None = None
         #: Called with the peer's name and the text of each notice from its supervisor.
         self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
         #: Called whenever `last_volume` may have changed.
@@ -189,10 +193,18 @@ class WorkerProcess:
     # Starting and stopping.
 
     def start(self) -> None:
-        """Start the worker and keep one running until `stop`."""
-        assert self._task is None, "a worker is started once"
+        """Start the worker and keep one running until `stop`. It inherits no arming.
+
+        Raises OSError, with nothing changed.
+        """
+        assert self._task is None or self._task.done(), "the last stop has ended"
         if self._settings.failover.arbiter_id:
             self._arming_fds = (arming_memory.create(),)
+        self._stop_asked.clear()
+        self.why_stopped = None
+        volume = self._settings.volume
+        self._last_volume = unknown_volume(self.name, volume.size_bytes, self._settings.peer_names)
+        self._enter_starting()
         loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
         self._task = spawn(loop, self._keep_running(), name, essential=True)
 
@@ -205,6 +217,14 @@ class WorkerProcess:
             self._run.attention.set()
         # If the task has failed, that was reported; the other workers must still be stopped.
         await asyncio.wait([self._task])
+
+    def mark_stopped(self, why: ReplError) -> None:
+        """Show the volume as stopped until the next `start`. Its commands then raise `why`."""
+        assert self.state is WorkerState.STOPPED and not self._arming_fds
+        self.why_stopped, self._problem = why, None
+        size_bytes = self._settings.volume.size_bytes
+        self._last_volume = stopped_volume(self.name, size_bytes, self._settings.peer_names, why)
+        self._wake_waiters()
 
     @property
     def pid(self) -> int | None:
@@ -317,11 +337,13 @@ class WorkerProcess:
             if left_s <= 0:
                 break
             await self.changed(left_s)
+        if self.why_stopped is not None:
+            raise errors.from_json(self.why_stopped.to_json())
         if self.state in (WorkerState.STOPPING, WorkerState.STOPPED):
             raise Refused(
                 f"{self.name} is being stopped",
-                "the daemon is stopping or has not started yet",
-                "start the daemon again",
+                "the volume or the daemon is stopping, or the daemon has not started yet",
+                f"replctl status {self.name}",
                 code="SHUTTING_DOWN",
             )
         if self._run is None or not self._run.up:
@@ -350,7 +372,12 @@ class WorkerProcess:
                 self._on_event(said)
             case {"kind": "register", "core": int(core), "request": dict(request)}:
                 assert self.serve_register is not None, "only a worker with an arbiter asks"
-                self.serve_register(RegisterRequest(**request), partial(_send_result, run, core))
+                reply = partial(_send_result, run, "register", core)
+                self.serve_register(RegisterRequest(**request), reply)
+            case {"kind": "cluster", "core": int(core), "request": dict(request)}:
+                assert self.serve_cluster is not None, "only a worker under Pacemaker asks"
+                reply = partial(_send_result, run, "cluster", core)
+                self.serve_cluster(ClusterRequest(**request), reply)
             case {"kind": "notice", "peer": str(peer), "text": str(text)}:
                 self.on_notice(peer, text)
             case {"kind": "witness"}:
@@ -386,13 +413,14 @@ class WorkerProcess:
         loop = asyncio.get_running_loop()
         delay_s = self._times.backoff_first_s
         while not self._stop_asked.is_set():
-            self._problem = self._silent_error("its worker process is being started")
-            self._enter(WorkerState.STARTING)
+            if self.state is not WorkerState.STARTING:
+                self._enter_starting()
             started_s = loop.time()
             ended = await self._run_once()
-            self._inherit(
-                replace(self._settings.volume, lost_writes=self._writeback_watch.saw_loss())
-            )
+            # After a stop of the volume there is no watch, until a worker has dealt with the loss.
+            if self._writeback_watch.is_open:
+                lost_writes = self._writeback_watch.saw_loss()
+                self._inherit(replace(self._settings.volume, lost_writes=lost_writes))
             if self._stop_asked.is_set():
                 self._log.info("The worker has stopped.", ended=ended)
                 break
@@ -407,10 +435,15 @@ class WorkerProcess:
         self._writeback_watch.close()
         for fd in self._arming_fds:
             os.close(fd)
+        self._arming_fds = ()
         if self.state is not WorkerState.STOPPING:
             self._enter(WorkerState.STOPPING)
-        self._problem = self._silent_error("the daemon is stopping")
+        self._problem = self._silent_error("its worker process has stopped")
         self._enter(WorkerState.STOPPED)
+
+    def _enter_starting(self) -> None:
+        self._problem = self._silent_error("its worker process is being started")
+        self._enter(WorkerState.STARTING)
 
     async def _run_once(self) -> str:
         """Run one worker process until it ends. Return how it ended, as a verb phrase."""
@@ -555,8 +588,8 @@ class WorkerProcess:
         )
 
 
-def _send_result(run: _Run, core: int, result: RegisterResult) -> None:
-    run.channel.send({"kind": "register", "core": core, "result": result._asdict()})
+def _send_result(run: _Run, kind: str, core: int, result: RegisterResult | ClusterView) -> None:
+    run.channel.send({"kind": kind, "core": core, "result": result._asdict()})
 
 
 async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:

@@ -87,7 +87,7 @@ class Worker:
             volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, message["peer_name"]))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
-        elif kind == "register":
+        elif kind in ("register", "cluster"):
             volume.take_register_result(message)
         elif kind == "stop":
             self._spawn(self._stop(volume, resume=bool(message.get("resume"))))
