@@ -9,6 +9,7 @@
                                     held by a command that mounts on that directory
     RUN/attached/.logs/VOL          the monitor's log, kept after it exits
     RUN/attached/.lost/VOL          the record of the last force-detached device, with the reason
+    RUN/devices/VOL                 a symbolic link to the device, while it is attached
 
 These files outlive an upgrade, so their names and keys are fixed. In them, "guardian" means the
 monitor and "way" the driver.
@@ -37,6 +38,7 @@ from repl.config.kinds import UNIX_PATH_BYTES_MAX
 from repl.errors import DaemonUnreachable, Refused, ReplError
 
 FOLDER_NAME = "attached"
+LINKS_NAME = "devices"
 FOLDER_MODE = 0o700
 UNMOUNT_NAME = "umount.json"
 #: Makes a monitor force-detach its device. No operator sends this signal by habit.
@@ -124,6 +126,8 @@ class Folder:
         self.log_path = self._attached / ".logs" / volume
         self._lost_path = self._attached / ".lost" / volume
         self.proxy_socket = self.path / "relay.sock"
+        #: The stable name of the device, whose number depends on what else is attached.
+        self.link = run / LINKS_NAME / volume
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
@@ -177,15 +181,39 @@ class Folder:
         return _record_in(self.path / "record.json")
 
     def save(self, record: Record) -> None:
-        """Replace the record atomically. Raises ReplError, leaving the old record in place."""
+        """Replace the record atomically. Raises ReplError, leaving the old record in place.
+
+        `link` exists only in the phase ATTACHED, so it is gone before the device's number is free.
+        """
         new = self.path / "record.new"
         try:
+            if record.phase is Phase.ATTACHED:
+                self._link_to(record.device)
+            else:
+                self.link.unlink(missing_ok=True)
             new.write_text(json.dumps(record.to_json(), indent=1) + "\n")
             new.rename(self.path / "record.json")
             if not (self.path / "guardian.pid").exists():
                 self._write_pid_file(record)
         except OSError as error:
             raise self._not_written(error) from error
+
+    def _link_to(self, device: str) -> None:
+        if not device or _target_of(self.link) == device:
+            return
+        self.link.parent.mkdir(exist_ok=True)
+        for other in self.link.parent.iterdir():
+            # A monitor that was killed has left its link, and its device's number is ours now.
+            if other == self.link or _target_of(other) == device:
+                other.unlink(missing_ok=True)
+        self.link.symlink_to(device)
+
+    def is_linked(self) -> bool:
+        """Return whether `link` leads to the volume's device, and that has a live monitor."""
+        record = self.load()
+        if record is None or not record.device or not record.guardian.alive:
+            return False
+        return _target_of(self.link) == record.device
 
     def write_pid_file(self) -> None:
         """Write `guardian.pid` again. Raises ReplError.
@@ -217,6 +245,7 @@ class Folder:
             renamed, which also works on a full filesystem.
         """
         assert not os.path.ismount(self.path / "fuse"), self.path
+        self.link.unlink(missing_ok=True)
         record = self.path / "record.json"
         for entry in self.path.iterdir() if self.path.exists() else ():
             if entry == record:
@@ -246,6 +275,13 @@ class Folder:
         except OSError:
             return ""
         return lines[-1] if lines else ""
+
+
+def _target_of(link: Path) -> str:
+    try:
+        return str(link.readlink())
+    except OSError:
+        return ""
 
 
 def _record_in(path: Path) -> Record | None:

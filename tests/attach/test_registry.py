@@ -33,6 +33,21 @@ def test_saved_record_is_loaded_as_it_was(tmp_path: Path) -> None:
     assert (folder.path / "guardian.pid").read_text() == f"{os.getpid()}\n"
 
 
+def test_link_never_leads_to_a_device_that_the_volume_no_longer_has(tmp_path: Path) -> None:
+    crashed, folder = Folder(tmp_path, "r1"), Folder(tmp_path, "r0")
+    attached = replace(record(), phase=Phase.ATTACHED, device="/dev/loop9")
+    for each in (crashed, folder):
+        each.make()
+        each.save(attached)
+    assert [path.readlink() for path in folder.link.parent.iterdir()] == [Path("/dev/loop9")]
+    assert (crashed.is_linked(), folder.is_linked()) == (False, True)
+    folder.save(replace(attached, phase=Phase.ENDING))
+    assert not folder.link.is_symlink()
+    folder.save(attached)
+    folder.remove()
+    assert not folder.link.is_symlink()
+
+
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"volume": "r0"}', "null"])
 def test_damaged_record_counts_as_none(tmp_path: Path, text: str) -> None:
     folder = Folder(tmp_path, "r0")
