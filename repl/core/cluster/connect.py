@@ -189,6 +189,7 @@ class Session:
             discarded_id=volume.discarded_id,
             arbiter=volume.arbiter_id,
             lease_s=volume.lease_s,
+            forwards=volume.forwards,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

@@ -144,6 +144,8 @@ class VolumeState:
         self.full = ""
         #: The node id of the replica that an operator has just discarded in favour of the peer's.
         self.discarded_id = discarded_id
+        #: Whether this node has a gateway (`export = "any"`). Its hello says so.
+        self.forwards = False
 
         #: The export's clients, as last reported by the data path. Shown here and on the peer;
         #: a clean stop also checks whether there are any.
