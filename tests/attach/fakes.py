@@ -151,7 +151,9 @@ class FakeVolumes:
     def primaries(self) -> list[str]:
         return ["r0"] if self.current == "primary" else []
 
-    def other_clients(self, volume: str, own_pid: int, own_clients: int) -> list[str]:
+    def other_clients(
+        self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
+    ) -> list[str]:
         return self.others
 
     def promote(self, volume: str, peer_dead: str | None) -> None:

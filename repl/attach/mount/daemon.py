@@ -14,11 +14,16 @@ class Volumes(Protocol):
         """Return the volumes of which this node is primary."""
         ...
 
-    def other_clients(self, volume: str, own_pid: int, own_clients: int) -> list[str]:
+    def other_clients(
+        self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
+    ) -> list[str]:
         """Return the names of the export's clients other than `own_pid`, if this node is primary.
 
         Waits briefly for clients that are disconnecting. If no client name identifies the process,
         `own_clients` connections are assumed to be its own.
+
+        The peer's forwarded clients count too. With `demoting`, only those clients count that a
+        demotion would have to disconnect.
         """
         ...
 

@@ -190,7 +190,7 @@ class Unmounting:
         volume = attachment.volume
         self._volumes.role(volume)
         pid = attachment.monitor_pid
-        clients = self._volumes.other_clients(volume, pid, attachment.clients)
+        clients = self._volumes.other_clients(volume, pid, attachment.clients, demoting=True)
         if clients:
             umount = _command(given, demote=False)
             detach = f"replctl detach {volume} && " if attachment.made_by == "attach" else ""
