@@ -55,6 +55,17 @@ def unanswered_volume(last: VolumeStatus, problem: ReplError) -> VolumeStatus:
     caller that waits for one of these states therefore keeps waiting. The export is `pending`, so
     NBD clients are held until the restarted worker has decided.
     """
+    if (forwarding := last.get("forwarding")) is not None:
+        forwarding = forwarding | {
+            "route": "waiting",
+            "to": None,
+            "accepts": False,
+            "waiting_s": None,
+            "clients": [],
+            "primary_only_clients": 0,
+            "peer_clients": 0,
+        }
+        last = last | {"forwarding": forwarding}
     return last | {
         "serving": False,
         "frozen": False,
