@@ -2,10 +2,10 @@
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
 frozen or does not serve, a takeover that is due and blocked, services that have failed on the
-primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a silent
-worker, a slow peer, any other waiting client, services that are held or would not start, an
-automatic failover that would not work, a peer that takes no forwarded requests, or a listener
-that waits for its address.
+primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a stopped
+volume, a silent worker, a slow peer, any other waiting client, services that are held or would not
+start, an automatic failover that would not work, a peer that takes no forwarded requests, or a
+listener that waits for its address.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -46,6 +46,8 @@ class Finding:
 
 def judge_volume(volume: Volume) -> Finding:
     """Return the worst finding about one volume."""
+    if volume.is_stopped:
+        return Finding(Level.DEGRADED, "stopped on this node")
     for finding in (_critical(volume), _degraded(volume)):
         if finding is not None:
             return finding
@@ -195,7 +197,7 @@ def judge_node(node: Node) -> Finding:
         return Finding(Level.CRITICAL, f"{volume.name}: {finding.sentence}{more}.")
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
     all_in_sync = all(volume.is_in_sync for volume, _ in unhealthy)
-    if all_in_sync or any(volume.worker_silent for volume, _ in unhealthy):
+    if all_in_sync or any(volume.worker_silent or volume.is_stopped for volume, _ in unhealthy):
         return Finding(Level.DEGRADED, f"{unhealthy[0][0].name}: {unhealthy[0][1].sentence}.")
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(unhealthy) == 1 else "have"

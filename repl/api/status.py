@@ -242,6 +242,11 @@ class Volume:
         return self.forwarding is not None and self.forwarding.route == "peer"
 
     @property
+    def is_stopped(self) -> bool:
+        """True while the volume is stopped on this node."""
+        return self.problem is not None and self.problem.code == "VOLUME_STOPPED"
+
+    @property
     def is_in_sync(self) -> bool:
         """True when this replica and every peer's hold the same writes."""
         return self.disk_state == "up-to-date" and all(peer.is_in_sync for peer in self.peers)
@@ -287,6 +292,7 @@ def read_volume(status: Mapping[str, object]) -> Volume:
 def _volume(volume: VolumeStatus) -> Volume:
     problem, space, export = _problem(volume), volume.get("space"), volume.get("export")
     has_no_worker = "worker_pid" in volume and not volume["worker_pid"]
+    code = "" if problem is None else problem.code
     return Volume(
         name=volume.get("name") or UNKNOWN,
         size_bytes=volume.get("size_bytes"),
@@ -297,7 +303,7 @@ def _volume(volume: VolumeStatus) -> Volume:
         disk_full=volume.get("disk_full", ""),
         space_low_bytes=space.get("free_bytes") if space and space.get("low") else None,
         resume_pending=bool(volume.get("resume_pending") or (export and export.get("pending"))),
-        worker_silent=has_no_worker or (problem is not None and problem.code == "WORKER_SILENT"),
+        worker_silent=code == "WORKER_SILENT" or (has_no_worker and code != "VOLUME_STOPPED"),
         peers=tuple(map(_peer, volume.get("peers", ()))),
         promotable=_promotable(volume),
         problem=problem,

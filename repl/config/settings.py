@@ -20,7 +20,7 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
-from repl.config.failover import FailoverSettings, check_failover
+from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, read_files
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
@@ -534,11 +534,13 @@ def _check_tls(config: Config, contents: FileContents) -> None:
 
 def _check_failover(config: Config, contents: FileContents) -> None:
     check_failover(config.failover, config.node.name, contents)
+    engine = config.failover.engine
     for volume in config.volumes.values():
         path, nodes = ("volumes", volume.name), (config.node.name, *volume.peers)
         if volume.prefer and volume.prefer not in nodes:
             contents.report((*path, "prefer"), f"must be one of its nodes: {', '.join(nodes)}")
-        if volume.alone == "ask" and config.failover.engine != "manual":
-            contents.report(
-                (*path, "alone"), '"ask" needs an operator, but [failover] lets etcd decide'
-            )
+        if volume.alone == "ask" and engine != "manual":
+            problem = f'"ask" needs an operator, but [failover] lets {engine} decide'
+            contents.report((*path, "alone"), problem)
+        if engine == "pacemaker":
+            check_pacemaker_volume(volume.name, contents)

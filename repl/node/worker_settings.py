@@ -121,6 +121,7 @@ class WorkerSettings:
                 config.failover.arbiter_id,
                 config.failover.lease_s,
                 volume.prefer,
+                config.failover.fence_after_s,
             ),
         )
 

@@ -154,7 +154,7 @@ def _service(volume: Volume) -> str:
     if volume.worker_silent:
         return "no response"
     if volume.problem is not None:
-        return "closed"
+        return "stopped" if volume.is_stopped else "closed"
     if volume.is_forwarding:
         return "forwarding"
     if volume.resume_pending:
@@ -209,7 +209,7 @@ def _explanations(node: Node) -> Iterator[tuple[str, str]]:
             why = f"{finding.sentence}."
         if not next_step and finding.level is not Level.OK:
             next_step = _default_next_step(volume)
-        notes = list(remarks(volume))
+        notes = [] if volume.is_stopped else list(remarks(volume))
         if why:
             more = "".join(f"; {note}" for note in notes)
             yield "Why", prefix + one_line(f"{why.rstrip('.')}{more}." if more else why)

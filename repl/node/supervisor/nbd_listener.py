@@ -14,6 +14,7 @@ worker has decided, or is disconnected so that it reconnects.
 | waits to resume its role after a restart | held |
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
+| is stopped | the same, but a block device is never held |
 
 For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply.
 """
@@ -167,6 +168,12 @@ class NbdListener:
                 decision = self._decide(worker, begins=begins, is_device=is_device)
                 if decision is not None:
                     return decision
+                await worker.changed(HOLD_RECHECK_S)
+            elif (stopped := worker.why_stopped) is not None:
+                # A device must not wait for the volume: its users could not be stopped meanwhile.
+                if is_device or not self._hold_secondary:
+                    advice = stopped.next_step
+                    return Refusal(Reply.ERR_UNKNOWN, f"{stopped.what.rstrip('.')}; {advice}")
                 await worker.changed(HOLD_RECHECK_S)
             else:
                 if waits_left_s <= 0:

@@ -38,8 +38,9 @@ ACCEPT_PAUSE_S: Final = 0.5
 #: How long status shows a configuration mismatch after the last refusal. A refused peer redials
 #: every few seconds, so the note stays until the mismatch is fixed and then soon disappears.
 MISMATCH_SHOWN_S: Final = 15.0
-#: The refusal code after `replctl disconnect`. It is the only one that is not a mismatch.
+#: The refusals after `replctl disconnect` and `replctl volume stop`. The rest are mismatches.
 CUT_OFF: Final = "disconnected"
+STOPPED: Final = "stopped"
 
 
 class PeerListener:
@@ -143,7 +144,11 @@ class PeerListener:
         refusal = self._refusal(asked, host)
         if refusal is not None:
             code, sentence = refusal
-            if code != CUT_OFF and not asked.forwarding and asked.volume in self._peers_of:
+            if (
+                code not in (CUT_OFF, STOPPED)
+                and not asked.forwarding
+                and asked.volume in self._peers_of
+            ):
                 self._mismatches[asked.volume] = sentence, time.monotonic()
             self._limit.write(
                 self._log.warning,
@@ -199,6 +204,8 @@ class PeerListener:
                 f"{me} accepts plaintext connections from its own machine only, as long as its "
                 "configuration has no [tls] table and does not say [node] insecure = true."
             )
+        if self._workers[asked.volume].why_stopped is not None:
+            return STOPPED, f"{asked.volume} is stopped on {me}."
         if by := self._workers[asked.volume].cut_by:
             return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
         if asked.forwarding and asked.volume not in self._exported_anywhere:
