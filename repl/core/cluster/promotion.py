@@ -357,9 +357,10 @@ def _refuses_alive(peer: Peer) -> bool:
     """Whether the peer refused the last connection for a reason other than its disk.
 
     A refusal for a failed or full disk is excluded, because it states whether the peer had
-    continued without this node.
+    continued without this node. A stopped volume counts as a daemon that is down.
     """
-    return bool(peer.refusal) and peer.refusal_code not in ("DISK_FAILED", "DISK_FULL")
+    excluded = ("DISK_FAILED", "DISK_FULL", "stopped")
+    return bool(peer.refusal) and peer.refusal_code not in excluded
 
 
 def _evidence(volume: VolumeState) -> Evidence:
