@@ -40,6 +40,7 @@ _FIXES = {
         "--lose-data {volume}"
     ),
     "disconnected": "on {peer}: replctl connect {volume}",
+    "stopped": "see how to start it, on {peer}: replctl status {volume}",
     "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
 }
 _FIX_OTHERWISE = "compare the configurations of {node} and {peer}"
