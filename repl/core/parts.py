@@ -12,10 +12,12 @@ from repl.core.cluster.permits import AskOperator, Permits, Provider
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.splitbrain import SplitBrain
+from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
+from repl.core.failover.managed import ManagedFailover
 from repl.core.failover.readiness import Readiness
-from repl.core.model.failover import Arming, FailoverPolicy
+from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
@@ -48,7 +50,8 @@ class Parts:
         self.failover: Failover | None = None
         self.readiness: Readiness | None = None
         if policy.arbiter_id:
-            self.failover = Failover(
+            kind = ManagedFailover if policy.engine == PACEMAKER else AutomaticFailover
+            self.failover = kind(
                 state,
                 policy,
                 arming,

@@ -299,8 +299,8 @@ def _claim_why_and_next(volume: VolumeState, failover: Failover, peer: str) -> t
     engine, blockers = failover.policy.engine, failover.arbiter.blockers()
     why = f"{peer} did not answer, and {volume.node} may not continue without a grant from {engine}"
     why += "".join(f"; {blocker.why}" for blocker in blockers)
-    returns = f"{peer} or {engine}" if failover.arbiter.is_armed else peer
-    return why, f"bring {returns} back; or, {peer_dead_advice(volume, peer)}"
+    advice = failover.arbiter.advice if failover.arbiter.is_armed else f"bring {peer} back"
+    return why, f"{advice}; or, {peer_dead_advice(volume, peer)}"
 
 
 def _to_unblock_takeover(volume: VolumeState, failover: Failover) -> str:

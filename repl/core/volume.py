@@ -18,12 +18,19 @@ from repl.core.cluster import full_resync, identity, promotion, splitbrain
 from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.failover.arbiter import Claim
+from repl.core.failover.automatic import AutomaticFailover
+from repl.core.failover.managed import ManagedFailover
 from repl.core.model.bitmap import Bitmap, runs_of
-from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Arming, FailoverPolicy, RegisterResult
+from repl.core.model.failover import (
+    NOTICE_CHARACTERS_MAX,
+    Arming,
+    ClusterView,
+    FailoverPolicy,
+    RegisterResult,
+)
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import AGREED, Phase, Task
+from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.verdict import Verdict, refused
@@ -406,8 +413,13 @@ class Volume:
 
     def register_done(self, result: RegisterResult) -> None:
         """Report the end of a `RegisterRequest`. A result may be late, or never come."""
-        if self.parts.failover is not None:
+        if isinstance(self.parts.failover, AutomaticFailover):
             self.parts.failover.arbiter.on_result(result)
+
+    def cluster_done(self, view: ClusterView) -> None:
+        """Report the end of a `ClusterRequest`. A result may be late, or never come."""
+        if isinstance(self.parts.failover, ManagedFailover):
+            self.parts.failover.arbiter.on_view(view)
 
     # Operators.
 
@@ -424,18 +436,15 @@ class Volume:
 
         On a primary that waits for its arbiter, `peer_dead` takes the place of the grant.
         """
-        failover = self.parts.failover
-        if failover is not None and self.state.role_task is not Task.DEMOTING:
-            failover.stands_back = False  # even if the promotion is refused now
-        if failover is not None and request.peer_dead and failover.wanted_claim() is Claim.CONTINUE:
-            failover.confirm_dead(number, request)
+        if self.parts.failover is not None:
+            self.parts.failover.promote(number, request)
         else:
             self.parts.roles.promote(number, request)
 
     def demote(self, number: int, *, drop_clients: bool) -> None:
         """Request demotion. The caller must first check for clients that hold the export."""
         if self.parts.failover is not None:
-            self.parts.failover.stands_back = True
+            self.parts.failover.on_demotion_ordered()
         self.parts.roles.demote(number, drop_clients=drop_clients)
 
     def adopt(self, number: int) -> None:

@@ -101,11 +101,14 @@ class Roles:
         else:
             self._granted()
 
-    def take_over(self, permit: str) -> None:
-        """Become primary without the peer, which the arbiter has just ruled out."""
+    def take_over(self, number: int, permit: str) -> None:
+        """Become primary without the peer, which the arbiter has just ruled out.
+
+        `number` is that of the command that asked for it, or 0.
+        """
         volume = self._volume
         assert takeover_refusal(volume) is None, "bar rule: a claim lifts no bar"
-        self._reason, self._request = permit, PromoteRequest()
+        self._number, self._reason, self._request = number, permit, PromoteRequest()
         self._start_promotion(Origin.ALONE, permit, None)
 
     def _ask(self, peer: Peer, *, resume: bool) -> None:

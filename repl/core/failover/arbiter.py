@@ -10,8 +10,9 @@ from __future__ import annotations
 import enum
 from typing import Protocol
 
-from repl.core.model.failover import Blocker, RegisterResult
+from repl.core.model.failover import Blocker
 from repl.core.state.volume_state import Peer
+from repl.core.wire import Fields
 
 
 class Claim(enum.Enum):
@@ -30,8 +31,8 @@ class Claimant(Protocol):
     def on_claim_started(self) -> None:
         """Close the connections to the members. The arbiter sends the claim only after that."""
 
-    def on_claim_granted(self, claim: Claim, arbiter: str) -> None:
-        """Use the grant within this call. It is not valid later."""
+    def on_claim_granted(self, claim: Claim, grant: str) -> None:
+        """Use the grant within this call. `grant` names its source, as in "etcd granted"."""
 
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
         """The peer holds the claim. With `has_moved_on`, it has also stored a newer generation."""
@@ -50,17 +51,21 @@ class Arbiter(Protocol):
     #: When the last finished attempt to ask the arbiter began.
     checked_s: float
 
+    @property
+    def advice(self) -> str:
+        """What an operator can do so that a waiting primary gets its grant."""
+
     def tick(self) -> None:
         """Run the timers."""
 
     def refresh(self) -> None:
         """Ask the arbiter now, instead of at the next regular time."""
 
-    def on_result(self, result: RegisterResult) -> None:
-        """Handle the end of a request from the outbox."""
-
     def on_pong(self, peer: Peer) -> None:
         """Handle the peer's reply to a ping."""
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        """Handle a STATUS frame of the peer. Raises `PeerError`."""
 
     def disarm(self, reason: str) -> None:
         """Forbid claims until the next contact: the peer may continue without asking for one."""

@@ -1,8 +1,8 @@
-"""The decisions of automatic failover: when to claim, take over, step down or promote.
+"""The decisions of failover that all engines share: when to claim, continue or step down.
 
 `Failover` exists only for a volume with an arbiter. It decides when a claim is needed, and what
-follows from a grant. The `Arbiter` decides whether there is one. The rules are in
-`docs/internals/failover.md`.
+follows from a grant. The `Arbiter` decides whether there is one. A subclass decides when a
+secondary is promoted. The rules are in `docs/internals/failover.md`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.cluster.roles import Roles
 from repl.core.failover.arbiter import Arbiter, Claim
 from repl.core.failover.lease import Lease
-from repl.core.failover.register import RegisterArbiter
 from repl.core.model.failover import Arming, FailoverPolicy
 from repl.core.model.states import Phase
 from repl.core.model.verdict import granted, operator, refused
@@ -30,10 +29,6 @@ from repl.core.state.volume_state import Peer, VolumeState
 HEAD_START_S: Final = 1.0
 #: A claim that takes longer is reported as a freeze.
 SLOW_CLAIM_S: Final = 1.0
-#: How long a pair in sync has no primary before the chosen node is promoted, and before the other
-#: one is. The first wait lets a restarted primary resume. It is also the pause between attempts.
-VACANCY_S: Final = 0.5
-LONG_VACANCY_S: Final = 4.0
 
 
 @dataclass(slots=True)
@@ -48,6 +43,8 @@ class ClaimWait:
 
 class Failover:
     """One volume's automatic failover. It is the arbiter's `Claimant`."""
+
+    arbiter: Arbiter
 
     def __init__(
         self,
@@ -67,7 +64,6 @@ class Failover:
         self._generations = generations
         self._roles = roles
         self.policy = policy
-        self.arbiter: Arbiter = RegisterArbiter(volume, self, policy.engine, inherited)
         #: An operator demoted this node. It is not promoted automatically until the peer has been.
         self.stands_back = False
         #: The peers that report the same of themselves.
@@ -78,8 +74,11 @@ class Failover:
         #: When the arbiter last showed that the peer has claimed the volume, or moved on.
         self._peer_claimed_s = -math.inf
         self._lapsed_since_s: float | None = None
-        self._vacant_since_s: float | None = None
-        self._promote_at_s = 0.0
+        self._open(inherited)
+
+    def _open(self, inherited: Arming | None) -> None:
+        """Create `arbiter`. `inherited` is the last `Arming` of the previous worker."""
+        raise NotImplementedError
 
     def tick(self) -> None:
         """Run everything that is due."""
@@ -88,14 +87,27 @@ class Failover:
             self._lapsed_since_s = None
         elif self._lapsed_since_s is None:
             self._lapsed_since_s = volume.now
-        if (volume.is_primary and not volume.is_changing_role) or self._has_other_primary():
-            self.stands_back = False
         wanted, self._wanted = self._wanted, self.wanted_claim()
         if self._wanted is not None and wanted is None:
             self.arbiter.refresh()
         self.arbiter.tick()
         self._report_wait()
-        self._promote_if_vacant()
+
+    # Commands.
+
+    def promote(self, number: int, request: PromoteRequest) -> None:
+        """Promote this node. On a primary that waits for a grant, `peer_dead` takes its place."""
+        if request.peer_dead and self.wanted_claim() is Claim.CONTINUE:
+            self._confirm_dead(number, request)
+        else:
+            self._roles.promote(number, request)
+
+    def on_demotion_ordered(self) -> None:
+        """Record that this node was told to be secondary."""
+
+    def score(self) -> int | None:
+        """Return how much a cluster manager should want to promote this node; None for never."""
+        return None
 
     # Whether a claim is needed.
 
@@ -137,12 +149,17 @@ class Failover:
         return self.policy.lease_s + min(HEAD_START_S, self.policy.lease_s)
 
     def _may_take_over(self) -> bool:
+        """Whether this secondary should claim the volume now, without being told to."""
+        return False
+
+    def _needs_grant_to_serve(self) -> bool:
+        """Whether a grant would let this secondary serve, and nothing less would."""
         volume, peers = self._volume, self._volume.peers.values()
-        if self.stands_back or volume.superseded or promotion.takeover_refusal(volume) is not None:
+        if volume.superseded or promotion.takeover_refusal(volume) is not None:
             return False
         if volume.is_sole_survivor or volume.record.holds_release or not peers:
             return False  # a plain promotion needs no claim
-        return all(peer.shares_arbiter is not False and self._is_silent(peer) for peer in peers)
+        return all(peer.shares_arbiter is not False for peer in peers)
 
     @property
     def is_stranded(self) -> bool:
@@ -174,10 +191,10 @@ class Failover:
         for peer in self._volume.peers.values():
             peer.drop("it does not answer, and this node claims the volume")
 
-    def on_claim_granted(self, claim: Claim, arbiter: str) -> None:
+    def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
         volume = self._volume
         peers = ", ".join(volume.peers)
-        permit = f"{arbiter} granted the claim of {volume.node}, which {claim.value} {peers}"
+        permit = f"{grant} the claim of {volume.node}, which {claim.value} {peers}"
         volume.emit("CLAIM_GRANTED", permit, takeover=claim is Claim.TAKE_OVER)
         if claim is Claim.CONTINUE:
             self._continue_without(self._lost_members(), permit)
@@ -185,7 +202,7 @@ class Failover:
         for peer in volume.peers.values():
             assert volume.now > peer.promise_ends_s, "lease rule: the old primary may serve reads"
             peer.drop("this node takes over")
-        self._roles.take_over(permit)
+        self._roles.take_over(number, permit)
 
     def _continue_without(self, lost: list[Peer], permit: str) -> None:
         for peer in lost:
@@ -213,7 +230,7 @@ class Failover:
             volume.commits.request()
 
     def on_checked(self) -> None:
-        self._promote_if_vacant()
+        pass
 
     # A primary that gets no grant.
 
@@ -242,7 +259,7 @@ class Failover:
                 generation=volume.record.generation.counter,
             )
 
-    def confirm_dead(self, number: int, request: PromoteRequest) -> None:
+    def _confirm_dead(self, number: int, request: PromoteRequest) -> None:
         """Let a primary that waits for a claim continue, on an operator's `--peer-dead`."""
         volume, lost = self._volume, self._lost_members()
         assert self.wanted_claim() is Claim.CONTINUE
@@ -266,49 +283,3 @@ class Failover:
 
     def _was_heard_lately(self, peer: Peer) -> bool:
         return self._volume.now - peer.live.received_s < self._lease.length_s(peer) / 2
-
-    # Promotion without a claim. It is a plain `promote`, so it has the same evidence.
-
-    def _promote_if_vacant(self) -> None:
-        volume, arbiter = self._volume, self.arbiter
-        if not self._is_vacant():
-            self._vacant_since_s = None
-            return
-        if self._vacant_since_s is None:
-            # An operator may have paused failover on the other node a moment ago.
-            self._vacant_since_s = volume.now
-            arbiter.refresh()
-        if arbiter.checked_s < self._vacant_since_s or arbiter.is_paused:
-            return
-        if volume.now >= max(self._vacant_since_s + self._turn_s(), self._promote_at_s):
-            self._promote_at_s = volume.now + VACANCY_S
-            self._roles.promote(0, PromoteRequest(by=self.policy.engine))
-
-    def _is_vacant(self) -> bool:
-        """Whether no node is known to be primary, and a plain promotion of this one may work."""
-        volume = self._volume
-        if volume.is_primary or self.stands_back or self._has_other_primary():
-            return False
-        for peer in volume.peers.values():
-            if peer.shares_arbiter is False or peer.is_leaving:
-                return False
-            if peer.is_established and not peer.peer_status:
-                return False
-            if peer.will_resume and not self._is_silent(peer):
-                return False
-        return promotion.judge(volume, PromoteRequest()).verdict.ok
-
-    def _has_other_primary(self) -> bool:
-        peers = self._volume.peers.values()
-        return any(peer.peer_status.get("role") == "primary" for peer in peers)
-
-    def _turn_s(self) -> float:
-        """Return how long this node leaves the vacancy to its peer."""
-        volume = self._volume
-        rivals = [p for p in volume.established_members() if p.name not in self.peers_standing_back]
-        if not rivals:
-            return 0.0
-        last_primary = volume.record.generation.primary
-        names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}
-        chosen = self.policy.prefer or names.get(last_primary) or min(names.values())
-        return VACANCY_S if chosen == volume.node else LONG_VACANCY_S

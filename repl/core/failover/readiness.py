@@ -49,9 +49,10 @@ class Readiness:
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
         """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
+        failover = self._failover
+        failover.arbiter.on_status(peer, fields)
         if not fields.has("blockers"):
             return
-        failover = self._failover
         blockers = [
             Blocker(each.text("code", 40), each.text("why"), each.text("next"))
             for each in fields.objects("blockers", BLOCKERS_MAX)
@@ -78,6 +79,7 @@ class Readiness:
             "paused": failover.arbiter.is_paused,
             "armed": failover.arbiter.is_armed,
             "stranded": failover.is_stranded,
+            "score": failover.score(),
             "has_lease": not volume.reads_wait,
             "blockers": [{"node": node, **_to_json(blocker)} for node, blocker in found],
         }

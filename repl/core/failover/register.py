@@ -21,6 +21,7 @@ from repl.core.model.failover import Arming, Blocker, RegisterRequest, RegisterR
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields
 
 READ_INTERVAL_S: Final = 2.0
 #: The interval while the pair is in sync but the record or the arming is not yet as it should be.
@@ -143,6 +144,7 @@ class RegisterArbiter:
         volume.outbox.add_message(RegisterRequest(self._number, key, expected, value))
 
     def on_result(self, result: RegisterResult) -> None:
+        """Handle the end of a `RegisterRequest`."""
         awaited = self._awaited
         if awaited is None or awaited.number != result.number:
             return
@@ -260,7 +262,7 @@ class RegisterArbiter:
         # After a handshake the primary may clear the claim, and the peer may then get one.
         is_void = volume.handshakes_decided != handshakes
         if not is_void and self.is_armed and self._claimant.wanted_claim() is claim:
-            self._claimant.on_claim_granted(claim, self._name)
+            self._claimant.on_claim_granted(claim, f"{self._name} granted")
 
     def _look_for_peers_claim(self) -> None:
         record, mine = self._record, self._volume.record
@@ -297,6 +299,9 @@ class RegisterArbiter:
             self._arm()
         if self._is_rewrite_due():
             self._rewrite()
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        pass
 
     def _arm(self) -> None:
         volume = self._volume
@@ -438,6 +443,11 @@ class RegisterArbiter:
         return refused("FAILOVER_NO_RECORD", why, f"run it on the primary, or see:  {status}")
 
     # Status.
+
+    @property
+    def advice(self) -> str:
+        peers = ", ".join(self._volume.peers)
+        return f"bring {peers} or {self._name} back"
 
     def blockers(self) -> list[Blocker]:
         volume, record, name = self._volume, self._record, self._name

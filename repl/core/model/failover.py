@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+#: The engine under which a cluster manager promotes, and fencing is the arbiter.
+PACEMAKER: Final = "pacemaker"
 LEASE_DEFAULT_S: Final = 2.0
 FENCE_AFTER_DEFAULT_S: Final = 15.0
 #: The longest text that one node's supervisor may send to the other's.
@@ -105,4 +107,4 @@ class Blocker(NamedTuple):
     next_step: str
 
 
-FailoverMessage = RegisterRequest | Arming | Notice
+FailoverMessage = RegisterRequest | ClusterRequest | Arming | Notice
