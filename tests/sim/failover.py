@@ -10,7 +10,8 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.model.failover import FailoverPolicy
+from repl.core.failover.fence import EAGER_INTERVAL_S
+from repl.core.model.failover import PACEMAKER, FailoverPolicy
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.arbiter import GARBAGE, Path
@@ -26,6 +27,11 @@ if TYPE_CHECKING:
 
 #: From this seed on, every other hundred has an engine. Lower seeds have manual failover.
 FIRST_SEED = 1_000_000
+#: From this seed on, every other hundred with an engine has Pacemaker instead of etcd.
+FIRST_PACEMAKER_SEED = 2_000_000
+#: Steps that only one of the engines has.
+_ONLY_ETCD = frozenset({"wipe", "restore", "pause-failover"})
+_ONLY_PACEMAKER = frozenset({"fence", "promote-unfenced"})
 #: Steps that only an attending operator takes.
 _COMMANDS = frozenset(
     {"promote", "promote-both", "switch", "vouch", "come-back", "compare-all", "continue"}
@@ -41,23 +47,34 @@ def has_engine(seed: int) -> bool:
     return seed >= FIRST_SEED and seed // 100 % 2 == 0
 
 
+def has_pacemaker(seed: int) -> bool:
+    """Whether this seed's engine is Pacemaker."""
+    return has_engine(seed) and seed >= FIRST_PACEMAKER_SEED and seed // 200 % 2 == 0
+
+
+def with_pacemaker(policy: FailoverPolicy) -> FailoverPolicy:
+    """Return the settings of a node that has the same lease under Pacemaker."""
+    return FailoverPolicy(PACEMAKER, PACEMAKER, policy.lease_s, fence_after_s=4.0)
+
+
 def with_failover(plan: Plan) -> Plan:
     """Return the plan with an engine on both nodes, and with steps that suit it."""
     choice = random.Random(f"failover {plan.seed}")
     is_attended = choice.random() < 0.3
-    own = actions.drawn(lie=False, failover=True)
+    is_managed = has_pacemaker(plan.seed)
+    foreign = _ONLY_ETCD if is_managed else _ONLY_PACEMAKER
+    own = [drawn for drawn in actions.drawn(lie=False, failover=True) if drawn[0] not in foreign]
     pool = [*actions.drawn(lie=False), *own, *own]
     pool = [drawn for drawn in pool if is_attended or drawn[0] not in _COMMANDS]
     likely = [drawn for drawn in pool for _ in range(choice.choice((0, 1, 1, 3)))]
     targets = [drawn for drawn in pool if ACTIONS[drawn[0]].aimed]
     lease_s = choice.choice((0.5, 0.5, 1.0, 2.0))
     prefer = choice.choice(("", "", *NODE_NAMES))
+    first = with_engine(lease_s, prefer)
+    second = with_engine(choice.choice((lease_s, lease_s, 0.5, 3.0)), prefer)
     return replace(
         plan,
-        policies=(
-            with_engine(lease_s, prefer),
-            with_engine(choice.choice((lease_s, lease_s, 0.5, 3.0)), prefer),
-        ),
+        policies=(with_pacemaker(first), with_pacemaker(second)) if is_managed else (first, second),
         clock_rates=(choice.uniform(0.98, 1.02), choice.uniform(0.98, 1.02)),
         alone_asks=plan.alone_asks and is_attended,
         attention=plan.attention if is_attended else 0.0,
@@ -148,6 +165,29 @@ def kill(scenario: Scenario, node: Node, values: Values) -> None:
     node.end_daemon()
 
 
+# What Pacemaker does.
+
+
+@action("fence", lambda choice: (choice.choice((0.1, 0.1, 1.0, 3.0, 8.0)),), failover=True)
+def fence(scenario: Scenario, node: Node, values: Values) -> None:
+    """Pacemaker fences the node, and may report that only after the node is back."""
+    scenario.world.fault(node.name, "is fenced")
+    scenario.world.pacemaker.fence(node, cast(float, values[0]))
+
+
+@action("promote-unfenced", aimed=False, failover=True)
+def promote_unfenced(scenario: Scenario, _node: Node, _values: Values) -> None:
+    """Fencing is switched off and the cluster is divided, so Pacemaker promotes both nodes."""
+    world = scenario.world
+    world.fault("link", "is cut, and Pacemaker promotes both nodes")
+    world.network.cut = True
+    world.network.reset()
+    for node in world.nodes.values():
+        world.register.set_path_for(node.name, Path.READ_ONLY, 5.0)
+        world.pacemaker.promote(node, attempts=40)
+    scenario.run(4.0)
+
+
 # Commands.
 
 
@@ -220,6 +260,8 @@ def _expect_write(scenario: Scenario, nodes: list[Node], what: str) -> None:
     world = scenario.world
     longest_s = max(node.policy.lease_s for node in world.nodes.values())
     limit_s = longest_s + min(1.0, longest_s) + MARGIN_S
+    if nodes[0].policy.engine == PACEMAKER:
+        limit_s += 2 * EAGER_INTERVAL_S  # one read on each node carries the question and its answer
     writers: list[str] = []
 
     def on_answer(node: Node) -> None:
@@ -253,6 +295,8 @@ def _primary_loses_power(scenario: Scenario, primary: Node, secondary: Node) -> 
 def _primary_is_isolated(scenario: Scenario, primary: Node, secondary: Node) -> None:
     _silence_link(scenario.world)
     scenario.world.register.set_path(primary.name, Path.SILENT)
+    if primary.policy.engine == PACEMAKER:
+        scenario.world.pacemaker.fence(primary, 0.1)
     _expect_write(scenario, [secondary], "the primary was isolated")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core.model.failover import PACEMAKER
 from repl.core.model.lineage import Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.wire import Type
@@ -29,6 +30,8 @@ class Fencing:
         self._world = world
         #: Nodes that got a grant, or an operator's `--peer-dead`, since their last DECISION.
         self._granted: set[str] = set()
+        #: Nodes that could use a grant.
+        self._armed: set[str] = set()
         #: Nodes that sent LEAVE and have not been in sync since.
         self._left: set[str] = set()
         #: A node has run without the engine since the two were last in sync with it.
@@ -46,8 +49,15 @@ class Fencing:
     def on_grant(self, node: Node) -> None:
         self._granted.add(node.name)
 
+    def on_arming(self, node: Node, is_armed: bool) -> None:
+        self._armed.discard(node.name)
+        if is_armed:
+            self._armed.add(node.name)
+
     def has_grant(self, node: Node) -> bool:
-        return node.name in self._granted
+        """Whether the peer cannot continue alone. Pacemaker grants nothing that would show it."""
+        is_peer_disarmed = node.policy.engine == PACEMAKER and node.peer not in self._armed
+        return is_peer_disarmed or node.name in self._granted
 
     def on_sent(self, node: Node, kind: int) -> None:
         if kind == Type.DECISION:
@@ -65,8 +75,12 @@ class Fencing:
         self._primary_since[node.name] = node.ledger.moment
 
     def on_generation_stored(self, node: Node, record: VolumeRecord) -> None:
-        if record.alone and node.policy.arbiter_id and self._has_evidence(node, record):
+        if not (record.alone and node.policy.arbiter_id):
+            return
+        if self._has_evidence(node, record):
             self._justified.add(record.generation.id)
+        elif node.policy.engine == PACEMAKER and record.generation.answered:
+            raise Violation(Rule.CLAIM, f"{node.name} leaves {node.peer} behind, which is armed")
 
     # The claim rule.
 

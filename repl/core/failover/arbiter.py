@@ -32,7 +32,7 @@ class Claimant(Protocol):
         """Close the connections to the members. The arbiter sends the claim only after that."""
 
     def on_claim_granted(self, claim: Claim, grant: str) -> None:
-        """Use the grant within this call. `grant` names its source, as in "etcd granted"."""
+        """Use the grant within this call. `grant` says where it comes from."""
 
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
         """The peer holds the claim. With `has_moved_on`, it has also stored a newer generation."""

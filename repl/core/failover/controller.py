@@ -194,7 +194,7 @@ class Failover:
     def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
         volume = self._volume
         peers = ", ".join(volume.peers)
-        permit = f"{grant} the claim of {volume.node}, which {claim.value} {peers}"
+        permit = f"{grant}, so {volume.node} {claim.value} {peers}"
         volume.emit("CLAIM_GRANTED", permit, takeover=claim is Claim.TAKE_OVER)
         if claim is Claim.CONTINUE:
             self._continue_without(self._lost_members(), permit)

@@ -31,7 +31,7 @@ REQUEST_TIMEOUT_S: Final = 10.0
 #: A note is one of these words, a colon, and the primary's token.
 ASK, YES, NO = "ask", "yes", "no"
 #: The start of a permit that rests on `FenceArbiter.is_peer_stopped`.
-GRANT_BY_STOP: Final = "Pacemaker has fenced or stopped the peer, which grants"
+GRANT_BY_STOP: Final = "Pacemaker has fenced or stopped the peer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ class FenceArbiter:
                 claimant.on_claim_started()  # the peer ignores a question while it is in sync
         elif answer == YES:
             self._token = ""
-            claimant.on_claim_granted(Claim.CONTINUE, f"{peer.name} has consented to")
+            claimant.on_claim_granted(Claim.CONTINUE, f"{peer.name} has consented")
         elif answer == NO:
             self._token = ""
             self.disarm(f"{peer.name} has continued without it")

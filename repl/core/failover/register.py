@@ -262,7 +262,7 @@ class RegisterArbiter:
         # After a handshake the primary may clear the claim, and the peer may then get one.
         is_void = volume.handshakes_decided != handshakes
         if not is_void and self.is_armed and self._claimant.wanted_claim() is claim:
-            self._claimant.on_claim_granted(claim, f"{self._name} granted")
+            self._claimant.on_claim_granted(claim, f"{self._name} granted the claim")
 
     def _look_for_peers_claim(self) -> None:
         record, mine = self._record, self._volume.record
