@@ -104,7 +104,7 @@ class DataPath:
         self._reconnect_barrier = ReconnectBarrier(
             loop, (limits or Limits()).leave_s, lambda _gone: None
         )
-        self._stalled: list[tuple[Connection, Sequence[Request]]] = []
+        self._stalled: list[Sequence[Request]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0
         self._applier = Applier(
@@ -211,13 +211,16 @@ class DataPath:
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
         """Run a turn for a client's requests, or queue them while a peer is congested."""
+        self.execute(requests, connection.requests_in_flight, connection.bytes_in_flight)
+
+    def execute(self, requests: Sequence[Request], in_flight: int, size_bytes: int) -> None:
+        """Like `submit`, for requests of any `Responder`. The numbers describe its load."""
         if self._stalled or self._congested():
-            self._stalled.append((connection, requests))
+            self._stalled.append(requests)
             return
         self._now()
         self._feed(requests)
-        count = max(connection.requests_in_flight, len(self.volume.writes_in_flight))
-        size_bytes = connection.bytes_in_flight
+        count = max(in_flight, len(self.volume.writes_in_flight))
         self.run()
         self.spin.after_turn(self.volume.now, count, size_bytes)
 
@@ -526,7 +529,7 @@ class DataPath:
             return
         stalled, self._stalled = self._stalled, []
         self._now()
-        for _connection, requests in stalled:
+        for requests in stalled:
             self._feed(requests)
         self.run()
 
