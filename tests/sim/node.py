@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.failover import Arming, FailoverPolicy, RegisterRequest
+from repl.core.model.failover import Arming, ClusterRequest, FailoverPolicy, RegisterRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
@@ -187,6 +187,7 @@ class Node:
         self._notice_what_was_stored(loaded.record)
         if not self._has_daemon:
             self._has_daemon, self.policy = True, self.configured
+            self.world.pacemaker.on_daemon_started(self)
         self.world.fencing.on_start(self)
         self.incarnation += 1
         self.running, self.without_cache, self.was_demoted = True, False, False
@@ -265,6 +266,8 @@ class Node:
         """The supervisor ends too, after its worker."""
         self._has_daemon, self._arming = False, None
         self.world.register.on_daemon_ended(self)
+        self.world.pacemaker.on_daemon_ended(self)
+        self.world.fencing.on_arming(self, False)
 
     def _end(self, *, silent: bool, died: bool) -> None:
         was_running, self.running = self.running, False
@@ -421,6 +424,9 @@ class Node:
             self.effect()
             if isinstance(message, Arming):
                 self._arming = message
+                self.world.fencing.on_arming(self, message.is_armed)
+            elif isinstance(message, ClusterRequest):
+                self.world.pacemaker.request(self, message)
             elif isinstance(message, RegisterRequest):
                 self.world.register.request(self, message)
         if box.commit is not None:

@@ -21,6 +21,9 @@
     engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
     etcd wipe | etcd save | etcd restore    the arbiter loses its data | a backup | its restore
+    pacemaker NODE… [lease=S]   the same with Pacemaker; `etcd PATH` is then the way to it
+    crm manage on|off | crm switch on|off   whether it promotes and reports stops | can fence
+    crm promote NODE | crm stopped NODE | crm fence NODE [2s]   (reported after that time)
     NODE pause | NODE resume    `replctl failover pause|resume`
     lie                         an operator's next vouching is wrong: two primaries are his doing
     run 2s | count              let time pass | count resync bytes from zero again
@@ -130,7 +133,9 @@ class Script:
             self._expect(words[1:])
         elif words[0] == "etcd":
             self._arbiter_event(words[1], words[2:])
-        elif words[0] in ("engine", "manual"):
+        elif words[0] == "crm":
+            self._pacemaker_event(words[1], words[2:])
+        elif words[0] in ("engine", "pacemaker", "manual"):
             self._configure(words[0], words[1:])
         elif words[0] in self.world.nodes:
             self._order(self.world.nodes[words[0]], words[1], words[2:])
@@ -167,8 +172,24 @@ class Script:
     def _configure(self, verb: str, words: list[str]) -> None:
         options = dict(word.split("=") for word in words if "=" in word)
         policy = with_engine(float(options.get("lease", 2.0)), options.get("prefer", ""))
+        policies = {"engine": policy, "pacemaker": failover.with_pacemaker(policy)}
         for name in (word for word in words if "=" not in word):
-            self.world.nodes[name].configured = policy if verb == "engine" else FailoverPolicy()
+            self.world.nodes[name].configured = policies.get(verb, FailoverPolicy())
+
+    def _pacemaker_event(self, verb: str, words: list[str]) -> None:
+        pacemaker, nodes = self.world.pacemaker, self.world.nodes
+        if verb == "promote":
+            self.verdicts = pacemaker.promote(nodes[words[0]], attempts=100)
+        elif verb == "fence":
+            pacemaker.fence(nodes[words[0]], float(words[1].rstrip("s")) if words[1:] else 0.1)
+            self._run(0.02)
+        elif verb == "stopped":
+            pacemaker.report_stop(nodes[words[0]])
+        elif verb == "switch":
+            pacemaker.can_fence = words == ["on"]
+        else:
+            assert verb == "manage", verb
+            pacemaker.is_managing = words == ["on"]
 
     def _arbiter_event(self, verb: str, names: list[str]) -> None:
         register = self.world.register

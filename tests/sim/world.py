@@ -27,6 +27,7 @@ from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.lines import Lines
 from tests.sim.network import Link, Network, Socket
 from tests.sim.node import Node
+from tests.sim.pacemaker import Pacemaker
 from tests.sim.violation import Rule, Violation
 
 NODE_IDS = {"alpha": 11, "beta": 22}
@@ -56,6 +57,7 @@ class World:
         self.ledger = Ledger(self.geometry.size_bytes)
         self.lines = Lines(self, self.ledger)
         self.register = Register(self, self.dice.arbiter)
+        self.pacemaker = Pacemaker(self, self.dice.arbiter)
         self.fencing = Fencing(self)
         #: An operator has paused failover at some time.
         self.was_paused = False
@@ -497,7 +499,7 @@ class World:
         """Ask; the list gets the verdict when there is one."""
         verdicts: list[Verdict] = []
         asked = request or PromoteRequest()
-        if asked == PromoteRequest() and self._sworn_off(node):
+        if asked == PromoteRequest() and self.is_sworn_off(node):
             self.say("operator", f"does not promote {node.name}, as he gave his word")
         elif node.running and not node.stopping:
             words = [
@@ -515,7 +517,7 @@ class World:
         if node.started and node.stored_facts().holds_release:
             self._sworn.add(node.name)
 
-    def _sworn_off(self, node: Node) -> bool:
+    def is_sworn_off(self, node: Node) -> bool:
         if node.name in self._sworn and not node.stored_facts().holds_release:
             self._sworn.discard(node.name)
         return node.name in self._sworn
