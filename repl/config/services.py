@@ -18,7 +18,7 @@ START_TIMEOUT_S: Final = 90.0
 #: A filesystem may need a check after a crash.
 MOUNT_TIMEOUT_S: Final = 600.0
 STOP_TIMEOUT_S: Final = 60.0
-FORMS: Final = '"mount:DIR", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
+FORMS: Final = '"mount:DIR", "device", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
 
 _TABLE_KEYS: Final = ("service", "start_timeout_s", "stop_timeout_s", "options")
 _UNIT_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}", re.ASCII)
@@ -34,7 +34,7 @@ class ServiceSettings:
     name: str
     kind: str
     #: The directory; the full name of the unit; the address and perhaps its interface; or the
-    #: program and its arguments.
+    #: program and its arguments. A device has none.
     words: tuple[str, ...]
     start_timeout_s: float = START_TIMEOUT_S
     stop_timeout_s: float = STOP_TIMEOUT_S
@@ -57,7 +57,8 @@ def parse_service(entry: Any) -> ServiceSettings:
     if not isinstance(name, str):
         raise ValueError(f"must be {FORMS}, or a table with one of these as `service`")
     kind, _, target = name.partition(":")
-    if kind not in _TARGETS or not target.strip() or not name.isprintable():
+    is_device = name == "device"
+    if not is_device and (kind not in _TARGETS or not target.strip() or not name.isprintable()):
         raise ValueError(f"must be {FORMS}")
     if not isinstance(options, str) or not options.isprintable() or (options and kind != "mount"):
         raise ValueError('options must be text like "noatime", and only a mount has them')
@@ -65,7 +66,7 @@ def parse_service(entry: Any) -> ServiceSettings:
     return ServiceSettings(
         name,
         kind,
-        _TARGETS[kind](target.strip()),
+        () if is_device else _TARGETS[kind](target.strip()),
         _timeout(table, "start_timeout_s", start_s),
         _timeout(table, "stop_timeout_s", STOP_TIMEOUT_S),
         options,
@@ -158,7 +159,9 @@ def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: Fil
         path = ("volumes", volume, "start")
         if sum(service.kind == "mount" for service in services) > 1:
             contents.report(path, "has more than one mount; a volume is mounted in one place")
-        for service in services:
+        elif sum(service.kind in ("mount", "device") for service in services) > 1:
+            contents.report(path, 'attaches the volume twice; keep one "device" or one mount')
+        for service in (each for each in services if each.words):
             identity = (service.kind, service.words[0])
             if service.kind == "ip":
                 identity = (service.kind, service.words[0].partition("/")[0])

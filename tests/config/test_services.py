@@ -11,6 +11,7 @@ BASE = NODE + NBD + PEER + VOLUME
 @pytest.mark.parametrize(
     ("entry", "words"),
     [
+        ("device", ()),
         ("mount:/srv/my data/", ("/srv/my data",)),
         ("unit:nfs-server", ("nfs-server.service",)),
         ("unit:postgresql@15-main", ("postgresql@15-main.service",)),
@@ -46,6 +47,9 @@ def test_table_sets_time_limits_and_mount_options(tmp_path):
         '["mount:/a/.."]',
         '["mount:/a\\n"]',
         '["mount:/a", "mount:/b"]',
+        '["mount:/a", "device"]',
+        '["device", "device"]',
+        '["device:/dev/r0"]',
         '["unit:--all"]',
         '["unit:nfs*"]',
         '["unit:repld"]',

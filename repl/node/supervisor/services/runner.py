@@ -18,7 +18,9 @@ from repl.background import spawn
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
 from repl.node.supervisor.services.kinds.address import AddressService
+from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
+from repl.node.supervisor.services.kinds.device import DeviceService
 from repl.node.supervisor.services.kinds.mount import MountService, is_mounted
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit import UnitService
@@ -29,6 +31,8 @@ WATCH_PAUSE_S: Final = 2.0
 #: The same while the runner waits for an operator to create the filesystem.
 UNFORMATTED_PAUSE_S: Final = 0.2
 CHECK_TIMEOUT_S: Final = 10.0
+#: How long the device of a lost volume stays frozen while the addresses are removed.
+CUT_OFF_TIMEOUT_S: Final = 2.0
 #: The pause after a start that failed because the volume was not served for a moment.
 RETRY_PAUSE_S: Final = 0.5
 #: Services that die are restarted, but not more than `RESTARTS_MAX` times in `RESTARTS_SPAN_S`.
@@ -37,6 +41,7 @@ RESTARTS_SPAN_S: Final = 600.0
 
 _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "mount": MountService,
+    "device": DeviceService,
     "unit": UnitService,
     "ip": AddressService,
     "command": CommandService,
@@ -292,7 +297,7 @@ class Runner:
     async def _start_all(self) -> None:
         self._must_restart, self._stop_error = False, None
         is_first, self._is_first_start = self._is_first_start, False
-        if is_first and await self._has_lost_mount():
+        if is_first and await self._has_lost_device():
             self._must_restart = True
             return
         for service in self.services:
@@ -300,10 +305,10 @@ class Runner:
                 return
         self.error, self.obstacles = None, []
 
-    async def _has_lost_mount(self) -> bool:
-        """Return whether a crashed daemon has left services whose filesystem is gone since."""
+    async def _has_lost_device(self) -> bool:
+        """Return whether a crashed daemon has left services whose mount or device is gone."""
         left = [service for service, state in self._started.items() if state is State.UNKNOWN]
-        return any([await each.why_lost() for each in left if each.settings.kind == "mount"])
+        return any([await each.why_lost() for each in left if isinstance(each, AttachedService)])
 
     async def _start(self, service: Service) -> bool:
         began_s = time.monotonic()
@@ -367,12 +372,15 @@ class Runner:
             self.error, self.error_time_s = first_error, time.time()
 
     async def _cut_off(self) -> None:
-        """Fail the device's requests and remove the addresses, so that no stop hangs on them."""
+        """Remove the addresses, then fail the device's requests so that no stop hangs on them.
+
+        In the other order a server would pass the errors on to its clients, which would not retry.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CUT_OFF_TIMEOUT_S):
+                await asyncio.gather(*(service.cut_off() for service in self._started))
         if (record := self._site.attachment()) is not None:
             record.guardian.signal(record.force_signal)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
-                await asyncio.gather(*(service.cut_off() for service in self._started))
 
     def _enter(self, service: Service, state: State) -> None:
         before = list(self._started)

@@ -1,1 +1,1 @@
-"""The four kinds of services: `mount:`, `unit:`, `ip:` and `command:`."""
+"""The kinds of services: `mount:`, `device`, `unit:`, `ip:` and `command:`."""

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shlex
 import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from repl import errors
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
 from repl.attach.host.immutable import protect_if_bare, unprotect
@@ -20,14 +18,8 @@ from repl.attach.mount.mount import check_options
 from repl.background import in_thread
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
-from repl.node.supervisor.services import programs
-from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.site import Site
-from repl.spawn import own_environment, own_program
-
-RETRY_PAUSE_S: Final = 0.3
-#: How long an unmount is retried. A user that was just stopped may still be exiting.
-BUSY_S: Final = 3.0
 
 
 def is_mounted(site: Site) -> bool:
@@ -38,7 +30,7 @@ def is_mounted(site: Site) -> bool:
     return bool(stack.mounts_of(Host().mounts(), record.device))
 
 
-class MountService(Service):
+class MountService(AttachedService):
     """The filesystem on the volume. It is never created here."""
 
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
@@ -48,7 +40,6 @@ class MountService(Service):
         self._has_files = False
         #: Whether the directory was immutable before the start. None until a start.
         self._was_immutable: bool | None = None
-        self._is_cut_off = False
 
     async def check(self) -> None:
         if os.geteuid() != 0:
@@ -124,15 +115,8 @@ class MountService(Service):
             elif error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
                 raise self._failed("stop", error) from None
 
-    async def cut_off(self) -> None:
-        self._is_cut_off = True
-
     async def why_lost(self) -> str:
         return "" if is_mounted(self._site) else f"{self._directory} is no longer mounted"
-
-    async def has_client(self, pid: int) -> bool:
-        record = self._site.attachment()
-        return record is not None and record.guardian.pid == pid
 
     async def _unmount(self) -> dict[str, Any]:
         deadline_s = time.monotonic() + BUSY_S
@@ -144,43 +128,8 @@ class MountService(Service):
                     raise
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _release(self) -> None:
-        """Sync and force-detach a busy filesystem. It would show old data after a takeover."""
-        try:
-            await self._replctl("detach", self._site.volume, "--release")
-        except ReplError as error:
-            if error.code == "WRITES_LOST":
-                text = f"{self._directory} was force-detached: {error.why}"
-                self._site.emit("MOUNT_FORCED_OFF", text, service=self.name)
-            elif error.code != "NOT_ATTACHED":
-                raise self._failed("stop", error) from None
-        finally:
-            if (record := self._site.attachment()) is not None:  # the command failed or timed out
-                record.guardian.signal(record.force_signal)
-
-    async def _replctl(self, *arguments: str) -> dict[str, Any]:
-        """Run a command and return its result. Waits while another one works on the device."""
-        site = self._site
-        command = [*own_program("repl.cli.main"), "--json", *arguments]
-        variables = site.variables | {"PYTHONPATH": own_environment()["PYTHONPATH"]}
-        while True:
-            ran = await programs.run_on_host(command, variables, site.run)
-            try:
-                # Progress lines may come before the object.
-                start = ("\n" + ran.output).rindex("\n{\n")
-                result: dict[str, Any] = json.JSONDecoder().raw_decode(ran.output, start)[0]
-            except ValueError:
-                raise ReplError(f"replctl {arguments[0]} failed.", ran.last_line) from None
-            if "error" not in result:
-                return result
-            if (error := errors.from_json(result["error"])).code != "ATTACH_BUSY":
-                raise error
-            await asyncio.sleep(RETRY_PAUSE_S)
-
-    def _failed(self, verb: str, error: ReplError) -> ReplError:
-        why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
-        if (
-            error.code == "MOUNT_BUSY"
-        ):  # its advice is `replctl umount`, which the daemon would undo
-            return self.failure(verb, why, f"stop what uses {self._directory} on {self._site.node}")
-        return self.failure(verb, why, error.next_step)
+    def _failed(self, verb: str, error: ReplError, next_step: str = "") -> ReplError:
+        # The advice of MOUNT_BUSY is `replctl umount`, which the daemon would undo.
+        if error.code == "MOUNT_BUSY":
+            next_step = f"stop what uses {self._directory} on {self._site.node}"
+        return super()._failed(verb, error, next_step)

@@ -1,0 +1,72 @@
+"""What `mount:DIR` and `device` share: both attach the volume, through `replctl`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any, Final
+
+from repl import errors
+from repl.config.services import ServiceSettings
+from repl.errors import ReplError
+from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.site import Site
+from repl.spawn import own_environment, own_program
+
+RETRY_PAUSE_S: Final = 0.3
+#: How long a stop waits for a user of the device. One that was just stopped may still be exiting.
+BUSY_S: Final = 3.0
+
+
+class AttachedService(Service):
+    """A service that owns the volume's block device on this node."""
+
+    def __init__(self, settings: ServiceSettings, site: Site) -> None:
+        super().__init__(settings, site)
+        self._is_cut_off = False
+
+    async def cut_off(self) -> None:
+        self._is_cut_off = True
+
+    async def has_client(self, pid: int) -> bool:
+        record = self._site.attachment()
+        return record is not None and record.guardian.pid == pid
+
+    async def _release(self) -> None:
+        """Sync and force-detach a busy device. It would show old data after a takeover."""
+        try:
+            await self._replctl("detach", self._site.volume, "--release")
+        except ReplError as error:
+            if error.code == "WRITES_LOST":
+                what = self._site.directory or f"the device of {self._site.volume}"
+                text = f"{what} was force-detached: {error.why}"
+                self._site.emit("MOUNT_FORCED_OFF", text, service=self.name)
+            elif error.code != "NOT_ATTACHED":
+                raise self._failed("stop", error) from None
+        finally:
+            if (record := self._site.attachment()) is not None:  # the command failed or timed out
+                record.guardian.signal(record.force_signal)
+
+    async def _replctl(self, *arguments: str) -> dict[str, Any]:
+        """Run a command and return its result. Waits while another one works on the device."""
+        site = self._site
+        command = [*own_program("repl.cli.main"), "--json", *arguments]
+        variables = site.variables | {"PYTHONPATH": own_environment()["PYTHONPATH"]}
+        while True:
+            ran = await programs.run_on_host(command, variables, site.run)
+            try:
+                # Progress lines may come before the object.
+                start = ("\n" + ran.output).rindex("\n{\n")
+                result: dict[str, Any] = json.JSONDecoder().raw_decode(ran.output, start)[0]
+            except ValueError:
+                raise ReplError(f"replctl {arguments[0]} failed.", ran.last_line) from None
+            if "error" not in result:
+                return result
+            if (error := errors.from_json(result["error"])).code != "ATTACH_BUSY":
+                raise error
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    def _failed(self, verb: str, error: ReplError, next_step: str = "") -> ReplError:
+        why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
+        return self.failure(verb, why, next_step or error.next_step)
