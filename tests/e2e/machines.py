@@ -26,7 +26,7 @@ BOOT_DEADLINE_S = 20.0
 SCRIPT_DEADLINE_S = 120.0
 UNSHARE = ["unshare", "--net", "--mount", "--uts", "--pid"]
 UNSHARE += ["--fork", "--kill-child", "--mount-proc"]
-ENTER = ["nsenter", "--mount", "--uts", "--net", "--pid", "--wd=/root"]
+ENTER = ["nsenter", "--mount", "--uts", "--net", "--ipc", "--pid", "--wd=/root"]
 
 #: What the first process of a machine does before it says that it is up. `$1` is its name, `$2` an
 #: empty folder of its own, `$3` this project's. /etc is a copy, since a folder in it must come and

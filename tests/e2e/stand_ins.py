@@ -4,9 +4,11 @@
     stand_ins.py ssh ADDRESS WORD...              runs a command on the machine with that address
     stand_ins.py init ADDRESS                     starts the enabled units, then serves `ssh`
 
-A unit's sandbox and its restarts are not imitated. `ssh` uses sockets beside this file's copy.
+A unit's sandbox, its dependencies and its restarts are not imitated. `ssh` uses sockets beside
+this file's copy.
 """
 
+import contextlib
 import os
 import re
 import shlex
@@ -18,13 +20,52 @@ import time
 from pathlib import Path
 
 UNITS, STATE = Path("/etc/systemd/system"), Path("/run/systemd/system")
+PACKAGED = Path("/usr/lib/systemd/system")
 SYSTEMD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 DEADLINE_S = 60.0
 
 
+def files_of(unit):
+    """Return the unit's file and its drop-ins, or nothing if it is not installed."""
+    names = (unit, re.sub(r"@.*\.", "@.", unit))
+    found = [folder / name for folder in (UNITS, PACKAGED) for name in names]
+    found = [path for path in found if path.exists()]
+    return found and [found[0], *sorted(UNITS.glob(f"{unit}.d/*.conf"))]
+
+
 def settings(unit, key):
-    text = (UNITS / unit).read_text().replace("%n", unit)
+    text = "\n".join(path.read_text() for path in files_of(unit))
+    instance = unit.partition("@")[2].removesuffix(".service")
+    for specifier, value in (("%n", unit), ("%i", instance), ("%I", instance.replace("-", "/"))):
+        text = text.replace(specifier, value)
     return re.findall(rf"^{key}=(.*)$", text, re.MULTILINE)
+
+
+def environment(unit):
+    lines = settings(unit, "Environment")
+    files = [Path(name.lstrip("-")) for name in settings(unit, "EnvironmentFile")]
+    lines += [path.read_text() for path in files if path.exists()]
+    words = shlex.split("\n".join(lines), comments=True)
+    return {"PATH": SYSTEMD_PATH, "UNIT": unit, **dict(word.split("=", 1) for word in words)}
+
+
+def spawn(unit, line, **more):
+    """Start one Exec line, with its variables expanded as systemd does it."""
+    variables, command = environment(unit) | more, []
+    for word in shlex.split(line.lstrip("-+")):
+        if re.fullmatch(r"\$\w+", word):
+            command += variables.get(word[1:], "").split()
+        else:
+            command.append(re.sub(r"\$\{(\w+)\}", lambda name: variables.get(name[1], ""), word))
+    with open(f"/var/log/{unit}.log", "ab") as log:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+        return subprocess.Popen(command, env=variables, cwd="/", start_new_session=True, **streams)
+
+
+def run_all(unit, key):
+    for line in settings(unit, key):
+        if spawn(unit, line).wait() and not line.startswith("-"):
+            sys.exit(f"{key}={line} has failed")
 
 
 def main_pid(unit):
@@ -35,29 +76,48 @@ def main_pid(unit):
         return None
 
 
+def forked_pid(unit):
+    """Return the process that a forking unit has left."""
+    for name in settings(unit, "PIDFile"):
+        return int(Path(name).read_text().split()[0])
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if f"UNIT={unit}".encode() in (process / "environ").read_bytes().split(b"\0"):
+                return int(process.name)
+    sys.exit(f"{unit} has left no process")
+
+
 def start(unit):
     if main_pid(unit):
         return
+    for key, holds in (
+        ("AssertPathExists", Path.exists),
+        ("AssertPathIsMountPoint", Path.is_mount),
+    ):
+        if not all(holds(Path(name)) for name in settings(unit, key)):
+            sys.exit(f"{key} of {unit} has failed")
     for key, parent in (("StateDirectory", "/var/lib"), ("RuntimeDirectory", "/run")):
         for name in settings(unit, key):
             Path(parent, name).mkdir(exist_ok=True)
-    (command,) = settings(unit, "ExecStart")
+    run_all(unit, "ExecCondition")
+    run_all(unit, "ExecStartPre")
+    if settings(unit, "Type") == ["forking"]:
+        run_all(unit, "ExecStart")
+        (STATE / unit).write_text(str(forked_pid(unit)))
+    else:
+        start_in_foreground(unit)
+    run_all(unit, "ExecStartPost")
+
+
+def start_in_foreground(unit):
+    (line,) = settings(unit, "ExecStart")
     with socket.socket(type=socket.SOCK_DGRAM, family=socket.AF_UNIX) as notices:
         notices.bind(f"{STATE}/{unit}.{os.getpid()}")
+        os.chmod(notices.getsockname(), 0o666)  # a daemon may change its user first
         notices.settimeout(DEADLINE_S)
         is_notifying = settings(unit, "Type") == ["notify"]
         variables = {"NOTIFY_SOCKET": notices.getsockname()} if is_notifying else {}
-        with open(f"/var/log/{unit}.log", "ab") as log:
-            process = subprocess.Popen(
-                shlex.split(command),
-                env={"PATH": SYSTEMD_PATH, **variables},
-                cwd="/",
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        (STATE / unit).write_text(str(process.pid))
+        (STATE / unit).write_text(str(spawn(unit, line, **variables).pid))
         while is_notifying and b"READY=1" not in notices.recv(4096):
             pass
 
@@ -65,17 +125,32 @@ def start(unit):
 def stop(unit):
     if not (pid := main_pid(unit)):
         return
-    for command in settings(unit, "ExecStop"):
-        subprocess.run(shlex.split(command.lstrip("-+")), check=not command.startswith("-"))
-    os.kill(pid, signal.SIGTERM)
+    # As under systemd, a failed line ends the list, and the signal follows in any case.
+    with contextlib.suppress(SystemExit):
+        run_all(unit, "ExecStop")
+    with contextlib.suppress(ProcessLookupError):
+        is_all = not settings(unit, "KillMode")
+        os.kill(-os.getpgid(pid) if is_all else pid, signal.SIGTERM)
     deadline_s = time.monotonic() + DEADLINE_S
     while main_pid(unit):
         assert time.monotonic() < deadline_s, f"{unit} does not stop"
         time.sleep(0.05)
+    (STATE / unit).unlink()
 
 
-def systemctl(verb, *arguments):
-    units = [name.removesuffix(".service") + ".service" for name in arguments if name != "--now"]
+def show(unit, name):
+    if name == "LoadState":
+        return "loaded" if files_of(unit) else "not-found"
+    assert name == "ActiveState", name
+    return "active" if main_pid(unit) else "failed" if (STATE / unit).exists() else "inactive"
+
+
+def systemctl(*arguments):
+    verb, *names = (word for word in arguments if not word.startswith("--"))
+    units = [name.removesuffix(".service") + ".service" for name in names]
+    if verb == "show":
+        print(show(*units, arguments[1].removeprefix("--property=")))
+        return
     if verb in ("enable", "disable"):
         # With --root the real program only changes links, here in the machine's own /etc.
         subprocess.run(["/usr/bin/systemctl", "--root=/", verb, *units], check=True)
@@ -89,7 +164,7 @@ def systemctl(verb, *arguments):
 
 def ssh(address, *words):
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(str(Path(__file__).with_name(address)))
+        connection.connect(str(Path(__file__).with_name(socket.gethostbyname(address))))
         socket.send_fds(connection, [" ".join(words).encode()], [0, 1, 2])
         sys.exit(int(connection.recv(16)))
 
