@@ -10,19 +10,21 @@
 set -euo pipefail
 
 readonly META_PACKAGE=linux-image-cloud-amd64
-readonly MODULES='/(nbd|failover|net_failover|virtio(_ring|_pci|_pci_modern_dev|_pci_legacy_dev|_net)?)\.ko$'
+readonly VIRTIO='failover|net_failover|virtio(_ring|_pci|_pci_modern_dev|_pci_legacy_dev|_net|_blk)?'
+readonly MODULES="/(nbd|drbd|lru_cache|libcrc32c|$VIRTIO)\\.ko\$"
 
 say() { printf 'set-up: %s\n' "$*" >&2; }
+is_complete() { [[ -f $folder/complete && $(<"$folder/complete") == "$MODULES" ]]; }
 
 folder=$1
 given=${2:-}
-[[ ! -e $folder/complete ]] || exit 0
+! is_complete || exit 0
 
 mkdir -p "$folder"
 # Two test processes may come here at once.
 exec 9>"$folder/lock"
 flock 9
-[[ ! -e $folder/complete ]] || exit 0
+! is_complete || exit 0
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -57,4 +59,4 @@ mkdir "$folder/modules"
 find "$work/files/lib/modules" -regextype posix-extended -regex ".*$MODULES" \
     -exec cp -t "$folder/modules" {} +
 cp "$work"/files/boot/vmlinuz-* "$folder/vmlinuz"
-touch "$folder/complete"
+echo "$MODULES" >"$folder/complete"

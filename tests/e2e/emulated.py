@@ -15,7 +15,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -36,30 +36,42 @@ class GuestFailed(AssertionError):
 class EmulatedMachine:
     """A running guest."""
 
-    def __init__(self, process: subprocess.Popen[bytes], channel: socket.socket, log: Path) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], folder: Path) -> None:
         self._process = process
-        self._channel = channel
-        self._log = log
+        self._folder = folder
+        self._channel = connect_to_guest(process, folder / "agent.sock", folder / "qemu.log")
+        self._log = folder / "console.log"
         self._received = b""
 
     @classmethod
     @contextmanager
-    def boot(cls, folder: Path) -> Iterator[EmulatedMachine]:
-        """Boot a guest whose files lie in `folder`, and end it when the block is left."""
-        image, log, port = folder / "initramfs", folder / "console.log", folder / "agent.sock"
+    def boot(
+        cls,
+        folder: Path,
+        options: Sequence[str] = (),
+        additions: guest_image.Additions = guest_image.NO_ADDITIONS,
+        popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen,
+    ) -> Iterator[EmulatedMachine]:
+        """Boot a guest whose files lie in `folder`, and end it when the block is left.
+
+        `options` are further arguments of QEMU, and `popen` starts it. With `-incoming`, the guest
+        does not boot, and answers only after a migration has brought it here.
+        """
+        folder.mkdir(exist_ok=True)
         kernel = guest_image.kernel()
-        guest_image.build(image)
+        guest_image.build(folder / "initramfs", additions)
         with (folder / "qemu.log").open("wb") as said:
-            process = subprocess.Popen(
-                _command(kernel, image, log, port),
+            process = popen(
+                [*_command(kernel, folder), *options],
                 stdin=subprocess.DEVNULL,
                 stdout=said,
                 stderr=said,
             )
         try:
-            guest = cls(process, connect_to_guest(process, port, folder / "qemu.log"), log)
+            guest = cls(process, folder)
             with guest._channel:
-                assert guest._answer(BOOT_DEADLINE_S) == "up"
+                if "-incoming" not in options:
+                    assert guest._answer(BOOT_DEADLINE_S) == "up"
                 try:
                     yield guest
                 except BaseException:
@@ -68,6 +80,19 @@ class EmulatedMachine:
         finally:
             process.kill()
             process.wait()
+
+    def monitor(self, command: str, **arguments: Any) -> Any:
+        """Run a QMP command of QEMU, and return its result. Raises GuestFailed."""
+        port, said = self._folder / "qmp.sock", self._folder / "qemu.log"
+        with connect_to_guest(self._process, port, said) as channel, channel.makefile("rw") as qmp:
+            channel.settimeout(ANSWER_DEADLINE_S)
+            for name, values in (("qmp_capabilities", {}), (command, arguments)):
+                print(json.dumps({"execute": name, "arguments": values}), file=qmp, flush=True)
+                replies = (each for each in map(json.loads, qmp) if {"return", "error"} & set(each))
+                reply = next(replies, {"error": "QEMU is gone"})
+                if "error" in reply:
+                    raise GuestFailed(f"{name}: {reply['error']}\n{self.log_tail()}")
+        return reply["return"]
 
     def ask(self, question: str, *arguments: Any, deadline_s: float = ANSWER_DEADLINE_S) -> Any:
         """Have the agent do something and return its answer. Raises GuestFailed."""
@@ -80,7 +105,8 @@ class EmulatedMachine:
         """Return the end of what the guest's kernel and programs said."""
         text = self._log.read_text(errors="replace") if self._log.exists() else ""
         tail = "\n".join(text.splitlines()[-LOG_TAIL_LINES:])
-        return f"--- end of the guest's console\n{tail}\n---"
+        said = (self._folder / "qemu.log").read_text(errors="replace")
+        return f"--- end of the guest's console\n{tail}\n{said}---"
 
     def _answer(self, deadline_s: float) -> Any:
         ends = time.monotonic() + deadline_s
@@ -100,7 +126,8 @@ class EmulatedMachine:
         return answer["answer"]
 
 
-def _command(kernel: Path, image: Path, log: Path, port: Path) -> list[str]:
+def _command(kernel: Path, folder: Path) -> list[str]:
+    image, log, port = folder / "initramfs", folder / "console.log", folder / "agent.sock"
     qemu = shutil.which("qemu-system-x86_64")
     if qemu is None:
         raise FileNotFoundError("qemu-system-x86_64 is not installed here: make setup")
@@ -111,6 +138,7 @@ def _command(kernel: Path, image: Path, log: Path, port: Path) -> list[str]:
     command += ["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]
     command += ["-kernel", str(kernel), "-initrd", str(image), "-append", " ".join(kernel_line)]
     command += ["-serial", f"file:{log}", "-serial", f"unix:{port},server=on,wait=off"]
+    command += ["-qmp", f"unix:{folder}/qmp.sock,server=on,wait=off"]
     command += ["-netdev", "user,id=host,ipv6=off"]
     command += ["-device", "virtio-net-pci,netdev=host,romfile="]
     return command

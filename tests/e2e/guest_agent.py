@@ -2,8 +2,7 @@
 
 It runs as process 1, from the initramfs that `guest_image.py` packs. `emulated.py` is the host's
 side. Commands and results are JSON lines on the second serial port; the kernel logs to the first.
-The guest has only the standard library, `repl.attach`, and the programs that the image names. It
-has no shell.
+The guest has only the standard library, `repl.attach`, and the programs that the image names.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ import subprocess
 import sys
 import termios
 import threading
+import time
 import traceback
 import tty
 from collections.abc import Callable
@@ -54,8 +54,8 @@ def boot() -> None:
     mount("none", "/run", "tmpfs")
     for module in Path("/modules/order").read_text().split():
         insert_module(f"/modules/{module}.ko")
-    for interface in ("lo", "eth0"):
-        set_up(interface)
+    set_up("lo")
+    set_up("eth0", ADDRESS)
 
 
 def mount(source: str, where: str, kind: str) -> None:
@@ -72,12 +72,12 @@ def insert_module(path: str) -> None:
         checked(libc.syscall(SYS_FINIT_MODULE, file.fileno(), b"", 0))
 
 
-def set_up(interface: str) -> None:
+def set_up(interface: str, own_address: str = "") -> None:
     """Give the network card its address. Without a route, only the host is to be reached."""
     name = interface.encode().ljust(16, b"\0")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        if interface != "lo":
-            for request, value in ((SIOCSIFADDR, ADDRESS), (SIOCSIFNETMASK, NETMASK)):
+        if own_address:
+            for request, value in ((SIOCSIFADDR, own_address), (SIOCSIFNETMASK, NETMASK)):
                 address = struct.pack("=HH4s8x", socket.AF_INET, 0, socket.inet_aton(value))
                 fcntl.ioctl(any_socket, request, name + address)
         (flags,) = struct.unpack_from(
@@ -92,21 +92,27 @@ def set_up(interface: str) -> None:
 class Writer:
     """Writes and fsyncs one file after another, and records those that were synced."""
 
-    def __init__(self, folder: str, file_bytes: int) -> None:
+    def __init__(self, folder: str, file_bytes: int, rest_s: float) -> None:
         self._folder = Path(folder)
+        self._rest_s = rest_s
         self._file_bytes = file_bytes
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self.synced = 0
         self.error = ""
+        #: The longest time from one synced file to the next, by the guest's clock.
+        self.longest_s = 0.0
 
     def start(self) -> None:
         self._thread.start()
 
     def _run(self) -> None:
+        last_s = time.monotonic()
         try:
-            while not self._stop.is_set():
+            while not self._stop.wait(self._rest_s):
                 write_synced(self._folder / f"{self.synced:06d}", self.content(self.synced))
+                now_s = time.monotonic()
+                self.longest_s, last_s = max(self.longest_s, now_s - last_s), now_s
                 self.synced += 1
         except OSError as error:
             self.error = f"file {self.synced}: {error}"
@@ -201,6 +207,14 @@ class Agent:
     def read(self, path: str) -> str:
         return Path(path).read_text(errors="replace")
 
+    def write(self, path: str, text: str) -> None:
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        Path(path).write_text(text)
+
+    def join_network(self, host_name: str, interface: str, address: str) -> None:
+        socket.sethostname(host_name)
+        set_up(interface, address)
+
     def exists(self, path: str) -> bool:
         return Path(path).exists()
 
@@ -210,14 +224,20 @@ class Agent:
     def unmount(self, where: str) -> None:
         unmount(where)
 
-    def start_writing(self, folder: str, file_bytes: int) -> None:
-        self._writer = Writer(folder, file_bytes)
+    def start_writing(self, folder: str, file_bytes: int, rest_s: float = 0.0) -> None:
+        self._writer = Writer(folder, file_bytes, rest_s)
         self._writer.start()
 
     def written(self) -> list[Any]:
         """How many files are synced, and the writer's error if it has one."""
         assert self._writer is not None
         return [self._writer.synced, self._writer.error]
+
+    def take_longest_pause(self) -> float:
+        """Return the writer's longest wait in seconds since the last call."""
+        assert self._writer is not None
+        longest_s, self._writer.longest_s = self._writer.longest_s, 0.0
+        return longest_s
 
     def stop_writing_soon(self) -> None:
         """Have the writer stop after this file, which may be waiting for the server."""

@@ -2,7 +2,7 @@
 
 Packed at test time out of what this machine runs on: the interpreter, the modules of the standard
 library that the guest's programs load, the shared libraries of all of them, and the project's own
-files. Everything keeps the path that it has here. Modules are shipped compiled, since compiling
+files. Python and libraries keep their paths. Modules are shipped compiled, since compiling
 costs an emulated processor seconds.
 
 `deploy/setup/fetch-guest-kernel.sh` provides the kernel and its modules.
@@ -17,7 +17,8 @@ import re
 import stat
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -36,7 +37,7 @@ UNNAMED_MODULES = ("runpy", "encodings.ascii", "encodings.idna", "encodings.lati
 COMMANDS = ("mkfs.ext4",)
 SEARCH_PATH = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
 #: The modules to load; what they depend on is loaded first.
-KERNEL_MODULES = ("virtio_pci", "virtio_net", "nbd")
+KERNEL_MODULES = ("virtio_pci", "virtio_net", "virtio_blk", "nbd")
 
 #: Imports what the guest will import and lists the files that this took.
 LISTING = """
@@ -47,6 +48,20 @@ for module in list(sys.modules.values()):
     if getattr(module, "__file__", None) and module.__name__ != "__main__":
         print(module.__name__, module.__file__, sep="\\t")
 """
+
+
+@dataclass(frozen=True)
+class Additions:
+    """What one test needs in the guest beyond the usual."""
+
+    #: Commands of this machine, by name. The guest has them in /bin.
+    commands: Sequence[str] = ()
+    #: Other programs, by their paths in the guest.
+    programs: Mapping[str, Path] = field(default_factory=dict)
+    kernel_modules: Sequence[str] = ()
+
+
+NO_ADDITIONS = Additions()
 
 
 class Archive:
@@ -100,18 +115,20 @@ def kernel() -> Path:
     return KERNEL_FOLDER / "vmlinuz"
 
 
-def build(image: Path) -> None:
+def build(image: Path, additions: Additions = NO_ADDITIONS) -> None:
     """Write the initramfs to `image`."""
     archive = Archive()
     for folder in ("/dev", "/proc", "/sys", "/run", "/tmp", "/mnt"):
         archive.add_folder(folder)
     archive.add_device("/dev/console", stat.S_IFCHR | 0o600, 5, 1)
-    _add_kernel_modules(archive)
+    _add_kernel_modules(archive, (*KERNEL_MODULES, *additions.kernel_modules))
     interpreter = Path(os.path.realpath(sys.executable))
-    binaries = [interpreter, *map(_command, COMMANDS), *_add_python(archive, interpreter)]
-    for path in binaries:
-        archive.add_file(str(path), path.read_bytes(), 0o755)
-    for path in _libraries(binaries):
+    binaries = {str(path): path for path in (interpreter, *_add_python(archive, interpreter))}
+    binaries |= {f"/bin/{name}": _command(name) for name in (*COMMANDS, *additions.commands)}
+    binaries |= additions.programs
+    for place, path in binaries.items():
+        archive.add_file(place, path.read_bytes(), 0o755)
+    for path in _libraries(list(binaries.values())):
         archive.add_file(str(path), path.read_bytes(), 0o755)
     archive.add_file("/init", f"#!{interpreter} -B\n".encode() + AGENT.read_bytes(), 0o755)
     image.write_bytes(archive.to_bytes())
@@ -119,9 +136,8 @@ def build(image: Path) -> None:
 
 def environment() -> dict[str, str]:
     """Return what the guest's first process finds in its environment."""
-    folders = {str(_command(command).parent) for command in COMMANDS}
     return {
-        "PATH": ":".join(sorted(folders)),
+        "PATH": "/bin:/sbin",
         "PYTHONPATH": PROJECT,
         "PYTHONHOME": sys.base_prefix,
         "LANG": "C.UTF-8",
@@ -181,7 +197,7 @@ def _libraries(binaries: Sequence[Path]) -> list[Path]:
     return [Path(found) for found in sorted(set(re.findall(r"(/\S+) \(0x", done.stdout)))]
 
 
-def _add_kernel_modules(archive: Archive) -> None:
+def _add_kernel_modules(archive: Archive, names: Iterable[str]) -> None:
     order: list[str] = []
     folder = KERNEL_FOLDER / "modules"
 
@@ -194,7 +210,7 @@ def _add_kernel_modules(archive: Archive) -> None:
             order.append(name)
             archive.add_file(f"/modules/{name}.ko", content)
 
-    for name in KERNEL_MODULES:
+    for name in names:
         visit(name)
     archive.add_file("/modules/order", "\n".join(order).encode())
 
