@@ -63,7 +63,7 @@ def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,
         "pending_requests": parts.writes.pending,
-        "hot_extents": len(volume.intents.hot),
+        "hot_extents": volume.intents.hot_extents,
         "intent_bytes": volume.maps.intents.set_bytes,
         "promotable": {
             "ok": promotable.ok,

@@ -167,9 +167,9 @@ class DiskWork:
                 self._node.world.claim_given_up(self._node)
         self._node.laws.commit_begins(commit)
         core = self._node.core
-        bounded = core.is_primary and not core.state.intents.suspect
+        bounded = core.is_primary and not core.state.intents.suspect.count
         if bounded and self._bounded:
-            self._node.laws.check_bound(core.state.intents.limit)
+            self._node.laws.check_bound(core.state.intents.limit, core.state.intents.doublings)
         self._bounded = bounded
         self._commit_step(commit, recorder.steps, 0)
 

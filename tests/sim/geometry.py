@@ -15,7 +15,7 @@ from types import ModuleType
 from repl.core import timers, wire
 from repl.core.model import intents, record
 from repl.core.replication import checkpoint, receiver, writes
-from repl.core.resync import source
+from repl.core.resync import recovery, source
 from repl.core.state import durability
 from repl.link import connection
 from repl.node.worker.datapath import client_writes
@@ -42,6 +42,11 @@ class Geometry:
     hot_extents_max: int = 6
     #: An extent is at rest after one to two of these.
     checkpoint_interval_s: float = 1.0
+    #: Commits for scattered writes after which the regions of the intents double.
+    scatter_commits: int = 32
+    long_recovery_bytes: int = 256 * MIB
+    #: How many writes a secondary remembers. The primary reports its syncs four times as often.
+    remembered_writes: int = 64
     frame_bytes: int = 256 << 10
     receive_buffer_bytes: int = 2 * MIB
 
@@ -72,6 +77,9 @@ def random_geometry(choice: random.Random) -> Geometry:
         checkpoint_interval_s=choice.choice((0.3, 1.0, 2.0)),
         frame_bytes=frame_bytes,
         receive_buffer_bytes=choice.choice((frame_bytes * 3 // 2, 2 * MIB)),
+        scatter_commits=choice.choice((2, 5, 1000)),
+        long_recovery_bytes=choice.choice((0, 128 << 10, 256 * MIB)),
+        remembered_writes=choice.choice((8, 64, 64)),
     )
 
 
@@ -97,8 +105,14 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (receiver, "CLEAR_INTENTS_BYTES", geometry.background_sync_bytes),
         (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
         (client_writes, "ZERO_IN_TURN_BYTES", geometry.zero_in_turn_bytes),
-        (intents, "HOT_EXTENTS_MAX", geometry.hot_extents_max),
+        (intents, "HOT_REGIONS_MAX", geometry.hot_extents_max),
+        (intents, "SCATTER_COMMITS", geometry.scatter_commits),
+        (intents, "DOUBLINGS_MAX", 4),
         (checkpoint, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
+        (checkpoint, "WIDE_CHECKPOINT_ONE_IN", 3),
+        (checkpoint, "REPORT_FRAMES", geometry.remembered_writes // 4),
+        (receiver, "REMEMBERED_WRITES_MAX", geometry.remembered_writes),
+        (recovery, "LONG_RECOVERY_BYTES", geometry.long_recovery_bytes),
         *((module, "PAYLOAD_BYTES_MAX", geometry.frame_bytes) for module in _FRAME_LIMITED),
         (connection, "_FRAME_BYTES_MAX", frame_max),
         (connection, "RECEIVE_BUFFER_BYTES", geometry.receive_buffer_bytes),

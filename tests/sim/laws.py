@@ -114,11 +114,11 @@ class Laws:
         self._largest = max(self._largest, extents)
 
     # covers: drbd/stress-al
-    def check_bound(self, limit: int) -> None:
+    def check_bound(self, limit: int, doublings: int) -> None:
         """A crash of this primary would leave no more suspects than the bound says."""
-        allowed = limit if self._largest <= limit else limit + self._largest
+        allowed = (limit if self._largest <= limit else limit + self._largest) << doublings
         if self.marked > allowed:
-            text = f"{self._name}: {self.marked} extents are under an intent, {limit} may be"
+            text = f"{self._name}: {self.marked} extents are under an intent, {allowed} may be"
             raise Violation(Rule.BOUND, text)
 
     # What rests on it.

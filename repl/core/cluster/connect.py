@@ -24,6 +24,7 @@ from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
+from repl.core.resync import recovery
 from repl.core.resync.source import Source
 from repl.core.resync.target import Target
 from repl.core.state import events
@@ -54,6 +55,7 @@ class Session:
         self._decided = False
         self._decision_sent = False
         self._their_decision: tuple[str, int] | None = None
+        self._their_terms: recovery.Terms | None = None
         self.receiver = Receiver(self.peer)
         self.target = Target(self.peer, self.receiver)
         self.token_renewal = TokenRenewal(self.peer, self.receiver)
@@ -121,7 +123,7 @@ class Session:
         volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
         peer.keep_outstanding()
         identity.on_disconnected(peer)
-        self.receiver.ended()
+        self.receiver.ended(was_in_sync=was is Phase.ESTABLISHED)
         if self.source is not None:
             self.source.ended()
         if self.split is not None:
@@ -185,7 +187,7 @@ class Session:
             record=volume.record,
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
-            has_dirt=bool(dirt or volume.intents.suspect),
+            has_dirt=bool(dirt or volume.intents.suspect.count),
             discarded_id=volume.discarded_id,
             arbiter=volume.arbiter_id,
             lease_s=volume.lease_s,
@@ -256,7 +258,7 @@ class Session:
         peer = self.peer
         if peer.phase is not Phase.HANDSHAKE or peer.my_hello is not mine or self._volume.failed:
             return
-        peer.send_control(Type.DECISION, body)
+        peer.send_control(Type.DECISION, body | recovery.terms_to_json(peer))
         self._decision_sent = True
         try:
             self._try_act()
@@ -268,6 +270,7 @@ class Session:
         if self.peer.phase is not Phase.HANDSHAKE or self._their_decision is not None:
             raise PeerError("DECISION: not expected now")
         self._their_decision = fields.text("action"), fields.number("token")
+        self._their_terms = recovery.terms_from(fields)
         self._try_act()
 
     def _try_act(self) -> None:
@@ -300,7 +303,10 @@ class Session:
             identity.on_handshake_agreed(peer, action)
             peer.move(Phase.SOURCE_STARTING)
             self._take_terms()
-            self.source = Source(peer, action, self._writes)
+            form = recovery.Form.ORDINARY
+            if action is Action.SETTLE_SOURCE:
+                form = recovery.choose(peer, self._their_terms)
+            self.source = Source(peer, action, self._writes, form)
             peer.source = self.source
             self.source.start()
         elif volume.is_primary:
@@ -322,4 +328,5 @@ class Session:
         peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
         peer.lease_s = theirs.lease_ms / 1000
         peer.will_resume = False
+        volume.intents.may_widen = self._their_terms is not None
         volume.hooks.on_handshake_agreed(peer)

@@ -4,75 +4,103 @@ This is the counterpart of DRBD's activity log, with one bit for each fixed-size
 be durable *before* a write's data can reach the local disk. It is cleared lazily, once all writes
 to the extent are durable locally and, for every other known node, are either durable there or
 covered by a stored dirty bit.
+
+Bits are set and cleared by *region*. A region is normally one extent. While writes scatter, it is
+an aligned group of 2, 4, 8 or more extents, so that fewer writes wait for a commit. The stored
+bitmap knows nothing of regions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from repl.core.model.bitmap import Bitmap
 
-#: The number of intent slots: the most extents that may be hot (4 GiB with 1 MiB extents). A write
-#: that needs more waits for free slots. Only a single write larger than the limit may exceed it.
-HOT_EXTENTS_MAX = 4096
-#: When a write continues from a hot extent into a cold one, this many following extents are marked
+#: The number of intent slots: the most regions that may be hot (4 GiB with regions of 1 MiB). A
+#: write that needs more waits for free slots. Only a single write larger than the limit may exceed
+#: it.
+HOT_REGIONS_MAX = 4096
+#: When a write continues from a hot region into a cold one, this many following extents are marked
 #: too. A sequential stream then costs one commit for several extents.
 AHEAD_EXTENTS = 7
 #: The same for resync writes. It is larger because a resync writes much data in ascending order,
 #: and each commit may have to wait for a sync of all the data before it.
 RESYNC_AHEAD_EXTENTS = 63
+#: A stream that has left more hot extents behind marks as many ahead, up to this number.
+AHEAD_EXTENTS_MAX = 255
+#: Regions double after this many commits for writes that continue no stream. `age` halves the
+#: count every 2 s, so fewer than 8 such commits a second never widen the regions.
+SCATTER_COMMITS = 32
+#: A region has at most 2 to the power of this many extents.
+DOUBLINGS_MAX = 10
+#: Regions are halved again only while at most this part of the slots is in use.
+NARROW_PART = 16
 
 
 class Intents:
-    """The intent bitmap, plus in-memory state for each marked extent.
+    """The intent bitmap, plus in-memory state for each marked region.
 
-    - `hot` maps each extent in use to the number of its last write. Its bit is durable unless the
-      extent is also in `coming`.
-    - `coming` holds the extents whose bit is waiting for a commit.
+    - `hot` maps each region in use to the number of its last write. All its bits are set. They are
+      durable unless the region is also in `coming`.
+    - `coming` holds the regions with a bit that is waiting for a commit.
     - `suspect` holds the extents left marked by a crash or a lost connection. They stay marked
       until a crash-recovery resync or a join has made the replicas identical.
     """
 
     def __init__(self, bitmap: Bitmap) -> None:
         self.bitmap = bitmap
+        #: Log2 of a region's size, in extents and in bytes.
+        self.doublings = 0
         self.shift = bitmap.block_shift
         self.hot: dict[int, int] = {}
         self.coming: set[int] = set()
-        self.suspect: set[int] = {
-            extent for first, last in bitmap.runs() for extent in range(first, last)
-        }
-        self.limit = HOT_EXTENTS_MAX
-        #: The number of extents cleared in memory whose commit is still running. They still use
+        #: The part of `coming` that the running commit stores.
+        self._storing: set[int] = set()
+        self.suspect = bitmap.copy()
+        self.limit = HOT_REGIONS_MAX
+        #: The number of regions cleared in memory whose commit is still running. They still use
         #: slots.
         self.clearing = 0
+        #: False beside a peer of an older version, which would compare wide regions before it
+        #: lets this node serve.
+        self.may_widen = True
+        #: The next commit marks a region for a write that continues no stream.
+        self._scatters = False
+        self._scatter_commits = 0
+        self._widened_lately = False
 
     @property
     def crowded(self) -> bool:
         """Whether 7/8 of the slots are in use, so that some should be freed before writes wait."""
         return len(self.hot) >= self.limit - self.limit // 8
 
-    def missing(self, offset: int, length: int) -> int:
-        """Return how many extents of a range are not hot."""
-        hot = self.hot
-        extents = range(offset >> self.shift, ((offset + length - 1) >> self.shift) + 1)
-        return sum(extent not in hot for extent in extents)
+    @property
+    def hot_extents(self) -> int:
+        """The number of extents in the hot regions."""
+        return min(len(self.hot) << self.doublings, self.bitmap.bits)
 
-    def has_free_slots(self, extents: int) -> bool:
-        """Whether `extents` more extents may become hot.
+    def missing(self, offset: int, length: int) -> int:
+        """Return how many regions of a range are not hot."""
+        hot = self.hot
+        regions = range(offset >> self.shift, ((offset + length - 1) >> self.shift) + 1)
+        return sum(region not in hot for region in regions)
+
+    def has_free_slots(self, regions: int) -> bool:
+        """Whether `regions` more regions may become hot.
 
         A request for more than the whole limit is allowed if the limit is not already exceeded.
         """
         taken = len(self.hot) + self.clearing
-        return taken + extents <= self.limit or (extents > self.limit and taken <= self.limit)
+        return taken + regions <= self.limit or (regions > self.limit and taken <= self.limit)
+
+    # Setting intents.
 
     def touch(
         self, offset: int, length: int, number: int, ahead_extents: int = AHEAD_EXTENTS
     ) -> bool:
-        """Record write `number`, and return whether all its extents have durable intents.
+        """Record write `number`, and return whether all its regions have durable intents.
 
-        Unmarked extents are set in the bitmap and added to `coming`. If the result is False, the
-        caller must request a commit and hold the data until `stored` is called. For a sequential
-        stream, up to `ahead_extents` following extents are marked as well.
+        Unmarked regions are set in the bitmap and added to `coming`. If the result is False, the
+        caller must request a commit and hold the data until that is durable. For a sequential
+        stream, at least `ahead_extents` following extents are marked as well, if slots are free.
         """
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
@@ -80,74 +108,143 @@ class Intents:
         if first == last and first in hot and first not in self.coming:
             hot[first] = number
             return True
-        ready = True
-        for extent in range(first, last + 1):
-            if extent not in hot and self.bitmap.mark_blocks(extent, extent + 1):
-                self.coming.add(extent)
-            hot[extent] = number
-            ready = ready and extent not in self.coming
-        if not ready and first - 1 in hot:
-            self._mark_ahead(last + 1, number, ahead_extents)
+        ready, is_cold = True, False
+        for region in range(first, last + 1):
+            if region not in hot and self._mark(region):
+                is_cold = True
+            hot[region] = number
+            ready = ready and region not in self.coming
+        if is_cold and first - 1 in hot:
+            self._mark_ahead(last + 1, number, self._ahead_regions(first, ahead_extents))
+        elif is_cold:
+            self._scatters = True
         return ready
 
-    def _mark_ahead(self, first: int, number: int, ahead_extents: int) -> None:
-        slots = self.limit - len(self.hot) - self.clearing
-        for extent in range(first, min(first + min(ahead_extents, slots), self.bitmap.bits)):
-            if extent not in self.hot and self.bitmap.mark_blocks(extent, extent + 1):
-                self.coming.add(extent)
-                self.hot[extent] = number
+    def _ahead_regions(self, first: int, extents: int) -> int:
+        """Return how far to mark ahead of a stream: about as far as it is hot behind `first`."""
+        doublings = self.doublings
+        while 0 < extents < AHEAD_EXTENTS_MAX and first - 1 - (extents >> doublings) in self.hot:
+            extents = 2 * extents + 1
+        return extents >> doublings
 
-    def stored(self, extents: Iterable[int]) -> None:
-        """Record that the intent bits of `extents` are now durable."""
-        self.coming.difference_update(extents)
+    def _mark_ahead(self, first: int, number: int, regions: int) -> None:
+        slots = self.limit - len(self.hot) - self.clearing
+        end = ((self.bitmap.bits - 1) >> self.doublings) + 1
+        for region in range(first, min(first + min(regions, slots), end)):
+            if region not in self.hot and self._mark(region):
+                self.hot[region] = number
+
+    def _extents(self, region: int) -> tuple[int, int]:
+        """Return a region's first extent, and the one after its last."""
+        return region << self.doublings, min((region + 1) << self.doublings, self.bitmap.bits)
+
+    def _mark(self, region: int) -> bool:
+        """Set all bits of a region. Return whether one was clear, and now waits for a commit."""
+        first, end = self._extents(region)
+        if not self.bitmap.mark_blocks(first, end):
+            return False
+        self.coming.add(region)
+        self._storing.discard(region)
+        return True
+
+    def on_commit_begins(self) -> None:
+        """Record that a commit is about to take all changed pages of the bitmap.
+
+        Regions widen only here. No other commit runs now, so each write that waits for its intent
+        waits for this commit, which stores the wider regions too.
+        """
+        if self._scatters:
+            self._scatters = False
+            self._scatter_commits += 1
+            if self._scatter_commits >= SCATTER_COMMITS:
+                self._widen()
+        self._storing = set(self.coming)
+
+    def on_commit_done(self) -> None:
+        """Record that the bits which the running commit took are durable."""
+        self.coming.difference_update(self._storing)
+        self._storing.clear()
 
     def durable(self, offset: int, length: int) -> bool:
-        """Whether every extent of the range has a durable intent, so that it may be written."""
+        """Whether every region of the range has durable intents, so that it may be written."""
         first, last = offset >> self.shift, (offset + length - 1) >> self.shift
-        if first == last:
-            return first not in self.coming and (first in self.hot or self.bitmap.is_set(first))
-        extents = range(first, last + 1)
-        return self.coming.isdisjoint(extents) and all(map(self.bitmap.is_set, extents))
+        if first == last and first in self.hot:
+            return first not in self.coming
+        marked = all(is_set for _, is_set in self.bitmap.extents(offset, length))
+        return marked and self.coming.isdisjoint(range(first, last + 1))
 
-    def any_idle(self, number: int) -> bool:
-        """Whether `clear_up_to(number)` would clear an extent, now or after a pending commit."""
-        return any(
-            last <= number and extent not in self.suspect for extent, last in self.hot.items()
-        )
+    # The size of the regions.
+
+    def _widen(self) -> None:
+        self._scatter_commits = 0
+        if not self.may_widen or self.doublings >= DOUBLINGS_MAX:
+            return
+        halves, self.hot = self.hot, {}
+        self.coming = {region >> 1 for region in self.coming}
+        self._set_doublings(self.doublings + 1)
+        self._widened_lately = True
+        for half, number in halves.items():
+            self.hot[half >> 1] = max(number, self.hot.get(half >> 1, 0))
+        for region in self.hot:
+            self._mark(region)
+
+    def narrow(self) -> None:
+        """Halve the regions, unless they have widened since the last call or many are hot.
+
+        No bit changes. A half that is not written again then cools by itself.
+        """
+        is_calm, self._widened_lately = not self._widened_lately, False
+        is_few = len(self.hot) <= max(1, self.limit // NARROW_PART)
+        if not (self.doublings and is_calm and is_few) or self.coming or self.clearing:
+            return
+        self._set_doublings(self.doublings - 1)
+        self.hot = {
+            half: number
+            for region, number in self.hot.items()
+            for half in (2 * region, 2 * region + 1)
+            if half << self.doublings < self.bitmap.bits
+        }
+
+    def age(self) -> None:
+        """Discount older commits, and return to single extents if nothing is hot."""
+        self._scatter_commits //= 2
+        if not (self.hot or self.coming or self.clearing):
+            self._set_doublings(0)
+
+    def _set_doublings(self, doublings: int) -> None:
+        self.doublings = doublings
+        self.shift = self.bitmap.block_shift + doublings
+
+    # Clearing intents.
+
+    def any_ended(self, number: int) -> bool:
+        """Whether `clear_up_to(number)` would clear a region."""
+        return any(last <= number and r not in self.coming for r, last in self.hot.items())
 
     def clear_up_to(self, number: int) -> int:
-        """Clear the hot extents last written at or below `number`, and return how many.
+        """Clear the hot regions last written at or below `number`, and return how many.
 
-        Suspect extents and those waiting for a commit stay marked.
+        Suspect extents, and regions that wait for a commit, stay marked.
         """
         rested = [
-            extent
-            for extent, last in self.hot.items()
-            if last <= number and extent not in self.coming and extent not in self.suspect
+            region
+            for region, last in self.hot.items()
+            if last <= number and region not in self.coming
         ]
-        for extent in rested:
-            del self.hot[extent]
-            self.bitmap.clear_blocks(extent, extent + 1)
-        return len(rested)
+        return self._clear(rested)
 
     def free_slots(self, number: int, keep: int) -> int:
-        """Free slots, least recently written first, until only `keep` extents are hot.
+        """Clear regions, least recently written first, until only `keep` are hot.
 
-        Only extents last written at or below `number` are eligible. A suspect extent gives up its
-        slot but stays marked. Returns the number of bits cleared.
+        Only regions last written at or below `number` are eligible. Returns how many were cleared.
         """
-        hot, cleared = self.hot, 0
-        ended = [e for e, last in hot.items() if last <= number and e not in self.coming]
+        hot = self.hot
+        ended = [r for r, last in hot.items() if last <= number and r not in self.coming]
         ended.sort(key=hot.__getitem__)
-        for extent in ended[: max(0, len(hot) - keep)]:
-            del hot[extent]
-            if extent not in self.suspect:
-                self.bitmap.clear_blocks(extent, extent + 1)
-                cleared += 1
-        return cleared
+        return self._clear(ended[: max(0, len(hot) - keep)])
 
     def rest(self, number: int, *, everything: bool) -> int:
-        """Clear extents last written at or below `number`, and return how many.
+        """Clear regions last written at or below `number`, and return how many.
 
         With `everything`, clear all of them. Otherwise clear only if slots are scarce, and only
         until half of the slots are free.
@@ -156,35 +253,53 @@ class Intents:
             return self.clear_up_to(number)
         return self.free_slots(number, self.limit // 2) if self.crowded else 0
 
-    def any_ended(self, number: int) -> bool:
-        """Whether `make_room(number, ...)` has any eligible extent."""
-        return any(last <= number and e not in self.coming for e, last in self.hot.items())
+    def _clear(self, regions: list[int]) -> int:
+        """Free the slots of these regions. Return how many of them were not wholly suspect."""
+        cleared = 0
+        for region in regions:
+            del self.hot[region]
+            offset = region << self.shift
+            length = min(1 << self.shift, self.bitmap.size_bytes - offset)
+            bits = 0
+            for piece_bytes, is_suspect in self.suspect.extents(offset, length):
+                if not is_suspect:
+                    bits += self.bitmap.clear(offset, piece_bytes)
+                offset += piece_bytes
+            cleared += bits > 0
+        return cleared
+
+    # Suspect intents.
 
     def connection_ended(self) -> None:
-        """Make all hot extents suspect, because write numbers are valid for one connection only."""
-        self.suspect.update(self.hot)
+        """Make all hot regions suspect, because write numbers are valid for one connection only."""
+        self._mark_hot_in(self.suspect)
         self.hot.clear()
 
     def clear_suspects(self) -> None:
-        """Clear the suspect extents, except those that are hot again.
+        """Clear the suspect extents, except in regions that are hot again or wait for a commit.
 
         The caller must know that both replicas are identical and durable there, or that dirty bits
         cover the extents.
         """
-        for extent in self.suspect:
-            if extent not in self.hot and extent not in self.coming:
-                self.bitmap.clear_blocks(extent, extent + 1)
-        self.suspect.clear()
+        if not self.suspect.count:
+            return
+        for region in (*self.hot, *self.coming):
+            first, end = self._extents(region)
+            self.suspect.clear_blocks(first, end)
+        for first, end in self.suspect.runs():
+            self.bitmap.clear_blocks(first, end)
+        self.suspect.clear_all()
 
     def mark_suspects_in(self, blocks: Bitmap) -> None:
         """Set every block of `blocks` that a suspect extent covers."""
-        self._mark(self.suspect, blocks)
+        blocks.merge(self.suspect)
 
     def mark_all_in(self, blocks: Bitmap) -> None:
-        """Set every block of `blocks` that any marked extent covers."""
-        self._mark((*self.suspect, *self.hot), blocks)
+        """Set every block of `blocks` that a suspect extent or a hot region covers."""
+        blocks.merge(self.suspect)
+        self._mark_hot_in(blocks)
 
-    def _mark(self, extents: Iterable[int], blocks: Bitmap) -> None:
-        for extent in extents:
-            start = extent << self.shift
+    def _mark_hot_in(self, blocks: Bitmap) -> None:
+        for region in self.hot:
+            start = region << self.shift
             blocks.mark(start, min(1 << self.shift, blocks.size_bytes - start))

@@ -15,6 +15,12 @@ from repl.core.state.volume_state import Peer, VolumeState
 
 #: The interval between checkpoints, which clear the write intents of idle extents.
 CHECKPOINT_INTERVAL_S = 2.0
+#: While regions are wider than an extent, only one in this many checkpoints runs. Scattered writes
+#: take longer to return to a region.
+WIDE_CHECKPOINT_ONE_IN = 15
+#: With wide regions, the primary also syncs after this many frames, and reports that to its peer.
+#: That limits what the peer must return to it after a crash.
+REPORT_FRAMES = 8192
 
 
 class Checkpoints:
@@ -30,6 +36,10 @@ class Checkpoints:
         #: The number of the last write when the previous checkpoint was due. An extent that has not
         #: been written since is idle.
         self._idle_number = 0
+        self._skipped = 0
+        #: The reports that wait for a sync, and the last write that this sync must cover.
+        self._reports: list[Callable[[], None]] = []
+        self._report_number: int | None = None
 
     def tick(self) -> None:
         """Free intent slots if they run short, and start a checkpoint if one is due."""
@@ -38,9 +48,40 @@ class Checkpoints:
             self._pass_hung_targets(self._slots_barrier)
         if volume.intents.crowded:
             self.free_slots()
-        if volume.now >= self._checkpoint_at_s:
-            self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
+        is_due = volume.now >= self._checkpoint_at_s
+        self._report_durable(1 if is_due else REPORT_FRAMES)
+        if not is_due:
+            return
+        self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
+        volume.intents.age()
+        self._skipped = (
+            (self._skipped + 1) % WIDE_CHECKPOINT_ONE_IN if volume.intents.doublings else 0
+        )
+        if not self._skipped:
+            volume.intents.narrow()
             self._checkpoint()
+
+    def _report_durable(self, frames: int) -> None:
+        """With wide regions, sync and tell each peer that has had `frames` frames since a report.
+
+        The peer then knows exactly which writes this node would lose in a crash.
+        """
+        volume = self._volume
+        if not self._reports and volume.intents.doublings and volume.is_primary:
+            self._reports = [
+                peer.begin_durable_report()
+                for peer in volume.established_members()
+                if peer.sent_seq - peer.reported_seq >= frames
+            ]
+            self._report_number = self._writes.number if self._reports else None
+        if self._report_number is not None and self._writes.written_number >= self._report_number:
+            self._report_number = None
+            volume.syncs.request(self._send_reports)
+
+    def _send_reports(self) -> None:
+        reports, self._reports = self._reports, []
+        for report in reports:
+            report()
 
     def abort(self) -> None:
         """Abandon the current checkpoint, whose barrier will never complete, so another can run."""
@@ -64,7 +105,7 @@ class Checkpoints:
             return
         number, self._idle_number = self._idle_number, self._writes.written_number
         clear_on_peers = [peer.begin_checkpoint() for peer in volume.members()]
-        if not (intents.suspect or intents.any_idle(number)):
+        if not (intents.suspect.count or intents.any_ended(number)):
             return
         self._checkpointing = True
         generation = volume.record.generation.id

@@ -14,6 +14,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
@@ -27,6 +28,8 @@ BACKGROUND_SYNC_FRAMES = 1 << 17
 #: While resync frames keep arriving, clear write intents and store progress only once per this many
 #: bytes. Each time costs a commit, and the extents that clients write to need new intents.
 CLEAR_INTENTS_BYTES = 512 << 20
+#: The most client writes that a receiver remembers until the primary reports them durable.
+REMEMBERED_WRITES_MAX = 1 << 16
 
 _RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _WITH_PAYLOAD = frozenset({Type.WRITE, Type.RESYNC_WRITE})
@@ -66,6 +69,8 @@ class Receiver:
         self._resynced: deque[tuple[int, int, int]] = deque()
         #: Resynced bytes that have become durable since write intents were last cleared in full.
         self._uncleared_bytes = 0
+        #: The last client writes that the sender has not reported durable: (seq, offset, length).
+        self._unreported: deque[tuple[int, int, int]] = deque(maxlen=REMEMBERED_WRITES_MAX)
         self._ended = False
 
     # Input.
@@ -88,7 +93,7 @@ class Receiver:
         if self._held or self._inbox or not peer.receiving:
             return first
         generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
-        intents, jobs = volume.intents, volume.outbox.apply
+        intents, jobs, unreported = volume.intents, volume.outbox.apply, self._unreported
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
             kind, number, offset, length, its_generation, flags, payload = frames[index]
@@ -103,6 +108,7 @@ class Receiver:
                 break
             seq = number
             index += 1
+            unreported.append((seq, offset, length))
             job = (name, _WRITE, seq, offset, length, flags, payload)
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
@@ -123,14 +129,30 @@ class Receiver:
         self._resynced.append((seq, offset, length))
         self._peer.progress.moved(self._volume.now)
 
-    def ended(self) -> None:
+    def ended(self, *, was_in_sync: bool) -> None:
         """Discard queued frames and disable pending callbacks, because the connection has ended."""
         self._ended = True
         self._inbox.clear()
         if self._cold is not None:
-            self._volume.commit_intents(_do_nothing)  # its intents are already marked
+            self._volume.commits.request()  # its intents are already marked
         if (self.resync_started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
+        self._keep_unreported(was_in_sync)
+
+    def _keep_unreported(self, was_in_sync: bool) -> None:
+        """Keep in `Peer.unsynced_there` the writes that the sender would lose in a crash.
+
+        Everything older was durable on the sender when the replicas were last in sync.
+        """
+        peer, unreported = self._peer, self._unreported
+        if self._volume.is_primary or len(unreported) == unreported.maxlen:
+            peer.unsynced_there = None
+        elif was_in_sync:
+            like = self._volume.maps.remaining
+            peer.unsynced_there = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        if peer.unsynced_there is not None:
+            for _seq, offset, length in unreported:
+                peer.unsynced_there.mark(offset, length)
 
     @property
     def is_alive(self) -> bool:
@@ -246,6 +268,8 @@ class Receiver:
             return
         if kind in _RESYNC:
             self.on_resynced(seq, offset, length)
+        else:
+            self._unreported.append((seq, offset, length))
         if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)):
             self._queue(job)
             return
@@ -273,9 +297,9 @@ class Receiver:
         self._marked_ahead = len(self._inbox)
         job, self._cold = self._cold, None
         if job is not None:
-            volume.commit_intents(lambda: self._proceed(job))
+            volume.commits.request(lambda: self._proceed(job))
         elif not ready:
-            volume.commit_intents(_do_nothing)
+            volume.commits.request()  # a frame checks its intents again when it is processed
 
     def _ahead_extents(self, kind: Type) -> int:
         """Return how many extents to mark ahead of a sequential stream of this frame type.
@@ -342,15 +366,24 @@ class Receiver:
             self._peer.broke_protocol(error)
 
     def _unnumbered(self, frame: Frame) -> None:
-        kind, seq, _offset, _length, _generation, _flags, _payload = frame
+        kind, seq, offset, _length, _generation, _flags, _payload = frame
         if kind is Type.SYNC:
             if seq > self._last_seq:
                 raise PeerError("SYNC: it names a frame that was not sent")
             self.sync()
         elif kind is Type.CLEAR_INTENTS:
+            self._on_durable_report(offset)
             self._clear_intents(seq)
         else:
             self._volume.hooks.on_control_frame(self._peer, frame)
+
+    def _on_durable_report(self, seq: int) -> None:
+        """Forget the writes up to frame `seq`, which are durable on the sender."""
+        if seq > self._last_seq:
+            raise PeerError("CLEAR_INTENTS: it names a frame that was not sent")
+        unreported = self._unreported
+        while unreported and unreported[0][0] <= seq:
+            unreported.popleft()
 
     def _clear_intents(self, seq: int) -> None:
         # Clear an intent only if its writes are durable on this disk as well as on the primary's.
@@ -358,10 +391,6 @@ class Receiver:
             return
         if self._peer.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
             self._volume.commits.request()
-
-
-def _do_nothing() -> None:
-    """Do nothing. A frame whose intents were marked ahead checks them again when processed."""
 
 
 def _size(payload: object) -> int:

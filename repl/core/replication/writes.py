@@ -53,11 +53,11 @@ class Reservation:
 class IntentSlots:
     """The queue of writes that wait for intent slots, in arrival order.
 
-    At most `HOT_EXTENTS_MAX` extents are hot, that is, hold a write intent for recent writes. A
+    At most `HOT_REGIONS_MAX` regions are hot, that is, hold a write intent for recent writes. A
     write that needs more slots than are free waits here until other intents are cleared. A waiting
     write has only claimed its byte range, so that overlapping writes queue behind it.
 
-    A write whose extents are all hot normally bypasses the queue. Such writes could starve the
+    A write whose regions are all hot normally bypasses the queue. Such writes could starve the
     first waiter. So if a round of clearing frees too few slots for it, all new writes wait. The
     writes in flight then finish, and every intent can be cleared.
     """
@@ -110,7 +110,7 @@ class ClientWrites:
         self.in_flight: dict[Op, Write] = {}
         #: Writes that are launched but have not reached the local backing yet.
         self._applying: dict[Op, Write] = {}
-        #: The number of the last admitted write. Each hot extent records that of its last write.
+        #: The number of the last admitted write. Each hot region records that of its last write.
         self.number = 0
         self.ranges = Ranges()
         #: Requests that arrived during a freeze, in arrival order: (method, arguments).
@@ -445,7 +445,7 @@ class ClientWrites:
     def _launch_once_marked(self, write: Write) -> None:
         # A separate method, because a closure would slow down every call of `_admit_now`.
         volume, epoch = self._volume, self._epoch
-        volume.commit_intents(lambda: self._launch(write) if epoch == self._epoch else None)
+        volume.commits.request(lambda: self._launch(write) if epoch == self._epoch else None)
 
     def _launch(self, write: Write) -> None:
         volume = self._volume

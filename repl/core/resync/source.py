@@ -23,6 +23,7 @@ from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
+from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
 from repl.core.state.volume_state import Peer
 from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, Fields, PeerError, Type
@@ -66,11 +67,12 @@ class _Chunk:
 class Source:
     """One resync to one peer, on one connection."""
 
-    def __init__(self, peer: Peer, action: Action, writes: ClientWrites) -> None:
+    def __init__(self, peer: Peer, action: Action, writes: ClientWrites, form: Form) -> None:
         self._writes = writes
         self._peer = peer
         self._volume = peer.volume
-        self.action = action
+        self._form = form
+        self.action = Action.RESYNC_SOURCE if form is Form.AS_RESYNC else action
         blank = self._volume.maps.remaining
         self._copy = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._compare = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
@@ -98,6 +100,7 @@ class Source:
         self._differing_share = 0.0
         self._not_compared = 0
         self._persist_bytes = 0
+        self._started = False
         self._answered = False
         self._working = False
         self._finishing = False
@@ -109,6 +112,14 @@ class Source:
     # Start.
 
     def start(self) -> None:
+        """Start the resync, at once or after a sync."""
+        if self._form is Form.AS_RESYNC:
+            # The target may hold the only durable copy of a write, and is about to give way.
+            self._volume.syncs.request(self._peer.on_this_connection(self._send_start))
+        else:
+            self._send_start()
+
+    def _send_start(self) -> None:
         """Send START. For a resync by dirty bitmap, first send the bitmap's pages."""
         peer, volume = self._peer, self._volume
         their_hello = peer.their_hello
@@ -121,14 +132,15 @@ class Source:
             for page_no in self._dirty.set_pages():
                 peer.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
         record = volume.record
-        peer.send_control(
-            Type.START,
-            {
-                "settle": self.action is Action.SETTLE_SOURCE,
-                "whole": self.action is Action.FULL_SOURCE,
-                "generation": record.generation.id if record.lineage else 0,
-            },
-        )
+        body = {
+            "settle": self.action is Action.SETTLE_SOURCE,
+            "whole": self.action is Action.FULL_SOURCE,
+            "generation": record.generation.id if record.lineage else 0,
+        }
+        if self._form is Form.UNSYNCED_ONLY:
+            body["unsynced_only"] = True
+        self._started = True
+        peer.send_control(Type.START, body)
 
     def map_page(self, page_no: int, bits: bytes) -> None:
         """Load a page of the target's resync bitmap. Its blocks will be compared by digest."""
@@ -141,11 +153,14 @@ class Source:
     def ready(self, fields: Fields) -> None:
         """Handle READY: the target has stored its state. Begin once our record is stored too."""
         peer, volume = self._peer, self._volume
-        if peer.phase is not Phase.SOURCE_STARTING or self._answered:
+        if peer.phase is not Phase.SOURCE_STARTING or self._answered or not self._started:
             raise PeerError("READY: not expected now")
         if fields.flag("whole") != (self.action is Action.FULL_SOURCE):
             raise PeerError("READY: it does not answer what was started")
         self._answered = True
+        if self._form is Form.AS_RESYNC:
+            # The target has stored that it gives way, so no better replica than this one is left.
+            volume.record = volume.record.finish_crash_recovery()
         peer.trust_newest_only()
         volume.commits.when_stored(volume.record, peer.on_this_connection(self._begin))
 
@@ -153,7 +168,11 @@ class Source:
         peer, volume = self._peer, self._volume
         their_hello = peer.their_hello
         assert their_hello is not None
-        volume.intents.mark_suspects_in(self._compare)
+        if self._form is Form.UNSYNCED_ONLY:
+            assert peer.unsynced_there is not None
+            self._compare.merge(peer.unsynced_there)
+        else:
+            volume.intents.mark_suspects_in(self._compare)
         if self.action is Action.FULL_SOURCE:
             everything = self._copy if their_hello.known_zeroes else self._compare
             everything.mark_all()
@@ -445,7 +464,12 @@ class Source:
             self._compare.merge(self._dirty)
             self.advance()
             return
-        if self.action is Action.SETTLE_SOURCE:
+        if self._form is Form.UNSYNCED_ONLY:
+            # The replicas are not equal yet. The target stores its part and closes the connection.
+            peer.move(Phase.JOINING)
+            peer.live.unconfirmed_since_s = self._volume.now
+            peer.send(Type.SETTLED)
+        elif self.action is Action.SETTLE_SOURCE:
             self._end_crash_recovery()
         elif peer.rejoin_backoff.over(self._volume.now) or peer.is_member:
             self._volume.hooks.on_resync_done(peer)

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.intents import Intents
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.state.invariants import record_may_follow
@@ -30,6 +31,7 @@ class Commits:
         self,
         stored: VolumeRecord,
         maps: Bitmaps,
+        intents: Intents,
         on_stored: Callable[[VolumeRecord, VolumeRecord], None] = lambda *_: None,
     ) -> None:
         #: The volume record as of the last durable commit. Only this may be shown to peers (the
@@ -40,6 +42,7 @@ class Commits:
         #: Called with the old and the new record after a commit, before the waiting callbacks.
         self._on_stored = on_stored
         self._maps = maps
+        self._intents = intents
         self._number = 0
         self._in_flight: Commit | None = None
         self._carried: list[Then] = []
@@ -95,6 +98,7 @@ class Commits:
             self._take_pages(commit, MapName.REMAINING, "")
             for peer in self._maps.dirty:
                 self._take_pages(commit, MapName.DIRTY, peer)
+        self._intents.on_commit_begins()
         self._take_pages(commit, MapName.INTENTS, "")
         self._in_flight = commit
         self._carried, self._waiting = self._waiting, []
@@ -107,6 +111,7 @@ class Commits:
         commit = self._in_flight
         assert commit is not None and commit.number == number, "commits end in their order"
         self._in_flight = None
+        self._intents.on_commit_done()
         if commit.record is not None:
             before, self.stored = self.stored, commit.record
             self.generation_id = _generation_id(self.stored)

@@ -20,6 +20,7 @@ from repl.core import wire
 from repl.core.handshake.decision import Action, Decision
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
@@ -132,7 +133,7 @@ class VolumeState:
         self.record = record
         self.maps = maps
         self.intents = Intents(maps.intents)
-        self.commits = Commits(record, maps, self._on_record_stored)
+        self.commits = Commits(record, maps, self.intents, self._on_record_stored)
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
         self._chunk_number = 0
@@ -224,16 +225,6 @@ class VolumeState:
         """
         known = self.record.peer(peer)
         self.update_peer(replace(known, base_to=self.record.generation.id))
-
-    def commit_intents(self, then: Callable[[], None]) -> None:
-        """Commit the write intents now in `intents.coming`, and call `then` once durable."""
-        extents = tuple(self.intents.coming)
-
-        def stored() -> None:
-            self.intents.stored(extents)
-            then()
-
-        self.commits.request(stored)
 
     def next_chunk(self) -> int:
         """Return a number for a resync chunk, never used before in this process."""
@@ -492,6 +483,9 @@ class Peer:
         #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
         self.waiting_writes: list[Write] = []
         self._waiting_barriers: list[Barrier] = []
+        #: On a secondary that has lost its primary: the blocks that the primary wrote and may not
+        #: have synced. None if this process does not know them.
+        self.unsynced_there: Bitmap | None = None
         #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
         self.connection_number = 0
         self.reset_connection()
@@ -512,6 +506,8 @@ class Peer:
         self._sync_asked_seq = 0
         #: The value of `sent_seq` when the last checkpoint was due.
         self._checkpoint_seq = 0
+        #: The frames up to this one were reported as durable on this node, or are about to be.
+        self.reported_seq = 0
         #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
         #: sent beyond the peer's durable watermark. `replicate` fills both.
         self.awaiting: deque[tuple[int, Write]] = deque()
@@ -688,6 +684,14 @@ class Peer:
         """
         seq, self._checkpoint_seq = self._checkpoint_seq, self.sent_seq
         return self.on_this_connection(lambda: self.send_clear_intents(seq))
+
+    def begin_durable_report(self) -> Callable[[], None]:
+        """Return a callback that tells the peer that all writes sent until now are durable here.
+
+        It does nothing once this connection has ended.
+        """
+        seq = self.reported_seq = self.sent_seq
+        return self.on_this_connection(lambda: self.send(Type.CLEAR_INTENTS, 0, seq))
 
     def send_clear_intents(self, seq: int) -> None:
         """Let the peer clear its intents up to `seq`, which must be durable on both nodes."""

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import random
+from collections.abc import Callable
+from unittest.mock import patch
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.core.model import intents as module
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.intents import AHEAD_EXTENTS, Intents
 
@@ -23,12 +28,21 @@ def with_hot(*extents: int) -> Intents:
     intents = blank()
     for number, extent in enumerate(extents, 1):
         intents.touch(extent * EXTENT, 1, number)
-    intents.stored(tuple(intents.coming))
+    commit(intents)
     return intents
 
 
+def commit(intents: Intents) -> None:
+    intents.on_commit_begins()
+    intents.on_commit_done()
+
+
+def bits(bitmap: Bitmap) -> set[int]:
+    return {bit for first, end in bitmap.runs() for bit in range(first, end)}
+
+
 def marked(intents: Intents) -> set[int]:
-    return {extent for extent in range(EXTENTS) if intents.bitmap.is_set(extent)}
+    return bits(intents.bitmap)
 
 
 def test_a_cold_extent_is_not_ready_and_is_marked() -> None:
@@ -42,7 +56,7 @@ def test_a_coming_extent_is_not_ready_until_it_is_stored() -> None:
     intents = blank()
     intents.touch(0, 4096, 1)
     assert not intents.touch(4096, 4096, 2)
-    intents.stored((0,))
+    commit(intents)
     assert intents.touch(8192, 4096, 3)
 
 
@@ -50,7 +64,7 @@ def test_a_write_over_two_extents_needs_both() -> None:
     intents = with_hot(0)
     assert not intents.touch(EXTENT - 1, 2, 5)
     assert intents.coming == {1}
-    intents.stored((1,))
+    commit(intents)
     assert intents.touch(EXTENT - 1, 2, 6)
 
 
@@ -65,7 +79,7 @@ def test_a_stream_marks_ahead_and_needs_no_commit_for_it() -> None:
     intents = with_hot(0)
     assert not intents.touch(EXTENT, 4096, 2)
     assert intents.coming == set(range(1, 2 + AHEAD_EXTENTS)) & set(range(EXTENTS))
-    intents.stored(tuple(intents.coming))
+    commit(intents)
     assert intents.touch(2 * EXTENT, 4096, 3)
     intents.clear_up_to(2)
     assert marked(intents) == {2}, "what was marked in vain is cleared like any other"
@@ -101,7 +115,7 @@ def test_what_a_crash_left_is_suspect_and_no_number_clears_it() -> None:
     bitmap = Bitmap(SIZE, 20, INTENT_PAGE_BYTES)
     bitmap.mark_blocks(2, 4)
     intents = Intents(bitmap)
-    assert intents.suspect == {2, 3}
+    assert bits(intents.suspect) == {2, 3}
     assert intents.touch(2 * EXTENT, 1, 1), "its bit is durable already"
     assert intents.clear_up_to(100) == 0
     assert marked(intents) == {2, 3}
@@ -110,7 +124,7 @@ def test_what_a_crash_left_is_suspect_and_no_number_clears_it() -> None:
 def test_the_end_of_a_connection_makes_what_was_hot_suspect() -> None:
     intents = with_hot(0, 5)
     intents.connection_ended()
-    assert intents.suspect == {0, 5}
+    assert bits(intents.suspect) == {0, 5}
     assert not intents.hot
     assert intents.clear_up_to(100) == 0
 
@@ -121,7 +135,7 @@ def test_the_end_of_a_settle_clears_suspects_but_not_what_is_hot_again() -> None
     intents.touch(5 * EXTENT, 1, 1)
     intents.clear_suspects()
     assert marked(intents) == {5}
-    assert not intents.suspect
+    assert not intents.suspect.count
 
 
 def test_suspects_are_marked_as_whole_extents_of_blocks() -> None:
@@ -136,44 +150,118 @@ def test_suspects_are_marked_as_whole_extents_of_blocks() -> None:
     assert blocks.any_in(EXTENT, EXTENT)
 
 
+GIB = 1 << 30
+
+
+def run(intents: Intents, offsets: list[int], writes_per_s: int) -> int:
+    """Write one after the other, with the upkeep of a primary. Return the number of commits."""
+    commits = 0
+    for number, offset in enumerate(offsets, 1):
+        if not intents.touch(offset, 4096, number):
+            commits += 1
+            commit(intents)
+        intents.rest(number, everything=False)
+        if number % (2 * writes_per_s) == 0:
+            intents.age()
+    return commits
+
+
+def large() -> Intents:
+    return Intents(Bitmap(256 * GIB, 20, INTENT_PAGE_BYTES))
+
+
+def scattered(span_bytes: int, count: int, seed: int = 1) -> list[int]:
+    choice = random.Random(seed)
+    return [choice.randrange(span_bytes // 4096) * 4096 for _ in range(count)]
+
+
+@pytest.mark.parametrize("span_bytes", [GIB, 256 * GIB])
+def test_scattered_writes_soon_need_no_commit_and_mark_little_beyond_their_span(
+    span_bytes: int,
+) -> None:
+    intents = large()
+    assert run(intents, scattered(span_bytes, 3000), 1000) < 600
+    assert run(intents, scattered(span_bytes, 3000, seed=2), 1000) == 0
+    assert intents.bitmap.set_bytes <= 1.5 * span_bytes
+
+
+@pytest.mark.parametrize(
+    ("offsets", "writes_per_s", "may_widen", "commits_max"),
+    [
+        pytest.param(lambda: list(range(0, 20 * GIB, EXTENT)), 500, True, 100, id="stream"),
+        pytest.param(lambda: scattered(256 * GIB, 500), 7, True, 500, id="trickle"),
+        pytest.param(lambda: scattered(256 * GIB, 5000), 1000, False, 5000, id="older-peer"),
+    ],
+)
+def test_other_workloads_keep_at_most_4_gib_hot(
+    offsets: Callable[[], list[int]], writes_per_s: int, may_widen: bool, commits_max: int
+) -> None:
+    intents = large()
+    intents.may_widen = may_widen
+    assert run(intents, offsets(), writes_per_s) <= commits_max
+    assert intents.doublings == 0
+    assert intents.bitmap.set_bytes <= 4 * GIB
+
+
+def test_regions_shrink_to_one_extent_when_only_one_place_is_still_written() -> None:
+    intents = large()
+    run(intents, scattered(256 * GIB, 3000), 1000)
+    for number in range(4000, 4000 + module.DOUBLINGS_MAX + 3):
+        assert intents.touch(5 * GIB, 4096, number)
+        intents.clear_up_to(number - 1)
+        intents.narrow()
+    assert marked(intents) == {5 * GIB // EXTENT}
+
+
 STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("touch"), st.integers(0, EXTENTS - 1), st.integers(0, 2)),
-        st.tuples(st.just("stored"), st.just(0), st.just(0)),
         st.tuples(st.just("clear"), st.integers(0, 40), st.just(0)),
-        st.tuples(st.just("ended"), st.just(0), st.just(0)),
-        st.tuples(st.just("settled"), st.just(0), st.just(0)),
+        st.tuples(
+            st.sampled_from(["commit", "commit", "ended", "settled", "narrow", "age"]),
+            st.just(0),
+            st.just(0),
+        ),
     ),
     max_size=40,
 )
 
 
-@given(STEPS)
-def test_every_extent_with_a_write_above_the_number_told_stays_marked(
+@given(steps=STEPS)
+@patch.object(module, "SCATTER_COMMITS", 1)
+def test_a_write_is_ready_only_under_stored_bits_which_stay_until_it_is_cleared(
     steps: list[tuple[str, int, int]],
 ) -> None:
     intents, number = blank(), 0
     last: dict[int, int] = {}
+    stored: set[int] = set()
+    storing: set[int] | None = None
     for step, what, reach in steps:
         if step == "touch":
             number += 1
             offset = what * EXTENT
             length = min(reach * EXTENT + 1, SIZE - offset)
-            intents.touch(offset, length, number)
-            for extent in range(what, (offset + length - 1) // EXTENT + 1):
-                last[extent] = number
-        elif step == "stored":
-            intents.stored(tuple(intents.coming))
+            extents = set(range(what, (offset + length - 1) // EXTENT + 1))
+            is_ready = intents.touch(offset, length, number, ahead_extents=0)
+            assert not is_ready or extents <= stored
+            assert is_ready == intents.durable(offset, length)
+            last |= dict.fromkeys(extents, number)
+        elif step == "commit" and storing is None:
+            intents.on_commit_begins()
+            storing = marked(intents)
+            stored &= storing
+        elif step == "commit":
+            intents.on_commit_done()
+            stored, storing = storing, None
         elif step == "clear":
-            intents.clear_up_to(what)
-            last = {
-                extent: n for extent, n in last.items() if n > what or extent in marked(intents)
-            }
+            intents.clear_up_to(min(what, number))
+            last = {extent: n for extent, n in last.items() if n > what}
         elif step == "ended":
             intents.connection_ended()
+            assert set(last) <= bits(intents.suspect)
+            last.clear()
         else:
-            intents.clear_suspects()
-            last = {extent: n for extent, n in last.items() if extent in intents.hot}
-        assert set(last) <= marked(intents)
-        assert set(intents.hot) <= marked(intents)
-        assert intents.suspect <= marked(intents)
+            {"settled": intents.clear_suspects, "narrow": intents.narrow, "age": intents.age}[
+                step
+            ]()
+        assert set(last) | bits(intents.suspect) <= marked(intents)

@@ -172,7 +172,7 @@ def test_suspects_take_no_room_from_writes() -> None:
     pair.beta.hold_incoming = False
     pair.run()
     node = small(pair)
-    node.volume.state.intents.suspect |= {0, 1}
+    node.volume.state.intents.suspect.mark_blocks(0, 2)
     cold = node.write(3 * EXTENT, data(9))
     pair.run()
     assert cold in node.replies

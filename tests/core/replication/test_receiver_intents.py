@@ -32,12 +32,12 @@ def test_intents_of_a_broken_connection_stay_until_a_settle() -> None:
     pair.alpha.write(0, data(1))
     pair.run()
     pair.cut()
-    assert node.volume.state.intents.suspect == {0}
+    assert list(node.volume.state.intents.suspect.runs()) == [(0, 1)]
     pair.connect()
     pair.run()
     assert node.peer_state.decision is not None
     assert node.peer_state.decision.rule == "equal-unsettled"
-    assert not node.volume.state.intents.suspect
+    assert not node.volume.state.intents.suspect.count
 
 
 def test_the_intents_of_a_finished_resync_are_cleared_while_nobody_writes() -> None:

@@ -419,7 +419,7 @@ def test_a_settle_ends_with_the_marks_cleared_on_both_sides() -> None:
     assert pair.equal()
     for node in pair.nodes:
         assert not node.metadata.record.cache_lost
-        assert not node.volume.state.intents.suspect
+        assert not node.volume.state.intents.suspect.count
 
 
 def test_wrong_crash_mark() -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from repl.core.model.intents import Intents
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.state.durability import BACKGROUND_SYNC_BYTES, Commits, Syncs
@@ -16,7 +17,7 @@ FACTS = VolumeRecord(11, SIZE, peers=(PeerRecord("beta"),))
 
 def commits() -> tuple[Commits, Bitmaps]:
     maps = Bitmaps.empty(SIZE, ("beta",))
-    return Commits(FACTS, maps), maps
+    return Commits(FACTS, maps, Intents(maps.intents)), maps
 
 
 def taken(commit: Commit | None) -> Commit:

@@ -60,7 +60,7 @@ def test_no_write_goes_out_that_a_member_is_not_waited_for(monkeypatch: pytest.M
 def test_no_write_goes_to_the_disk_before_its_intent(monkeypatch: pytest.MonkeyPatch) -> None:
     pair = established_pair()
     volume = pair.alpha.volume
-    monkeypatch.setattr(volume.state, "commit_intents", lambda then: then())
+    monkeypatch.setattr(volume.state.commits, "request", lambda then: then())
     with pytest.raises(AssertionError, match="intent"):
         write(pair)
 
@@ -76,6 +76,7 @@ def test_nothing_is_answered_before_the_loss_of_a_member_is_stored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pair = established_pair()
+    write(pair)
     commits = pair.alpha.volume.state.commits
     request = commits.request
 
