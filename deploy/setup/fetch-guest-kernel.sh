@@ -11,7 +11,9 @@ set -euo pipefail
 
 readonly META_PACKAGE=linux-image-cloud-amd64
 readonly VIRTIO='failover|net_failover|virtio(_ring|_pci|_pci_modern_dev|_pci_legacy_dev|_net|_blk)?'
-readonly MODULES="/(nbd|drbd|lru_cache|libcrc32c|$VIRTIO)\\.ko\$"
+readonly NFS='nfs|nfsv4|sunrpc|lockd|grace|fscache|netfs|dns_resolver'
+readonly SMB='cifs(_md4|_arc4)?|cmac|gcm|ccm|ctr|ecb|ghash-generic|gf128mul|sha512_generic|nls_utf8'
+readonly MODULES="/(nbd|drbd|lru_cache|libcrc32c|$NFS|$SMB|$VIRTIO)\\.ko\$"
 
 say() { printf 'set-up: %s\n' "$*" >&2; }
 is_complete() { [[ -f $folder/complete && $(<"$folder/complete") == "$MODULES" ]]; }
