@@ -1,0 +1,167 @@
+"""The messages between the gateways of two nodes.
+
+They travel on the link, which keeps their order and may break at any moment. The gateway of the
+primary is the host, and the other one is the guest. A session begins with four messages: `Offer`,
+`Join`, `Welcome` and `Ready`. It ends with `End`, with an `Offer` of either node, or with the link.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from repl.core.model.lineage import Lineage
+
+#: (number, offset, length) of a write that is unanswered and may have taken effect.
+Doubt = tuple[int, int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Doubts:
+    """The sender's writes in doubt."""
+
+    writes: tuple[Doubt, ...]
+    #: The id of the session in which the sender was last a guest, if it has given no request to
+    #: any primary since. Otherwise 0.
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """What the sender did as primary while the receiver was away."""
+
+    #: The numbers of the receiver's writes in doubt that the sender never started.
+    unstarted: tuple[int, ...]
+    #: The numbers of those whose range the sender's clients may have written since.
+    overwritten: tuple[int, ...]
+    #: A client of the sender began to write, and the receiver was not asked.
+    new_writer: bool
+    #: The account covers only generations with a higher counter. The sender's worker began then.
+    after_counter: int
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """The sender is primary. `term` identifies this period of it."""
+
+    term: int
+    volume_id: int
+    size_bytes: int
+    doubts: Doubts
+
+
+@dataclass(frozen=True, slots=True)
+class Decline:
+    """The sender holds another volume, and will not join."""
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """The sender asks for a session in the offered term."""
+
+    term: int
+    session: int
+    doubts: Doubts
+    account: Account
+
+
+@dataclass(frozen=True, slots=True)
+class Welcome:
+    """The host has finished the requests of all earlier sessions, and accepts new ones."""
+
+    session: int
+    lineage: Lineage
+    account: Account
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The guest has acted on the host's account, and has sent all that it replays."""
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The sender's term is over. It will answer no request that is still open."""
+
+
+@dataclass(frozen=True, slots=True)
+class Generations:
+    """The host's lineage has changed. This precedes every reply under the new one."""
+
+    lineage: Lineage
+
+
+@dataclass(frozen=True, slots=True)
+class NewWriter:
+    """A client of the sender waits with its first write."""
+
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Settled:
+    """The reply to `NewWriter`: no client that has left the sender will start another write."""
+
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class AskHeard:
+    """A write waits on the host for the guest's next `Heard`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """A sign of life, with the number of the sender's clients that can ride through."""
+
+    clients: int
+
+
+# The next three are made for each request or batch. A generated `__init__` would not be compiled.
+
+
+class Forward:
+    """A request of the guest. `writes` says whether it changes the given range."""
+
+    __slots__ = ("length", "number", "offset", "op", "writes")
+
+    def __init__(self, number: int, op: object, writes: bool, offset: int, length: int) -> None:
+        self.number = number
+        self.op = op
+        self.writes = writes
+        self.offset = offset
+        self.length = length
+
+
+class Reply:
+    """The host's reply to the request `number`."""
+
+    __slots__ = ("number", "result")
+
+    def __init__(self, number: int, result: object) -> None:
+        self.number = number
+        self.result = result
+
+
+class Heard:
+    """The guest has received the first `count` replies to writes in this session."""
+
+    __slots__ = ("count",)
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+
+Control = (
+    Offer
+    | Decline
+    | Join
+    | Welcome
+    | Ready
+    | End
+    | Generations
+    | NewWriter
+    | Settled
+    | AskHeard
+    | Ping
+)
+Message = Forward | Reply | Heard | Control
