@@ -103,6 +103,14 @@ class ReconnectBarrier:
         self.when_clear(connection.start)
         self.connections.add(connection)
 
+    def on_foreign_writer(self, then: Callable[[], None]) -> None:
+        """Prepare for the first write of a client of another server of the same storage.
+
+        Call `then` once the clients that have left by now are finished, possibly at once.
+        """
+        self._barrier.on_foreign_writer()
+        self.when_clear(then)
+
     def when_clear(self, then: Callable[[], None]) -> None:
         """Call `then` once the clients that have left by now are finished, possibly at once."""
         # Wait only for earlier connections. Two connections that waited for each other would never

@@ -112,6 +112,18 @@ class WriteBarrier:
         self._held.pop(client, None)
         self._probes.pop(client, None)
 
+    def on_foreign_writer(self) -> None:
+        """Apply rule 2, or evict the one writer, for a new writer on another server."""
+        for client in list(self._clients.values()):
+            connection = client.connection
+            if connection.export.writers == "one":
+                if client.wrote_at is not None:
+                    _reset(client, "the export allows one writer, which is now on another server")
+            elif connection.tcp_socket is not None:
+                given_bytes = connection.tcp_progress().given_bytes
+                client.must_acknowledge_bytes = max(client.must_acknowledge_bytes or 0, given_bytes)
+                connection.write_gate = self._on_write
+
     def _on_write(self, connection: Connection) -> bool:
         """Return whether the write may start now.
 

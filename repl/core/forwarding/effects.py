@@ -113,14 +113,14 @@ class Effects:
         self.drop_link = ""
         #: Clients to disconnect without a further reply. The gateway has already forgotten them.
         self.close: list[tuple[Hashable, Reason]] = []
-        #: Requests of disconnected clients that get no reply.
-        self.released: list[object] = []
-        #: Results that no request needs any more.
-        self.discarded: list[object] = []
         #: Messages for the link.
         self.send: list[Message] = []
         #: (op, result): the replies for this node's clients.
         self.answers: list[tuple[object, object]] = []
+        #: Requests of disconnected clients that get no reply.
+        self.released: list[object] = []
+        #: Results that no request needs any more.
+        self.discarded: list[object] = []
         #: Requests for the local volume. Report each with `Gateway.done` or `Gateway.dropped`.
         self.submit: list[Job] = []
         #: Tokens of the peer's new writers. For each, report the clients that have left by now

@@ -66,7 +66,7 @@ class Gateway:
     def __init__(
         self, view: View, random_id: Callable[[], int], now_s: float, timeouts: Timeouts
     ) -> None:
-        self._view = view
+        self.view = view
         self._alone = view.alone
         self._random_id = random_id
         self._now_s = now_s
@@ -79,7 +79,7 @@ class Gateway:
         self._number = 0
         self._order = WriteOrder()
         self._history = History(view.lineage)
-        #: Set from when this node goes on without the peer's gateway until the peer has the account.
+        #: Kept from going on without the peer's gateway until the peer has had the account.
         self._absence: AbsenceLog | None = None
         self._born_counter = view.lineage[0].counter if view.lineage else 0
         #: The id of the newest generation that the peer's gateway may know.
@@ -92,7 +92,8 @@ class Gateway:
         self.has_declined = self._is_declined = False
         self.peer_clients = 0
         # As the host.
-        self._term = 0
+        #: The id of this period as primary. 0 while this node does not serve.
+        self.term = 0
         self._hosting = Hosting(0, self._order)
         self._join: Join | None = None
         #: The peer's requests that are in the local volume, from any session of this term.
@@ -123,11 +124,11 @@ class Gateway:
 
     def observe(self, view: View) -> None:
         """Take the current state of the local volume."""
-        before = self._view
+        before = self.view
         if view == before:
             return
-        self._view, self._alone = view, view.alone
-        if self._term and not view.serving:
+        self.view, self._alone = view, view.alone
+        if self.term and not view.serving:
             self._end_term()
         if self.route is _HERE and view.lineage != before.lineage:
             self._history.learn(view.lineage)
@@ -152,7 +153,7 @@ class Gateway:
     def done(self, job: Job, result: object) -> None:
         """Take the local volume's reply to a job."""
         entry = job.entry
-        if job.term != self._term:
+        if job.term != self.term:
             self._effects.discarded.append(result)
         elif entry is None:
             self._flush = None
@@ -166,7 +167,7 @@ class Gateway:
 
     def dropped(self, job: Job) -> None:
         """Record that the local volume will never answer a job, which ends this node's term."""
-        if job.term == self._term:
+        if job.term == self.term:
             self._end_term()
 
     # This node's clients.
@@ -174,7 +175,7 @@ class Gateway:
     def connect(self, handle: Hashable, pinned: bool) -> None:
         """Take a new client. A `pinned` one is served only during this term as primary."""
         if not self._clients:
-            self._history.skip(self._view.lineage)
+            self._history.skip(self.view.lineage)
         self._clients[handle] = Client(handle, pinned)
         self._close_stranded()
         self._send_ping()
@@ -198,7 +199,7 @@ class Gateway:
         self._kept[self._number] = entry
         if writes and not client.writer:
             client.writer, client.token = True, self._random_id()
-            if self._is_in_session:
+            if self.is_in_session:
                 self._send(NewWriter(client.token))
         if self.route is _WAITING or client.token or not self._try_start(entry):
             self._advance()
@@ -211,6 +212,23 @@ class Gateway:
     def kept(self) -> Collection[Entry]:
         """The unanswered requests of this node's clients."""
         return self._kept.values()
+
+    @property
+    def is_in_session(self) -> bool:
+        """Whether the two gateways work together, as host and guest."""
+        return self.route is _PEER or self._hosting.is_open
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether the peer has said on this link that it is primary."""
+        return self._peer_offer is not None
+
+    @property
+    def is_held_for_peer(self) -> bool:
+        """Whether this node is primary, and a request waits for the peer to join."""
+        if not self.term or not self._kept or self.is_in_session:
+            return False
+        return self.route is _WAITING or self._waits_for_peer()
 
     def forwarded(self, number: int) -> object | None:
         """Return the request that a `Reply` with this number answers, or None if there is none."""
@@ -234,7 +252,7 @@ class Gateway:
             if entry.writes:
                 hosting.writes[entry.number] = entry
             self._hosted_running += 1
-            self._effects.submit.append(Job(entry, self._term, hosting.session))
+            self._effects.submit.append(Job(entry, self.term, hosting.session))
             return
         assert not client.gone and not client.token, "new-writer rule: the client must not act"
         client.served = True
@@ -243,7 +261,7 @@ class Gateway:
         if self.route is _HERE:
             if entry.writes and self._absence is not None:
                 self._absence.add(entry.offset, entry.length)
-            self._effects.submit.append(Job(entry, self._term, 0))
+            self._effects.submit.append(Job(entry, self.term, 0))
         else:
             assert self.route is _PEER and not client.pinned, "a pinned client is forwarded"
             self._send_heard()
@@ -293,20 +311,20 @@ class Gateway:
 
     def _close_stranded(self) -> None:
         """Close the clients that only this node could serve, unless it does."""
-        if not self._term:
+        if not self.term:
             self._close(
                 [each for each in self._clients.values() if each.pinned], Reason.NOT_PRIMARY
             )
-            if self._view.peer_forwards is False:
+            if self.view.peer_forwards is False:
                 self._close(list(self._clients.values()), Reason.CANNOT_FORWARD)
 
     # Changes of the route.
 
     def _advance(self) -> None:
         """Take every step towards a route that is possible now."""
-        if self._view.serving and not self._term:
+        if self.view.serving and not self.term:
             self._begin_term()
-        if not self._term:
+        if not self.term:
             self._close_stranded()
             self._ask_to_join()
         elif self._join is not None and not self._hosted_running:
@@ -333,7 +351,7 @@ class Gateway:
             self._close([each for each in clients if each.served], loss)
         accounted_after = None if account is None else account.after_counter
         is_superseded = account is not None and account.new_writer
-        if is_superseded or self._history.has_gap(lineage, self._view.node_id, accounted_after):
+        if is_superseded or self._history.has_gap(lineage, self.view.node_id, accounted_after):
             self._close([each for each in clients if each.served or each.writer], Reason.SUPERSEDED)
         self._history.learn(lineage)
         if account is not None:
@@ -364,10 +382,6 @@ class Gateway:
         new_writer = log is not None and log.has_new_writer
         return Account(unstarted, overwritten, new_writer, self._born_counter)
 
-    @property
-    def _is_in_session(self) -> bool:
-        return self.route is _PEER or self._hosting.is_open
-
     def _announce_writers(self) -> None:
         for client in self._clients.values():
             if client.token:
@@ -377,17 +391,17 @@ class Gateway:
 
     def _begin_term(self) -> None:
         self._leave_session()
-        self._term = self._random_id()
+        self.term = self._random_id()
         self._has_unsynced = True
         self._offer()
 
     def _offer(self) -> None:
-        view = self._view
+        view = self.view
         self._is_declined = False
-        self._send(Offer(self._term, view.volume_id, view.size_bytes, self._doubts()))
+        self._send(Offer(self.term, view.volume_id, view.size_bytes, self._doubts()))
 
     def _end_term(self) -> None:
-        self._term = self._hosted_running = 0
+        self.term = self._hosted_running = 0
         self._flush = None
         self._effects.submit.clear()
         self._end_hosting()
@@ -400,12 +414,12 @@ class Gateway:
         self._join = None
         if self._hosting.is_open:
             self._hosting.close(self._effects)
-            if self._term:
+            if self.term:
                 self._start_admitted()
 
     def _serve_here(self, account: Account | None) -> None:
         if self.route is _WAITING:
-            self._prepare_route(self._view.lineage, account)
+            self._prepare_route(self.view.lineage, account)
             self.route, self._last_session = _HERE, 0
 
     def _welcome(self, join: Join) -> None:
@@ -423,8 +437,8 @@ class Gateway:
             account.new_writer,
             account.after_counter,
         )
-        self._told_id = self._view.lineage[0].id
-        self._send(Welcome(join.session, self._view.lineage, account))
+        self._told_id = self.view.lineage[0].id
+        self._send(Welcome(join.session, self.view.lineage, account))
         self._announce_writers()
         self._start_kept()
 
@@ -442,7 +456,7 @@ class Gateway:
             hosting.reply(entry, result, self._effects)
 
     def _start_flush(self) -> None:
-        self._flush = Job(None, self._term, 0)
+        self._flush = Job(None, self.term, 0)
         self._has_unsynced = False
         self._hosting.on_sync_started()
         self._effects.submit.append(self._flush)
@@ -455,7 +469,7 @@ class Gateway:
 
     def _try_without_peer(self) -> None:
         """Go on without the peer's gateway if the absence rule allows it, or work towards that."""
-        view, timeouts = self._view, self._timeouts
+        view, timeouts = self.view, self._timeouts
         if self.is_linked and self._peer_offer is None and not self._is_declined:
             if not self._alone or self._now_s - self._link_alive_s < timeouts.reconnect_grace_s:
                 return
@@ -473,7 +487,7 @@ class Gateway:
             self._effects.new_generation = True
 
     def _go_without_peer(self) -> None:
-        view = self._view
+        view = self.view
         is_visible = self._alone and view.lineage[0].id != self._told_id
         assert is_visible or view.peer_forwards is False, "absence rule: the peer cannot notice"
         if self._absence is None:
@@ -489,7 +503,7 @@ class Gateway:
     # As the guest.
 
     def _ask_to_join(self) -> None:
-        offer, view = self._peer_offer, self._view
+        offer, view = self._peer_offer, self.view
         if offer is None or self._session:
             return
         if offer.size_bytes != view.size_bytes or view.volume_id not in (0, offer.volume_id):
@@ -539,7 +553,7 @@ class Gateway:
         self.link_down()
         self.is_linked = True
         self.link_alive()
-        if self._term:
+        if self.term:
             self._offer()
         self._send_ping()
 
@@ -590,14 +604,14 @@ class Gateway:
         elif isinstance(message, Decline):
             self._is_declined = not self._hosting.is_open
         elif isinstance(message, Join):
-            if self._term and message.term == self._term:
+            if self.term and message.term == self.term:
                 self._end_hosting()
                 self._join, self._is_declined = message, False
         elif isinstance(message, Welcome):
             self._on_welcome(message)
         elif isinstance(message, NewWriter):
             self._effects.new_writers.append(message.token)
-        elif self._is_in_session:
+        elif self.is_in_session:
             self._on_session_control(message)
 
     def _on_session_control(self, message: Message) -> None:

@@ -53,7 +53,7 @@ class WriteOrder:
 
     def _has_earlier_overlap(self, entry: Entry) -> bool:
         start, end = entry.offset, entry.offset + entry.length
-        for other in self.waiting:  # noqa: SIM110 (a generator costs more than the rest)
+        for other in self.waiting:
             if other.offset < end and start < other.offset + other.length:
                 return True
         return False

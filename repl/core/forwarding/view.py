@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from repl.core.handshake.hello import Hello
 from repl.core.model.lineage import Lineage
 from repl.core.model.states import Task
 from repl.core.volume import Volume
@@ -33,15 +34,20 @@ def enable(volume: Volume) -> None:
     volume.state.forwards = True
 
 
+def peer_hello(volume: Volume) -> Hello | None:
+    """Return the hello of the connected peer, or None."""
+    for peer in volume.state.peers.values():
+        return peer.their_hello
+    return None
+
+
 def view_of(volume: Volume) -> View:
     """Return the current view."""
     state = volume.state
     task, stored = state.role_task, state.commits.stored
     serving = volume.serving and (task is None or task not in (Task.DEMOTING, Task.LEAVING))
-    peer_forwards: bool | None = None if state.peers else False
-    for peer in state.peers.values():
-        if peer.their_hello is not None:
-            peer_forwards = bool(peer.their_hello.forwards)
+    hello = peer_hello(volume)
+    peer_forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
     return View(
         serving, stored.node_id, stored.volume_id, stored.size_bytes, stored.lineage, peer_forwards
     )
