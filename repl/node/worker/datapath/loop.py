@@ -34,7 +34,7 @@ from nbdserver.protocol import (
 from nbdserver.requests import Request, Responder
 from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.failover import FailoverMessage, RegisterResult
+from repl.core.model.failover import ClusterView, FailoverMessage, RegisterResult
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
@@ -344,6 +344,10 @@ class DataPath:
     def register_done(self, result: RegisterResult) -> None:
         """Run a turn for the arbiter's answer."""
         self._run_again(lambda: self.volume.register_done(result))
+
+    def cluster_done(self, view: ClusterView) -> None:
+        """Run a turn for Pacemaker's answer."""
+        self._run_again(lambda: self.volume.cluster_done(view))
 
     # Operator commands.
 
