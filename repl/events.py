@@ -128,6 +128,10 @@ EVENTS: dict[str, tuple[str, str]] = {
     ),
     "CLIENTS_CHANGED": (INFO, "NBD clients connected or disconnected. At most one event in 5 s."),
     "CLIENT_REFUSED": (WARNING, "An NBD client was refused."),
+    "FORWARDING_STARTED": (INFO, "The peer now executes the requests of this node's clients."),
+    "FORWARDING_WAITS": (WARNING, "Requests have waited for a primary for 2 s."),
+    "FORWARDING_REFUSED": (WARNING, "The peer takes no forwarded requests."),
+    "CLIENTS_CLOSED": (WARNING, "Clients could not ride through safely, and were closed."),
     "EVENTS_LOST": (WARNING, "A gap in the stream: events that this client will not receive."),
 }
 

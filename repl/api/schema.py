@@ -253,6 +253,7 @@ class ForwardingStatus(TypedDict):
         ForwardingRefusalStatus | None, "Set if the peer takes no forwarded requests."
     ]
     waiting_s: Annotated[float | None, "While requests wait for a primary: for how long."]
+    waits_for: Annotated[str | None, "While the route is `waiting`: the cause, in words."]
     clients: Annotated[list[ClientStatus], "The first 32 clients, beginning with `primary_only`."]
     primary_only_clients: Annotated[int, "The number of clients that are never forwarded."]
     peer_clients: Annotated[int, "The peer's clients whose requests this node executes."]

@@ -52,6 +52,7 @@ class Dialer:
         self._encrypt = encrypt
         self._backoff_s = BACKOFF_S_MIN
         self._task: asyncio.Task[None] | None = None
+        self._is_backing_off = False
         self._attempts = 0
 
     def start(self) -> None:
@@ -69,13 +70,22 @@ class Dialer:
         """Dial again after the backoff delay. Call it when the connection has ended."""
         self.start()
 
+    def hurry(self) -> None:
+        """Cut short the backoff delay, because the peer is known to be reachable."""
+        self.established()
+        if self._task is not None and self._is_backing_off:
+            self.stop()
+            self.start()
+
     def established(self) -> None:
         """Reset the backoff delay. Call it when the connection has proved usable."""
         self._backoff_s = BACKOFF_S_MIN
 
     async def _dial(self) -> None:
         while True:
+            self._is_backing_off = True
             await asyncio.sleep(self._backoff_s)
+            self._is_backing_off = False
             self._backoff_s = min(self._backoff_s * 2, self._backoff_max_s)
             turn, index = divmod(self._attempts, len(self._resolvers))
             resolver = self._resolvers[index]

@@ -42,6 +42,8 @@ class NegotiatedClient(NamedTuple):
     agreed: tuple[ExportInfo, Terms]
     leftover: bytes
     peer_name: str
+    #: The client is a block device of `replctl`, which is never forwarded.
+    primary_only: bool = True
 
     def close(self) -> None:
         """Close the sockets of a client that cannot be served."""

@@ -1,0 +1,179 @@
+"""What an operator sees of a gateway: its part of the status, and its events."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from repl.api.schema import (
+    ClientStatus,
+    ClosedClientsStatus,
+    ForwardingRefusalStatus,
+    ForwardingStatus,
+)
+from repl.core.forwarding.effects import Reason
+from repl.core.forwarding.gateway import Route
+from repl.core.forwarding.view import peer_hello
+from repl.core.model.timeouts import Timeouts
+from repl.events import Note, event
+from repl.node.clock import volume_now_s
+from repl.node.worker.forwarding.backend import ForwardingBackend
+from repl.node.worker_settings import WorkerSettings
+
+#: A longer wait for a primary gets an event. A planned switch takes less.
+WAIT_REPORTED_S: Final = 2.0
+CLIENTS_SHOWN: Final = 32
+
+_WHY_CLOSED: Final[Mapping[Reason, str]] = {
+    Reason.DATA_LOST: "a replica was promoted with --lose-data, and may lack data that they saw",
+    Reason.HISTORY_LOST: "the primary lacks writes that they saw, as after a split-brain",
+    Reason.SUPERSEDED: (
+        "another client may have begun to write on {peer} while the nodes were apart, "
+        "and may have taken their place"
+    ),
+    Reason.OVERWRITTEN: (
+        "a client on {peer} may have written over one of their unanswered writes "
+        "while the nodes were apart"
+    ),
+    Reason.CANNOT_FORWARD: "this node is not primary, and {peer} takes no forwarded requests",
+}
+
+
+class Report:
+    """The status and the events of one gateway."""
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        backend: ForwardingBackend,
+        timeouts: Timeouts,
+        on_event: Callable[[Note], None],
+    ) -> None:
+        self._name = settings.volume.name
+        self._node = settings.node
+        self._peer = "the peer" if settings.peer is None else settings.peer.name
+        self._backend = backend
+        self._on_event = on_event
+        #: Why the last link ended or did not come about. Empty once one works.
+        self.link_failure = ""
+        #: A client that came before the first route might be closed for a writer that it missed.
+        self._accepts_from_s = volume_now_s() + timeouts.meeting_s
+        self._route = Route.WAITING
+        self._waiting_since_s: float | None = None
+        self._is_wait_reported = False
+        self._refusal_code = ""
+        self._closed: Counter[str] = Counter()
+        self._last_closed: ClosedClientsStatus | None = None
+
+    def update(self) -> None:
+        """Emit the events for what has changed. Call it several times a second."""
+        route, now_s = self._current_route(), volume_now_s()
+        if route is not Route.WAITING:
+            self._accepts_from_s = 0.0
+        if route is Route.PEER and self._route is not route:
+            self._emit("FORWARDING_STARTED", f"clients on {self._node} are served by {self._peer}")
+        self._route = route
+        if route is not Route.WAITING or not self._backend.gateway.kept:
+            self._waiting_since_s, self._is_wait_reported = None, False
+        elif self._waiting_since_s is None:
+            self._waiting_since_s = now_s
+        elif now_s - self._waiting_since_s >= WAIT_REPORTED_S and not self._is_wait_reported:
+            self._is_wait_reported = True
+            self._emit("FORWARDING_WAITS", f"requests on {self._node} wait: {self._why_waiting()}")
+        refusal = self.refusal()
+        if refusal is not None and refusal["code"] != self._refusal_code:
+            self._emit("FORWARDING_REFUSED", refusal["why"], error=refusal["code"])
+        self._refusal_code = "" if refusal is None else refusal["code"]
+
+    def on_closed(self, reason: Reason, names: list[str]) -> None:
+        """Record that the gateway has closed these clients."""
+        if reason is Reason.NOT_PRIMARY:
+            return  # the ordinary end of a block device's connection
+        why = _WHY_CLOSED[reason].format(peer=self._peer)
+        self._closed[reason.value] += len(names)
+        self._last_closed = {
+            "reason": reason.value,
+            "why": why,
+            "clients": len(names),
+            "at_s": time.time(),
+        }
+        text = f"closed the clients {', '.join(names[:8])}: {why}"
+        self._emit("CLIENTS_CLOSED", text, reason=reason.value, clients=len(names))
+
+    def refusal(self) -> ForwardingRefusalStatus | None:
+        """Return why the peer takes no forwarded requests, or None if it may."""
+        peer, name, data_path = self._peer, self._name, self._backend.data_path
+        hello = None if data_path is None else peer_hello(data_path.volume)
+        if hello is not None and hello.forwards is None:
+            return {
+                "code": "PEER_TOO_OLD",
+                "why": (
+                    f"{peer} runs an older repld (version {hello.protocol} of the peer protocol, "
+                    "without forwarding)"
+                ),
+                "next": f"upgrade {peer}; until then, connect clients to the primary",
+            }
+        if hello is not None and not hello.forwards:
+            return {
+                "code": "EXPORT_DIFFERS",
+                "why": f'{name} has export = "any" on {self._node}, but not on {peer}',
+                "next": f'on {peer}: set export = "any" in [volumes.{name}] and restart repld',
+            }
+        if self._backend.gateway.has_declined:
+            return {
+                "code": "EXPORT_DIFFERS",
+                "why": f"{name} on {peer} is another volume: its id or its size differs",
+                "next": f"on both nodes:  replctl status {name}",
+            }
+        return None
+
+    def status(self, is_stopping: bool) -> ForwardingStatus:
+        """Return the field `forwarding` of the volume's status."""
+        backend, gateway = self._backend, self._backend.gateway
+        route, now_s, since_s = self._current_route(), volume_now_s(), self._waiting_since_s
+        ordered = sorted(backend.clients.items(), key=lambda each: (not each[1], each[0].peer_name))
+        clients: list[ClientStatus] = [
+            {"name": connection.peer_name, "route": route.value, "primary_only": pinned}
+            for connection, pinned in ordered[:CLIENTS_SHOWN]
+        ]
+        is_waiting = route is Route.WAITING
+        return {
+            "route": route.value,
+            "to": {Route.HERE: self._node, Route.PEER: self._peer}.get(route),
+            "accepts": not is_stopping and (not is_waiting or now_s >= self._accepts_from_s),
+            "refusal": self.refusal(),
+            "waiting_s": now_s - since_s if is_waiting and since_s is not None else None,
+            "waits_for": self._why_waiting() if is_waiting else None,
+            "clients": clients,
+            "primary_only_clients": sum(backend.clients.values()),
+            "peer_clients": gateway.peer_clients if route is Route.HERE else 0,
+            "kept_requests": len(gateway.kept),
+            "kept_bytes": sum(connection.bytes_in_flight for connection in backend.clients),
+            "forwarded_requests_total": gateway.forwarded_total,
+            "replayed_requests_total": gateway.replayed_total,
+            "closed_total": dict(self._closed),
+            "last_closed": self._last_closed,
+        }
+
+    def _current_route(self) -> Route:
+        gateway = self._backend.gateway
+        if not gateway.term:
+            return gateway.route
+        # A primary takes the last steps towards serving only when a request needs them.
+        return Route.WAITING if gateway.is_held_for_peer else Route.HERE
+
+    def _why_waiting(self) -> str:
+        gateway = self._backend.gateway
+        if not gateway.is_linked:
+            failure = f" ({self.link_failure})" if self.link_failure else ""
+            return f"there is no forwarding link to {self._peer}{failure}"
+        if gateway.term:
+            return f"{self._peer} has not yet said which of its writes are unanswered"
+        if gateway.is_offered:
+            return f"{self._peer} has not yet finished the requests of an earlier link"
+        return "neither node is primary"
+
+    def _emit(self, code: str, text: str, **fields: Any) -> None:
+        self._on_event(event(code, text, fields))
