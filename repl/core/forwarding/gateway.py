@@ -86,7 +86,9 @@ class Gateway:
         self._told_id = view.lineage[0].id if view.lineage else 0
         # The link.
         self.is_linked = False
-        self._link_down_s = self._link_alive_s = now_s
+        self._link_alive_s = now_s
+        #: Without a link: the time by which a peer that is running has made a new one.
+        self._link_due_s = now_s + timeouts.meeting_s
         self._peer_offer: Offer | None = None
         #: Whether this node has declined the peer's offer, and whether the peer has declined ours.
         self.has_declined = self._is_declined = False
@@ -141,10 +143,10 @@ class Gateway:
         """Take the time. Call this several times a second."""
         if now_s - self._now_s > SHORT_PAUSE_S:
             # The silence was this process's own.
-            self._link_down_s = self._link_alive_s = now_s
+            self._link_alive_s, self._link_due_s = now_s, now_s + self._timeouts.meeting_s
         self._now_s = now_s
         if self.is_linked and now_s - self._link_alive_s > self._timeouts.peer_timeout_s:
-            self._drop_link(f"the peer was silent for {self._timeouts.peer_timeout_s:g} s")
+            self._drop_silent_link(f"the peer was silent for {self._timeouts.peer_timeout_s:g} s")
         if self.route is _PEER:
             self._send_heard()
         self._send_ping()
@@ -473,7 +475,7 @@ class Gateway:
         if self.is_linked and self._peer_offer is None and not self._is_declined:
             if not self._alone or self._now_s - self._link_alive_s < timeouts.reconnect_grace_s:
                 return
-            self._drop_link("the peer is silent, and has left the in-sync set")
+            self._drop_silent_link("the peer is silent, and has left the in-sync set")
         if view.peer_forwards is False:
             self._go_without_peer()
         elif view.peer_forwards and not self.is_linked:
@@ -483,7 +485,7 @@ class Gateway:
                 self._start_flush()  # it needs the member, and so starts the peer-loss rule
         elif view.lineage[0].id != self._told_id:
             self._go_without_peer()
-        elif self._kept and self._now_s - self._link_down_s >= timeouts.meeting_s:
+        elif self._kept and (self.is_linked or self._now_s >= self._link_due_s):
             self._effects.new_generation = True
 
     def _go_without_peer(self) -> None:
@@ -562,7 +564,7 @@ class Gateway:
         if not self.is_linked:
             return
         self.is_linked = self.has_declined = False
-        self._link_down_s = self._now_s
+        self._link_due_s = self._now_s + self._timeouts.reconnect_grace_s
         self._peer_offer = None
         self.peer_clients = 0
         effects = self._effects
@@ -630,8 +632,9 @@ class Gateway:
         elif isinstance(message, AskHeard):
             self._send_heard()
 
-    def _drop_link(self, reason: str) -> None:
+    def _drop_silent_link(self, reason: str) -> None:
         self.link_down()
+        self._link_due_s = self._now_s
         self._effects.drop_link = reason
 
     def _send_ping(self) -> None:
