@@ -14,14 +14,14 @@ CODES: Final[dict[str, str]] = {
     "PAUSED": "An operator has paused the volume's failover.",
     "DEMOTED": "An operator demoted the node, and no other node has been primary since.",
     # The replicas.
-    "VOLUME_NOT_OPEN": "The volume is not open, or its worker does not respond. Only "
+    "VOLUME_NOT_OPEN": "The volume is stopped or not open, or its worker does not respond. Only "
     "`replctl failover status` lists this.",
     "PEER_NOT_IN_SYNC": "The peer is not connected, or a resync has not finished.",
     "NOT_PROMOTABLE": "The secondary's replica may not be promoted.",
     # The volume's record.
-    "NOT_ARMED": "The node may not claim the volume until it has read the record and then heard "
+    "NOT_ARMED": "The node may not claim the volume until it has asked the arbiter and then heard "
     "from its peer.",
-    "ARBITER_UNREACHABLE": "The node cannot read or write the record.",
+    "ARBITER_UNREACHABLE": "The node cannot read or write the record, or cannot ask Pacemaker.",
     "RECORD_MISSING": "The arbiter has no record of the volume, or something else in its place.",
     "RECORD_FOREIGN": "The record names a generation that the node does not have.",
     "RECORD_SHARED": "Another cluster, such as a clone of this one, writes the same record.",
@@ -33,6 +33,12 @@ CODES: Final[dict[str, str]] = {
     "VOTERS_DIFFER": "The members of the etcd cluster are not those in `[failover] endpoints`.",
     "VOTERS_SPLIT": "The endpoints belong to different etcd clusters.",
     "VOTER_ALARM": "etcd has raised an alarm, such as `NOSPACE`, and refuses writes.",
+    # Pacemaker.
+    "NOT_MANAGED": "Pacemaker has no resource for the volume, or is in maintenance.",
+    "FENCING_OFF": "Pacemaker's `stonith-enabled` is false.",
+    "NO_FENCE_DEVICE": "Pacemaker has no device with which it could fence a node.",
+    "FENCING_PENDING": "A fencing of the peer has begun and not ended.",
+    "PEER_NOT_IN_CLUSTER": "Pacemaker has no node with the peer's name.",
     # The services in the volume's `start` list.
     "SERVICE_FAILED": "A service did not start, keep running or stop on the node.",
     "SERVICE_UNAVAILABLE": "A service lacks its directory, unit, program or interface on the node.",

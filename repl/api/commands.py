@@ -80,8 +80,12 @@ class Verb:
 
 
 _PEER = {"peer": Field(str, None, "the peer's name, or null for all")}
+_RESOURCE = {"resource": Field(str, "", "the resource's name in Pacemaker")}
+_INSTANCE = _RESOURCE | {"node": Field(str, None, "this node's name in Pacemaker, or null")}
 
 VERBS: Final[Mapping[str, Verb]] = {
+    "start": Verb("start", 50.0, needs_caller=True),
+    "stop": Verb("stop", 60.0, {"drop_clients": Field(bool, False, "true or false")}),
     "promote": Verb(
         "promote",
         30.0,
@@ -132,6 +136,20 @@ VERBS: Final[Mapping[str, Verb]] = {
         "resync-full",
         30.0,
         {"source": Field(str, "", "the node whose replica is kept")},
+        needs_caller=True,
+    ),
+    # The actions of the resource agent, `deploy/pacemaker/repl`.
+    "pacemaker-start": Verb("pacemaker-start", 50.0, _INSTANCE, needs_caller=True),
+    "pacemaker-stop": Verb("pacemaker-stop", 60.0),
+    "pacemaker-monitor": Verb(
+        "pacemaker-monitor",
+        1.0,
+        _INSTANCE | {"probe": Field(bool, False, "true to wait for the promotion score")},
+    ),
+    "pacemaker-notify": Verb(
+        "pacemaker-notify",
+        15.0,
+        _RESOURCE | {"stopped_on": Field(str, "", "the nodes of a post-stop notification")},
         needs_caller=True,
     ),
 }

@@ -59,7 +59,7 @@ class FailoverSettings:
     engine: str = setting(
         Key(
             "engine",
-            kinds.choice("manual", "etcd"),
+            kinds.choice("manual", "etcd", "pacemaker"),
             "Who decides that a node continues without its peer: an operator, etcd or Pacemaker. "
             "`endpoints`, `certificates` and `prefix` are for etcd.",
         ),

@@ -15,7 +15,7 @@ from repl.errors import DaemonUnreachable, ReplError
 from repl.sanitize import one_line
 
 #: After one of these errors, the same command would fail for every other volume too.
-_NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "ARBITER_UNREACHABLE"})
+_NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "FAILOVER_MANAGED", "ARBITER_UNREACHABLE"})
 
 _volume_argument = click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
 

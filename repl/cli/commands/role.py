@@ -231,6 +231,8 @@ def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     engine = one_line(found.failover.engine)
     if {blocker.code for blocker in found.failover.blockers} & {"PEER_HAS_CLAIM", "RECORD_FOREIGN"}:
         warning = f"But {engine} says that {peer_name} may have continued without this node."
+    elif engine == "pacemaker":
+        warning = f"If {peer_name} is only cut off and was not fenced, it may be serving {volume}."
     else:
         warning = f"If {peer_name} is only cut off and reaches {engine}, it is serving {volume}."
     return f"{statement}\n{warning}"

@@ -1,4 +1,4 @@
-"""`replctl volume adopt`: accept or discard a replica of unknown origin."""
+"""`replctl volume`: start or stop one volume; accept or discard a replica of unknown origin."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import click
 
 from repl.api.status import read_volume
 from repl.cli import names
+from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.errors import UsageError
@@ -15,6 +16,30 @@ from repl.sanitize import one_line
 @click.group(no_args_is_help=False)
 def volume() -> None:
     """Less common operations on a volume."""
+
+
+@volume.command()
+@click.argument("name", metavar="VOL", type=names.VOLUME)
+@pass_session
+def start(session: Session, name: str) -> None:
+    """Start VOL on this node as a secondary, unless it runs already.
+
+    The daemon starts its volumes by itself, except under Pacemaker.
+    """
+    session.done(session.client.act(name, "start", {}), f"{name} is started on this node.")
+
+
+@volume.command()
+@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.option("--drop-clients", is_flag=True, help="Disconnect its NBD clients.")
+@pass_session
+def stop(session: Session, name: str, drop_clients: bool) -> None:
+    """Stop VOL on this node: stop its services, demote it, and close its backing.
+
+    It stays stopped until `volume start` or a restart of the daemon. Other volumes keep running.
+    """
+    reply = act_on_services(session.client, name, "stop", drop_clients=drop_clients)
+    session.done(reply, f"{name} is stopped on this node.")
 
 
 @volume.command()

@@ -37,14 +37,18 @@ from repl.config.addresses import Address
 from repl.config.settings import Config, VolumeSettings
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
-from repl.errors import NoSuchThing
+from repl.errors import NoSuchThing, Refused
 from repl.events import ERROR, INFO, WARNING, event
 from repl.node.caller import Caller
+from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
+from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.nbd_listener import NbdListener
+from repl.node.supervisor.pacemaker.link import PacemakerLink
+from repl.node.supervisor.pacemaker.resource import Resource
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.sockets import Listener, listen_unix
@@ -86,7 +90,11 @@ class Supervisor:
             name: VolumeServices(config, volume, self.workers[name], partial(self._emit_for, name))
             for name, volume in config.volumes.items()
         }
-        self._arbiter: EtcdArbiter | None = None
+        self._lifecycles = {
+            name: Lifecycle(config, worker, self._services[name], partial(self._emit_for, name))
+            for name, worker in self.workers.items()
+        }
+        self._arbiter: EtcdArbiter | PacemakerLink | None = None
         self._nbd_listener: NbdListener | None = None
         self._peer_listener: PeerListener | None = None
         self._streams: EventStreams | None = None
@@ -139,18 +147,14 @@ class Supervisor:
         await control_server.start()
         if metrics is not None:
             await self._serve_metrics(metrics)
-        if self._config.failover.engine == "etcd":
-            self._arbiter = arbiter = EtcdArbiter(self._config.failover, node.name, self._emit)
-            self._stack.push_async_callback(arbiter.close)
-            for worker in self.workers.values():
-                worker.serve_register = arbiter.serve
+        self._open_arbiter()
         self._nbd_listener = self._make_nbd_listener()
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
         self._stack.push_async_callback(self._nbd_listener.end_tls)
         self._stack.push_async_callback(self._stop_workers)
-        for worker in self.workers.values():
-            worker.start()
+        for lifecycle in self._lifecycles.values():
+            lifecycle.open()
         if peers is not None:
             self._accept_peers(peers)
         self._stack.push_async_callback(self._nbd_listener.close)
@@ -164,6 +168,23 @@ class Supervisor:
         self._stack.push_async_callback(self._stop_services)
         for services in self._services.values():
             services.open()
+
+    def _open_arbiter(self) -> None:
+        config = self._config
+        if config.failover.engine == "etcd":
+            self._arbiter = etcd = EtcdArbiter(config.failover, config.node.name, self._emit)
+            for worker in self.workers.values():
+                worker.serve_register = etcd.serve
+        elif config.failover.engine == "pacemaker":
+            resources = {
+                name: Resource(
+                    config, worker, self._lifecycles[name], partial(self._emit_for, name)
+                )
+                for name, worker in self.workers.items()
+            }
+            self._arbiter = PacemakerLink(config.node.name, resources, self.workers, self._emit)
+        if self._arbiter is not None:
+            self._stack.push_async_callback(self._arbiter.close)
 
     def _make_nbd_listener(self) -> NbdListener:
         config = self._config
@@ -227,7 +248,7 @@ class Supervisor:
         await asyncio.gather(*(services.close() for services in self._services.values()))
 
     async def _stop_workers(self) -> None:
-        await asyncio.gather(*(worker.stop() for worker in self.workers.values()))
+        await asyncio.gather(*(lifecycle.close() for lifecycle in self._lifecycles.values()))
 
     # Events.
 
@@ -293,8 +314,12 @@ class Supervisor:
         for key, known in exceptions.items():
             if args.get(key) not in known:
                 self._check_peer(self._config.volumes[name], args.get(key), known is own)
+        if verb in ("start", "stop") or verb.startswith("pacemaker-"):
+            return await self._run_or_stop(name, verb, args, timeout_s, caller_fd)
+        if verb == "switch" and self._config.failover.engine == "pacemaker":
+            raise self._switch_refusal(name, args["to"])
         if self._services[name].handles(verb, args):
-            if caller_fd is not None and not Caller(caller_fd, math.inf).is_waiting():
+            if not _is_waiting(caller_fd, math.inf):
                 raise caller_gone(verb)
             return await self._services[name].request(verb, args)
         result = await worker.request(verb, args, timeout_s, caller_fd)
@@ -307,6 +332,40 @@ class Supervisor:
         # returns, and the NBD listener must not refuse it based on the earlier status.
         await worker.ask_volume()
         return result
+
+    async def _run_or_stop(
+        self, name: str, verb: str, args: Message, timeout_s: float, caller_fd: int | None
+    ) -> Message:
+        """Run `start`, `stop`, or an action of the resource agent."""
+        if not self._up:
+            why = "the daemon is starting or stopping"
+            raise Refused(f"{verb} was not run.", why, "try again", code="SHUTTING_DOWN")
+        is_wanted = partial(_is_waiting, caller_fd, volume_now_s() + timeout_s)
+        by = args.get("by") or "an operator"
+        if verb == "start":
+            await self._lifecycles[name].start(by, timeout_s, is_wanted)
+        elif verb == "stop":
+            await self._lifecycles[name].stop(by, drop_clients=args["drop_clients"])
+        elif isinstance(self._arbiter, PacemakerLink):
+            action = verb.removeprefix("pacemaker-")
+            return await self._arbiter.resources[name].request(action, args, timeout_s, is_wanted)
+        else:
+            raise Refused(
+                f"Pacemaker cannot manage {name} on {self._config.node.name}.",
+                f'its [failover] engine is "{self._config.failover.engine}"',
+                'set engine = "pacemaker", and restart repld',
+                code="WRONG_ENGINE",
+            )
+        return {"volume": await self.volume(name)}
+
+    def _switch_refusal(self, name: str, to: str | None) -> Refused:
+        return Refused(
+            f"Cannot switch {name}.",
+            "Pacemaker decides where it is primary, and would undo the switch",
+            f"crm_resource --resource CLONE --move --promoted --node {to or 'NODE'}   "
+            "(afterwards:  crm_resource --resource CLONE --clear)",
+            code="WRONG_ENGINE",
+        )
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
         nbd = self._config.nbd
@@ -380,3 +439,7 @@ class Supervisor:
                 f"replctl status {volume.name}",
                 code="NO_SUCH_PEER",
             )
+
+
+def _is_waiting(caller_fd: int | None, until_s: float) -> bool:
+    return caller_fd is None or Caller(caller_fd, until_s).is_waiting()

@@ -168,6 +168,8 @@ class WorkerProcess:
         self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
         #: Called whenever `last_volume` may have changed.
         self.on_status: Callable[[], None] = lambda: None
+        #: Further functions that are called like `on_status`.
+        self.watchers: list[Callable[[], None]] = []
         #: Whether a primary asks for its role again after a clean stop, even without clients.
         self.resumes_after_stop = False
         self._log = logger("worker").bind(volume=self.name)
@@ -401,7 +403,7 @@ class WorkerProcess:
                 if number in self._status_requests:
                     # Take it now: by the time its caller resumes, a newer one may have arrived.
                     self._last_volume = cast(VolumeStatus, escaped_strings(result))
-                    self.on_status()
+                    self._tell_watchers()
             case {"ok": False, "error": dict(error)}:
                 reply.set_exception(errors.from_json(escaped_strings(error)))
             case _:
@@ -569,7 +571,12 @@ class WorkerProcess:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        self._tell_watchers()
+
+    def _tell_watchers(self) -> None:
         self.on_status()
+        for watcher in self.watchers:
+            watcher()
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
         self._on_event(event(code, text, fields)._asdict())

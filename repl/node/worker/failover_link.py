@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from repl.core.model.failover import Arming, FailoverMessage, Notice, RegisterResult
+from repl.core.model.failover import (
+    Arming,
+    ClusterView,
+    FailoverMessage,
+    Notice,
+    RegisterRequest,
+    RegisterResult,
+)
 from repl.node import arming_memory
 from repl.node.ipc import Message
 from repl.node.worker.datapath.loop import DataPath
@@ -36,9 +43,14 @@ class FailoverLink:
         elif isinstance(message, Notice):
             self._send({"kind": "notice", "peer": message.peer, "text": message.text})
         else:
-            self._send({"kind": "register", "core": core, "request": message._asdict()})
+            kind = "register" if isinstance(message, RegisterRequest) else "cluster"
+            self._send({"kind": kind, "core": core, "request": message._asdict()})
 
     def on_result(self, data_path: DataPath | None, message: Message) -> None:
-        """Pass the supervisor's `register` message to the core that made the request."""
-        if data_path is not None and message["core"] == self._core:
+        """Pass the supervisor's `register` or `cluster` message to the core that asked."""
+        if data_path is None or message["core"] != self._core:
+            return
+        if message["kind"] == "register":
             data_path.register_done(RegisterResult(**message["result"]))
+        else:
+            data_path.cluster_done(ClusterView(**message["result"]))

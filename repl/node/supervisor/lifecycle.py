@@ -1,0 +1,133 @@
+"""Starting and stopping one volume while the daemon runs, for Pacemaker or an operator.
+
+A stopped volume has no worker. It holds neither its backing nor its arming, so to its peer it is
+the same as a daemon that is down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from repl import errors
+from repl.api.commands import caller_gone
+from repl.api.schema import VolumeStatus
+from repl.config.settings import Config
+from repl.errors import Refused, ReplError, TimedOut
+from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.worker_process import WorkerProcess
+
+#: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
+DEMOTE_TIMEOUT_S: Final = 10.0
+#: The problems that end without an operator. A killed worker holds the backing for a moment.
+_PASSING_CODES: Final = ("WORKER_SILENT", "BACKING_IN_USE")
+
+
+def is_opening(volume: VolumeStatus) -> bool:
+    """Return whether the volume is not open, for a reason that should pass by itself."""
+    if volume["problem"] is None:
+        return volume["disk_state"] == "diskless"
+    return volume["problem"]["code"] in _PASSING_CODES
+
+
+class Lifecycle:
+    """The starts and stops of one volume. They run one at a time, in their order of arrival.
+
+    `emit` takes an event's code, text and fields.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        worker: WorkerProcess,
+        services: VolumeServices,
+        emit: Callable[..., None],
+    ) -> None:
+        self._node = config.node.name
+        self._is_managed = config.failover.engine == "pacemaker"
+        self._worker = worker
+        self._services = services
+        self._emit = emit
+        self._turn = asyncio.Lock()
+        self._is_closing = False
+
+    def open(self) -> None:
+        """Start the volume with the daemon, unless Pacemaker decides when it runs."""
+        if self._is_managed:
+            self._mark_stopped("Pacemaker has not started it since repld started")
+        else:
+            self._worker.start()
+
+    async def close(self) -> None:
+        """Stop the worker for good, because the daemon stops."""
+        self._is_closing = True
+        await self._worker.stop()
+
+    async def start(self, by: str, timeout_s: float, is_wanted: Callable[[], bool]) -> None:
+        """Start the volume unless it runs, and wait until it is open. Raises ReplError.
+
+        A volume that cannot be opened stays started, so that `adopt` can repair it.
+        """
+        worker = self._worker
+        async with self._turn:
+            if self._is_closing:
+                what = f"{worker.name} was not started."
+                raise Refused(what, "the daemon is stopping", "start repld", code="SHUTTING_DOWN")
+            if not is_wanted():
+                raise caller_gone("start")
+            if worker.why_stopped is not None:
+                self._start_worker(by)
+        while timeout_s > 0 and is_opening(worker.last_volume()):
+            timeout_s -= await worker.changed(timeout_s)
+        if (problem := worker.last_volume()["problem"]) is not None:
+            raise errors.from_json(dict(problem))
+
+    def _start_worker(self, by: str) -> None:
+        name = self._worker.name
+        try:
+            self._worker.start()
+        except OSError as error:
+            advice = "raise the limits of repld, then repeat the command"
+            raise ReplError(f"{name} cannot be started.", str(error.strerror), advice) from None
+        self._emit("VOLUME_STARTED", f"{by} started {name} on {self._node}", by=by)
+
+    async def stop(self, by: str, *, drop_clients: bool) -> None:
+        """Demote and stop the volume, unless it is stopped. When this returns, it has no arming.
+
+        Without `drop_clients`, it raises ReplError if clients or services hold the volume.
+        """
+        worker = self._worker
+        async with self._turn:
+            if worker.why_stopped is not None:
+                return
+            await self._demote(by, drop_clients)
+            await worker.stop()
+            self._mark_stopped(f"{by} stopped it")
+            self._emit("VOLUME_STOPPED", f"{by} stopped {worker.name} on {self._node}", by=by)
+
+    async def _demote(self, by: str, drop_clients: bool) -> None:
+        """Give up the role first, so that the volume does not resume it at its next start."""
+        args, volume = {"drop_clients": drop_clients, "by": by}, await self._worker.ask_volume()
+        if self._services.handles("demote", args):
+            await self._services.request("demote", args)
+        elif volume["clients"] and not drop_clients:
+            name = volume["name"]
+            raise Refused(
+                f"Cannot stop {name} on {self._node}: clients hold it.",
+                f"attached: {', '.join(volume['client_names'][:8])}",
+                f"detach them, or: replctl volume stop {name} --drop-clients",
+                code="DEMOTE_CLIENTS",
+            )
+        elif self._worker.is_responsive and (volume["serving"] or volume.get("resume_pending")):
+            with contextlib.suppress(Refused, TimedOut):
+                await self._worker.request("demote", args, DEMOTE_TIMEOUT_S)
+
+    def _mark_stopped(self, why: str) -> None:
+        name = self._worker.name
+        advice = f"replctl volume start {name}"
+        if self._is_managed:
+            advice = f"see why Pacemaker does not run it:  crm_mon -1rf   (by hand:  {advice})"
+        what = f"{name} is stopped on {self._node}."
+        self._worker.mark_stopped(Refused(what, why, advice, code="VOLUME_STOPPED"))

@@ -1,0 +1,219 @@
+"""The supervisor's link to Pacemaker, which serves the cluster requests of all workers.
+
+It reports facts. The rules that turn them into grants are in the core, which expects that results
+may be late or lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.background import spawn
+from repl.core.model.failover import Blocker, ClusterRequest, ClusterView
+from repl.node.supervisor.pacemaker.fencer import Fencer
+from repl.node.supervisor.pacemaker.notes import Notes
+from repl.node.supervisor.pacemaker.resource import Resource
+from repl.node.supervisor.pacemaker.stops import FencingCount
+from repl.node.supervisor.worker_process import WorkerProcess
+from repl.pacemaker import tools
+from repl.pacemaker.output import PacemakerError, Summary
+
+#: The time between two readings of the summary: while it shows no blocker, and while it does.
+SUMMARY_INTERVAL_S: Final = 10.0
+BLOCKED_INTERVAL_S: Final = 2.0
+#: How long a daemon that stops tries to withdraw its notes.
+WITHDRAW_S: Final = 1.0
+
+Reply = Callable[[ClusterView], object]
+
+
+@dataclass(slots=True)
+class _Peer:
+    fencer: Fencer
+    fencings: FencingCount
+    #: The last history listed a fencing that has not ended.
+    is_pending: bool = False
+
+
+class PacemakerLink:
+    """One node's use of Pacemaker. Create it in a running loop, and `close` it.
+
+    `resources` and `workers` are by volume. `emit` takes an event's code, text and fields.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        resources: Mapping[str, Resource],
+        workers: Mapping[str, WorkerProcess],
+        emit: Callable[..., None],
+    ) -> None:
+        self.resources = resources
+        self._node = node
+        self._workers = workers
+        self._emit = emit
+        self._notes = Notes(node)
+        self._peers = {
+            each.peer: _Peer(Fencer(each.peer, self._is_managed, emit), FencingCount())
+            for each in resources.values()
+            if each.peer
+        }
+        #: The newest request of each volume that no read has begun for.
+        self._waiting: dict[str, tuple[ClusterRequest, Reply]] = {}
+        self._has_work = asyncio.Event()
+        self._is_unreachable = False
+        self._summary: Summary | None = None
+        for name, worker in workers.items():
+            worker.serve_cluster = partial(self._serve, name)
+            worker.watchers.append(partial(self._on_status, name))
+        loop = asyncio.get_running_loop()
+        self._tasks = [
+            spawn(loop, self._keep_reading(), "ask Pacemaker", essential=True),
+            spawn(loop, self._keep_summary(), "watch Pacemaker's configuration"),
+        ]
+
+    async def close(self) -> None:
+        """End the link. Call it when the workers have stopped."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+        for peer in self._peers.values():
+            await peer.fencer.close()
+        for name, resource in self.resources.items():
+            self._notes.set(name, "")
+            await resource.close()
+        with contextlib.suppress(PacemakerError, TimeoutError):
+            await asyncio.wait_for(self._notes.publish(), WITHDRAW_S)
+
+    # Requests.
+
+    def _serve(self, volume: str, request: ClusterRequest, reply: Reply) -> None:
+        self._notes.set(volume, request.note)
+        self._peers[request.peer].fencer.want(volume, request.fence)
+        self._waiting[volume] = request, reply
+        self._has_work.set()
+
+    def _on_status(self, volume: str) -> None:
+        """Withdraw what a worker has asked for, once it has ended."""
+        if self._workers[volume].pid is None and (peer := self.resources[volume].peer):
+            self._waiting.pop(volume, None)
+            self._peers[peer].fencer.want(volume, False)
+            self._notes.set(volume, "")
+            if not self._notes.is_published:
+                self._has_work.set()
+
+    async def _keep_reading(self) -> None:
+        """Serve the waiting requests together. One that arrives meanwhile gets the next read."""
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            batch, self._waiting = self._waiting, {}
+            try:
+                notes = await self._read({request.peer for request, _ in batch.values()})
+            except PacemakerError as error:
+                self._on_outcome(str(error))
+                for request, reply in batch.values():
+                    reply(ClusterView(request.number, error=str(error)))
+                continue
+            self._on_outcome("")
+            for volume, (request, reply) in batch.items():
+                peer = self._peers[request.peer]
+                stops = peer.fencings.count + self.resources[volume].stops.count
+                is_fencing = (
+                    peer.is_pending or peer.fencer.is_busy or peer.fencings.needs_node_state
+                )
+                note = notes.get((request.peer, volume), "")
+                reply(ClusterView(request.number, stops, is_fencing, note))
+
+    async def _read(self, peers: set[str]) -> dict[tuple[str, str], str]:
+        """Publish the notes, bring the peers' fencings up to date, and return all notes."""
+        await self._notes.publish()
+        notes = await self._notes.read()
+        for name in peers:
+            await self._read_fencings(name)
+        return notes
+
+    async def _read_fencings(self, name: str) -> None:
+        peer = self._peers[name]
+        # A fencing that ends during the read may be missing from the history.
+        was_busy = peer.fencer.is_busy
+        history = await tools.read_history(name)
+        peer.is_pending = history.is_pending or was_busy
+        peer.fencings.on_history(history, time.monotonic())
+        if peer.fencings.needs_node_state:
+            state = await tools.read_node_state(name)
+            if peer.fencings.on_node_state(state, time.monotonic()):
+                self._emit("PEER_FENCED", f"Pacemaker has fenced {name}", peer=name)
+                return
+        if not peer.is_pending:
+            peer.fencer.start_if_due()
+
+    def _on_outcome(self, error: str) -> None:
+        if error and not self._is_unreachable:
+            self._emit("ARBITER_UNREACHABLE", f"{self._node} cannot ask Pacemaker: {error}")
+        elif self._is_unreachable and not error:
+            self._emit("ARBITER_REACHABLE", "Pacemaker answers again")
+        self._is_unreachable = bool(error)
+
+    # Blockers.
+
+    async def _keep_summary(self) -> None:
+        read_s = 0.0
+        while True:
+            running = [name for name, worker in self._workers.items() if worker.pid is not None]
+            is_blocked = self._summary is None or any(any(self._blockers(n)) for n in running)
+            interval_s = BLOCKED_INTERVAL_S if is_blocked else SUMMARY_INTERVAL_S
+            if not running:
+                self._summary, read_s = None, 0.0
+            elif time.monotonic() - read_s >= interval_s:
+                try:
+                    self._summary = await tools.read_summary()
+                except PacemakerError:
+                    self._summary = None  # the core reports that Pacemaker does not answer
+                read_s = time.monotonic()
+            await asyncio.sleep(BLOCKED_INTERVAL_S / 4)
+
+    def _is_managed(self, volume: str, summary: Summary) -> bool:
+        return (self.resources[volume].name, self._node) in summary.managed
+
+    def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
+        """Return the volume's status with the failover blockers that concern the cluster."""
+        if (failover := volume.get("failover")) is None:
+            return volume
+        found: list[BlockerStatus] = [
+            {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
+            for each in self._blockers(volume["name"])
+        ]
+        return volume | {"failover": failover | {"blockers": [*failover["blockers"], *found]}}
+
+    def _blockers(self, volume: str) -> Iterator[Blocker]:
+        resource, summary, node = self.resources[volume], self._summary, self._node
+        peer = resource.peer
+        if not resource.name:
+            why = f"{volume} was started by hand on {node}, and no resource has taken it over"
+            advice = "configure an ocf:repl:repl resource, or let it probe:  crm_resource --refresh"
+            yield Blocker("NOT_MANAGED", why, advice)
+        elif summary is not None and not self._is_managed(volume, summary):
+            why = f"Pacemaker does not manage {resource.name} on {node} now"
+            yield Blocker("NOT_MANAGED", why, "end the maintenance; see:  crm_mon -1r")
+        if summary is None or not peer:
+            return
+        if not summary.is_fencing_enabled:
+            advice = "crm_attribute --name stonith-enabled --update true"
+            yield Blocker("FENCING_OFF", "Pacemaker's fencing is switched off", advice)
+        elif not summary.has_fence_device:
+            advice = "configure one; the agents are listed by:  stonith_admin --list-installed"
+            yield Blocker("NO_FENCE_DEVICE", "Pacemaker has no fence device", advice)
+        if peer not in summary.nodes:
+            advice = "use Pacemaker's node names in the configuration of repld:  crm_node --list"
+            yield Blocker("PEER_NOT_IN_CLUSTER", f"Pacemaker has no node {peer}", advice)
+        if self._peers[peer].is_pending:
+            advice = f"wait for its end; see:  stonith_admin --history {peer} --verbose"
+            yield Blocker("FENCING_PENDING", f"a fencing of {peer} has not ended", advice)

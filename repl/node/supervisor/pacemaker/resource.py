@@ -1,0 +1,163 @@
+"""One volume as a resource of Pacemaker: what the agent's start, stop, monitor and notify do."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable
+from typing import Final
+
+from repl.api.commands import caller_gone
+from repl.config.settings import Config
+from repl.errors import Refused, TimedOut, UsageError
+from repl.node.ipc import Message
+from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.pacemaker.score import Score
+from repl.node.supervisor.pacemaker.stops import StopCount
+from repl.node.supervisor.worker_process import WorkerProcess
+from repl.pacemaker import tools
+from repl.pacemaker.output import PacemakerError
+
+BY: Final = "Pacemaker"
+#: A volume counts as failed if it is not back this long after its worker's timeout.
+RESTART_GRACE_S: Final = 20.0
+#: How long a probe waits for the score. Pacemaker would demote a primary that it finds without one.
+SCORE_WAIT_S: Final = 0.5
+#: How often a notification reads the CIB again, while that lacks the result of the stop.
+CIB_READS_MAX: Final = 20
+CIB_PAUSE_S: Final = 0.1
+_RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
+
+
+class Resource:
+    """The resource of one volume. `emit` takes an event's code, text and fields."""
+
+    def __init__(
+        self,
+        config: Config,
+        worker: WorkerProcess,
+        lifecycle: Lifecycle,
+        emit: Callable[..., None],
+    ) -> None:
+        self._node = config.node.name
+        self.peer = next(iter(config.volumes[worker.name].peers), "")
+        self.stops = StopCount()
+        self._grace_s = config.timeouts.worker_timeout_s + RESTART_GRACE_S
+        self._worker = worker
+        self._lifecycle = lifecycle
+        self._emit = emit
+        #: None until the agent has named the resource.
+        self._score: Score | None = None
+        #: The role and the score that the worker last reported for the open volume.
+        self._is_primary = False
+        self._last_score: int | None = None
+        #: Since when the worker has been restarting, or waiting to resume its role.
+        self._unsettled_since_s: float | None = None
+        worker.watchers.append(self._on_status)
+
+    @property
+    def name(self) -> str:
+        """The resource's name in Pacemaker; "" until the agent has called."""
+        return "" if self._score is None else self._score.resource
+
+    async def close(self) -> None:
+        self._worker.watchers.remove(self._on_status)
+        if self._score is not None:
+            await self._score.close()
+
+    async def request(
+        self, action: str, args: Message, timeout_s: float, is_wanted: Callable[[], bool]
+    ) -> Message:
+        """Run an action of the agent, and return the resource's state. Raises ReplError."""
+        if action == "stop":
+            await self._lifecycle.stop(BY, drop_clients=True)
+            return self._state()
+        resource = args["resource"]
+        if not _RESOURCE_NAME.fullmatch(resource):
+            why = f"{resource!r} is not the name of a resource"
+            raise UsageError(f"pacemaker-{action}: the request cannot be used", why, "crm_mon -1r")
+        if action == "notify":
+            if self.peer in args["stopped_on"].split():
+                await self._on_peer_stop(resource, is_wanted)
+            return self._state()
+        if action == "start" or self._worker.why_stopped is None:
+            self._check_node(args["node"])
+        score = self._score_of(resource)
+        if action == "start":
+            await self._lifecycle.start(BY, timeout_s, is_wanted)
+        score.repair()
+        if args.get("probe"):
+            await score.wait_written(SCORE_WAIT_S)
+        return self._state()
+
+    def _check_node(self, node: str | None) -> None:
+        if node is not None and node != self._node:
+            raise Refused(
+                f"Pacemaker calls this node {node}, but repld calls it {self._node}.",
+                "the peer looks for this node's fencing under its [node] name",
+                "use Pacemaker's names in the configuration of repld on both nodes",
+                code="WRONG_NODE_NAME",
+            )
+
+    def _score_of(self, resource: str) -> Score:
+        if self._score is not None and self._score.resource != resource:
+            self._score.set(None)
+            self._score = None
+        if self._score is None:
+            self._score = Score(resource, self._node)
+            self._score.repair()
+            self._score.set(self._last_score)
+        return self._score
+
+    # The state.
+
+    def _on_status(self) -> None:
+        volume = self._worker.last_volume()
+        if not is_opening(volume) and not volume.get("resume_pending"):
+            self._unsettled_since_s = None
+        elif self._unsettled_since_s is None:
+            self._unsettled_since_s = time.monotonic()
+        if is_opening(volume):
+            return  # a restart of the worker must not move the role
+        self._is_primary = volume["role"] == "primary" or volume.get("resume_pending", False)
+        failover = volume.get("failover")
+        self._last_score = None if failover is None else failover["score"]
+        if self._score is not None:
+            self._score.set(self._last_score)
+
+    def _state(self) -> Message:
+        """Return the state from the worker's last status, so that it waits for nothing."""
+        volume, since_s = self._worker.last_volume(), self._unsettled_since_s
+        problem = volume["problem"]
+        why = (
+            volume["why"] if problem is None else f"{problem['what'].rstrip('.')}: {problem['why']}"
+        )
+        if self._worker.why_stopped is not None:
+            return {"state": "stopped", "why": why}
+        if since_s is not None:
+            has_failed = time.monotonic() - since_s > self._grace_s
+        else:
+            # A secondary with a failed disk only loses its score. A restart would not repair it.
+            has_failed = bool(problem) or (self._is_primary and volume["disk_state"] == "failed")
+        role = "primary" if self._is_primary else "secondary"
+        return {"state": f"failed-{role}" if has_failed else role, "why": why}
+
+    # Notifications.
+
+    async def _on_peer_stop(self, resource: str, is_wanted: Callable[[], bool]) -> None:
+        name, peer = self._worker.name, self.peer
+        try:
+            for _ in range(CIB_READS_MAX):
+                state = await tools.read_node_state(peer)
+                if not StopCount.is_premature(state, resource):
+                    break
+                await asyncio.sleep(CIB_PAUSE_S)
+        except PacemakerError as error:
+            what = f"The stop of {name} on {peer} cannot be verified."
+            raise TimedOut(what, str(error), "crm_mon -1", code="ARBITER_UNREACHABLE") from None
+        # Pacemaker starts the peer's instance again only after this notification has ended.
+        if not is_wanted():
+            raise caller_gone("pacemaker-notify")
+        if self.stops.on_notification(state, resource):
+            self._emit("PEER_STOPPED", f"Pacemaker has stopped {name} on {peer}", peer=peer)

@@ -1,0 +1,1 @@
+"""Pacemaker's command-line tools: running them, and reading their output."""
