@@ -12,10 +12,11 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
+from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, VolumeStatus
 from repl.boot import boot_id
@@ -23,7 +24,7 @@ from repl.core.cluster.permits import AskOperator, Manual
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, operator
 from repl.core.volume import Volume
-from repl.errors import ReplError
+from repl.errors import Refused, ReplError
 from repl.events import Note, event
 from repl.link.connection import PeerConnection
 from repl.link.dialer import Dialer
@@ -43,6 +44,9 @@ from repl.store.backing import is_in_use, write_out
 from repl.store.open import Store, adopt_store, open_store
 from repl.store.space import space_of
 from repl.store.stamp import BackingKind
+
+if TYPE_CHECKING:
+    from repl.node.worker.forwarding.service import Forwarding
 
 #: How long a clean stop waits for the handover before it proceeds without one.
 HANDOVER_TIMEOUT_S = 6.0
@@ -79,6 +83,8 @@ class ServedVolume:
         self._store: Store | None = None
         self._engine: DataPath | None = None
         self._dialer: Dialer | None = None
+        #: Set once a volume with `export = "any"` has been opened. It then has all clients.
+        self._forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
         #: A description of the operator who disconnected the volume from its peer. Empty while the
         #: volume may connect.
@@ -163,9 +169,27 @@ class ServedVolume:
             spin=self._settings.volume.spin,
         )
         self._writeback_guard.open(core, store.backing.path)
+        self._start_forwarding(self._engine)
         self._engine.start()
         self._start_link()
         self._on_change()
+
+    def _start_forwarding(self, engine: DataPath) -> None:
+        if self._forwarding is not None:
+            self._forwarding.use(engine)
+        elif self._settings.volume.export == "any":
+            # Imported here, so that other volumes' workers do not pay for it at their start.
+            from repl.node.worker.forwarding.service import Forwarding
+
+            self._forwarding = Forwarding(
+                self._loop,
+                self._settings,
+                engine,
+                random_id,
+                on_change=self._on_change,
+                on_event=self._on_event,
+            )
+            self._forwarding.enable_link(not self._cut_by)
 
     def _reserve_space(self, store: Store) -> None:
         """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
@@ -190,13 +214,17 @@ class ServedVolume:
         self._stopping = True
         if self._dialer is not None:
             self._dialer.stop()
-        engine = self._engine
+        engine, names = self._engine, self._client_names()
+        if self._forwarding is not None:
+            if self._forwarding.backend.gateway.peer_clients:
+                names.append("its peer's clients")
+            self._forwarding.close()
         if engine is None:
             return
         left: asyncio.Future[Verdict] = self._loop.create_future()
         # Refresh the client list, which `DataPath` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
-        engine.volume.set_clients(engine.client_names or (["its services"] if resume else []))
+        engine.volume.set_clients(names or (["its services"] if resume else []))
         engine.leave(lambda verdict: _resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
@@ -215,6 +243,8 @@ class ServedVolume:
             self._dialer.stop()
             self._dialer = None
         if self._engine is not None:
+            if self._forwarding is not None:
+                self._forwarding.use(None)
             self._engine.close()
             self._engine = None
         if self._store is not None:
@@ -277,6 +307,13 @@ class ServedVolume:
         else:
             self._attach_peer(sock)
 
+    def take_link(self, sock: socket.socket) -> None:
+        """Take an incoming forwarding link whose preamble the supervisor has checked."""
+        if self._forwarding is None:
+            sock.close()
+        else:
+            self._forwarding.take_link(sock)
+
     def _secured(self, sock: TlsSocket) -> None:
         """Attach an incoming connection after TLS has authenticated the peer."""
         if self._engine is None or self._cut_by or self._stopping:
@@ -305,6 +342,8 @@ class ServedVolume:
         in_sync = self._engine is not None and self._engine.volume.has_peer_in_sync
         if self._dialer is not None and in_sync:
             self._dialer.established()
+        if self._forwarding is not None:
+            self._forwarding.on_volume_changed()
         self._on_change()
 
     def _peer_lost(self, _name: str, reason: str) -> None:
@@ -325,14 +364,42 @@ class ServedVolume:
         if engine is None or self._stopping:
             client.close()
             return
-        connection = self._clients.connection(client, engine, engine.clients)
+        backend = None if self._forwarding is None else self._forwarding.backend
+        others = self._connections()
+        connection = self._clients.connection(client, backend or engine, others)
         if connection is None:
-            text = f"{client.peer_name}: refused, {len(engine.clients)} clients attached"
+            text = f"{client.peer_name}: refused, {len(others)} clients attached"
             self._emit("CLIENT_REFUSED", text, client=client.peer_name)
             return
-        if engine.volume.serving:
+        if engine.volume.serving or backend is not None:
             self._tally.count_attached()
-        engine.add_client(connection)
+        if backend is None:
+            engine.add_client(connection)
+        else:
+            backend.add_client(connection, client.primary_only)
+
+    def _connections(self) -> Collection[Connection]:
+        if self._forwarding is not None:
+            return self._forwarding.backend.clients
+        return () if self._engine is None else self._engine.clients
+
+    def _client_names(self) -> list[str]:
+        return sorted(connection.peer_name for connection in self._connections())
+
+    def _check_clients_can_stay(self, engine: DataPath) -> None:
+        """Raise Refused if a demotion would close clients that expect to ride through it."""
+        forwarding, names = self._forwarding, self._client_names()
+        if forwarding is None or not names or not engine.volume.is_primary:
+            return
+        if forwarding.backend.gateway.view.peer_forwards is False:
+            refusal = forwarding.report.refusal()
+            cause = "the volume has no peer" if refusal is None else refusal["why"]
+            raise Refused(
+                f"Cannot demote {commands.here(engine)}: its clients cannot be forwarded.",
+                f"{cause}; attached: {', '.join(names[:8])}",
+                f"detach them, or: replctl demote {self.name} --drop-clients",
+                code="DEMOTE_CLIENTS",
+            )
 
     # Operator commands.
 
@@ -346,6 +413,8 @@ class ServedVolume:
         if engine is None:
             assert self._problem is not None
             raise self._problem
+        if verb == "demote" and not args.get("drop_clients"):
+            self._check_clients_can_stay(engine)
         if verb in VOLUME_COMMANDS or verb in RESYNC_COMMANDS:
             args = {**args, "cut_by": self._cut_by}
             verdict = await (VOLUME_COMMANDS.get(verb) or RESYNC_COMMANDS[verb])(engine, args)
@@ -382,6 +451,8 @@ class ServedVolume:
             did = f"lets {self._node}" if enabled else f"forbids {self._node} to"
             self._emit(code, f"{operator(by)} {did} connect to its peer", by=by)
             self._cut_by = "" if enabled else operator(by)
+        if self._forwarding is not None and not self._stopping:
+            self._forwarding.enable_link(enabled)
         if not enabled:
             if self._dialer is not None:
                 self._dialer.stop()
@@ -459,8 +530,7 @@ class ServedVolume:
             self.open()
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
-        names = self._engine.client_names if self._engine is not None else []
-        self._tally.report(names, time.monotonic())
+        self._tally.report(self._client_names(), time.monotonic())
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
         self._on_event(event(code, text, fields))
@@ -488,9 +558,11 @@ class ServedVolume:
                 peer["enabled"] = not self._cut_by
                 if not self._cut_by and self._dials:
                     peer["connection_state"] = "connecting"
+        names, forwarding = self._client_names(), self._forwarding
         return status | {
-            "clients": len(self._engine.client_names),
-            "client_names": self._engine.client_names[:32],
+            "clients": len(names),
+            "client_names": names[:32],
+            "forwarding": None if forwarding is None else forwarding.report.status(self._stopping),
             "export": {
                 "serving": core.serving and not self._stopping,
                 "pending": core.resume_pending,
@@ -504,7 +576,7 @@ class ServedVolume:
             "worker_pid": os.getpid(),
             "slow_turns": self._engine.slow_turns,
             "spun_s": self._engine.spin.spun_s,
-            "nbd": self._clients.totals(self._engine.clients),
+            "nbd": self._clients.totals(self._connections()),
         }
 
 
