@@ -37,6 +37,13 @@ COMPILED_FILES = (
     "repl/core/cluster/process_pause.py",
     "repl/core/cluster/roles.py",
     "repl/core/dispatch.py",
+    "repl/core/forwarding/effects.py",
+    "repl/core/forwarding/gateway.py",
+    "repl/core/forwarding/history.py",
+    "repl/core/forwarding/hosting.py",
+    "repl/core/forwarding/messages.py",
+    "repl/core/forwarding/order.py",
+    "repl/core/forwarding/view.py",
     "repl/core/model/bitmap.py",
     "repl/core/model/intents.py",
     "repl/core/model/liveness.py",
@@ -61,6 +68,11 @@ COMPILED_FILES = (
     "repl/node/worker/datapath/loop.py",
     "repl/node/worker/datapath/peer_writes.py",
     "repl/node/worker/datapath/resync_reads.py",
+    "repl/node/worker/forwarding/attempts.py",
+    "repl/node/worker/forwarding/backend.py",
+    "repl/node/worker/forwarding/frames.py",
+    "repl/node/worker/forwarding/link.py",
+    "repl/node/worker/forwarding/result.py",
 )
 #: Without these each call from one compiled function to another goes through the dynamic linker's
 #: table, and none is inlined.
