@@ -3,7 +3,8 @@
 A new kind of fault or order is one function here (or in a file of its own) under `@action`: it gets
 the running scenario, a node and the parameters that `draw` made, and does it if it can be done now.
 `lie=True` marks what only an operator who errs does, `aimed=False` what no aim should use,
-and `failover=True` what only seeds with an engine use.
+`failover=True` what only seeds with an engine use, and `forwarding=True` what only those with
+`export = "any"` use.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class Action:
     lie: bool
     aimed: bool
     failover: bool
+    forwarding: bool
 
 
 ACTIONS: dict[str, Action] = {}
@@ -56,23 +58,26 @@ def action(
     lie: bool = False,
     aimed: bool = True,
     failover: bool = False,
+    forwarding: bool = False,
 ) -> Callable[[Do], Do]:
     """Register a function as the action of this name."""
 
     def register(do: Do) -> Do:
         assert name not in ACTIONS, name
-        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover)
+        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover, forwarding)
         return do
 
     return register
 
 
-def drawn(*, lie: bool, aimed: bool = False, failover: bool = False) -> list[Drawn]:
+def drawn(
+    *, lie: bool, aimed: bool = False, failover: bool = False, forwarding: bool = False
+) -> list[Drawn]:
     """The actions that a plan draws from."""
     return [
         (known.name, known.draw)
         for known in ACTIONS.values()
-        if (known.lie, known.failover) == (lie, failover)
+        if (known.lie, known.failover, known.forwarding) == (lie, failover, forwarding)
         and (known.aimed or not aimed)
         and known.name not in AIMS
     ]

@@ -2,7 +2,8 @@
 
 It connects to whichever node serves, and disappears now and then. A client that re-sends sends
 what was not answered again, in its order, on the next connection, as a kernel's block device does;
-one that does not leaves it in doubt for ever.
+one that does not leaves it in doubt for ever. Where either node serves, a client that rides
+connects to any node.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ class Load:
     resend: bool = False
     #: It connects to any node that serves, not to the first one.
     roams: bool = False
+    #: With `export = "any"`: the share of its connections that may be forwarded.
+    rides: float = 0.0
 
 
 class Client:
@@ -51,6 +54,10 @@ class Client:
         self.node: Node | None = None
         self.in_flight: dict[Op, None] = {}
         self.active = False
+        #: Its connection may be forwarded. Otherwise it stays on the primary, like a device.
+        self.rides = load.rides == 1.0
+        #: Why a gateway closed its last connection.
+        self.closed_for = ""
         #: What the last connection did not answer, to be sent again.
         self._unacknowledged: list[Op] = []
         self._steps = 0
@@ -92,29 +99,38 @@ class Client:
             self.leave()
 
     def _attach(self) -> None:
-        serving = [n for n in self.world.nodes.values() if n.serving and not n.ghosts]
+        nodes = self.world.nodes.values()
+        self.rides = self.world.dice.forwarding.random() < self.load.rides
+        serving = [n for n in nodes if self._is_taken_by(n) and not n.ghosts]
         if serving:
             roams = self.load.roams
             self.attach_to(self.world.dice.clients.choice(serving) if roams else serving[0])
 
+    def _is_taken_by(self, node: Node) -> bool:
+        return node.serving or (self.rides and node.accepts_riders)
+
     def attach_to(self, node: Node) -> None:
         """Connect to this very node, which serves, and send again what was not answered."""
-        assert self.node is None and node.serving
-        self.node = node
-        node.clients.append(self)
+        assert self.node is None and self._is_taken_by(node)
+        self.node, self.closed_for = node, ""
+        node.client_port.attach(self)
         unanswered, self._unacknowledged = self._unacknowledged, []
         for index, op in enumerate(unanswered):
-            if not self.submit(op.again()):
+            # The history of both nodes tells the two requests apart by their versions.
+            if not self.submit(op.again(self.world.next_version() if self.load.rides else 0)):
                 # The connection broke again; `detached` has kept those that were sent.
                 self._unacknowledged += unanswered[index + 1 :]
                 break
 
-    def leave(self) -> None:
-        """Close the connection; the node finishes what is in flight without answering."""
-        if self.node is not None:
-            self.node.clients.remove(self)
-            self.node.client_gone()
+    def leave(self, noticed_s: float | None = None) -> None:
+        """Close the connection; the node finishes what is in flight without answering.
+
+        noticed_s: how long a gateway takes to notice that, if it is not left to chance.
+        """
+        if (node := self.node) is not None:
+            node.client_gone()
             self.detached()
+            node.client_port.detach(self, noticed_s)
 
     def detached(self) -> None:
         """The connection is closed, by whichever side."""

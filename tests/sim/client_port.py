@@ -52,18 +52,53 @@ class ClientPort:
         """Requests of closed connections that may still have an effect."""
         return sum(1 for op in self._in_flight if not cast("Client", op.owner).holds(op))
 
+    @property
+    def client_count(self) -> int:
+        """The clients for which a primary that stops will resume its role."""
+        return len(self.clients)
+
+    @property
+    def is_drained(self) -> bool:
+        return not self._in_flight
+
+    def attach(self, client: Client) -> None:
+        self.clients.append(client)
+
+    def detach(self, client: Client, noticed_s: float | None = None) -> None:
+        self.clients.remove(client)
+
+    # What only a gateway acts on.
+
+    def tick(self) -> None:
+        """The core's timers have run."""
+
+    def poll(self) -> None:
+        """The core's outbox is about to be taken."""
+
+    def before_writes(self, ops: list[Op]) -> None:
+        """These writes are about to reach the disk."""
+
+    # Requests.
+
     def submit(self, op: Op) -> None:
         """A request of a client that is attached here."""
+        self._enter(op)
+        self._node.backlog.unless_frozen(lambda: self._take(op))
+
+    def _enter(self, op: Op) -> None:
         self._in_flight.add(op)
         self._node.ledger.submitted(op)
         if op.kind in WRITES and self._node.running:
             self._node.laws.requested(op.offset, op.length)
-        self._node.backlog.unless_frozen(lambda: self._take(op))
+
+    @property
+    def _must_stall(self) -> bool:
+        return bool(self._stalled) or self._node.port.congested
 
     def _take(self, op: Op) -> None:
         if op not in self._in_flight or not self._node.running:
             return  # it waited in a socket that was closed meanwhile
-        if self._stalled or self._node.port.congested:
+        if self._must_stall:
             self._stalled.append(op)
         else:
             self._node.turn(lambda: self._feed(op))
@@ -142,7 +177,7 @@ class ClientPort:
         client = cast("Client", op.owner)
         if client.holds(op):
             self._check_read(op, before, found)
-            op.acked = True
+            op.acked, op.found = True, found
             client.answered(op)
         op.ledger.given_up(op)
 
@@ -177,8 +212,8 @@ class ClientPort:
             client.detached()
         self.clients.clear()
 
-    def end(self) -> None:
-        """The process is gone, and with it all that it had not answered."""
+    def end(self, *, silent: bool) -> None:
+        """The process is gone, with all that it had not answered; `silent`: with its machine."""
         self.abandon()
         for op in list(self._in_flight):
             self._free(op)

@@ -12,7 +12,7 @@ import random
 class Dice:
     """One generator for each purpose."""
 
-    __slots__ = ("arbiter", "clients", "disks", "ids", "link", "plan", "world")
+    __slots__ = ("arbiter", "clients", "disks", "forwarding", "ids", "link", "plan", "world")
 
     def __init__(self, seed: int) -> None:
         #: The configuration and the steps of the scenario, drawn before it begins.
@@ -27,5 +27,7 @@ class Dice:
         self.ids = random.Random(f"{seed} ids")
         #: Delays of the arbiter, and the garbage that it returns.
         self.arbiter = random.Random(f"{seed} arbiter")
+        #: When the gateways dial, and how soon they notice that a client has left.
+        self.forwarding = random.Random(f"{seed} forwarding")
         #: Everything else that happens by chance while the world runs.
         self.world = random.Random(f"{seed} world")

@@ -59,6 +59,7 @@ class Op:
     __slots__ = (
         "acked",
         "ended",
+        "found",
         "fua",
         "holders",
         "kind",
@@ -81,6 +82,8 @@ class Op:
         self.length = length
         self.fua = fua
         self.payload = payload_of(number, offset, length) if kind is OpKind.WRITE else b""
+        #: What a read returned.
+        self.found = b""
         self.owner: object = None
         #: The ledger that it was submitted under.
         self.ledger: Ledger | None = None
@@ -102,9 +105,9 @@ class Op:
         place = sector * SECTOR_BYTES - self.offset
         return self.payload[place : place + SECTOR_BYTES]
 
-    def again(self) -> Op:
-        """The same request, re-sent on another connection."""
-        return Op(self.number, self.kind, self.offset, self.length, self.fua)
+    def again(self, number: int = 0) -> Op:
+        """The same request, sent again. With `number`, a write has that version instead."""
+        return Op(number or self.number, self.kind, self.offset, self.length, self.fua)
 
     def __repr__(self) -> str:
         fua = " fua" if self.fua else ""
@@ -152,6 +155,8 @@ class Ledger:
         self._lacks = False
         #: Its copy gave it up, and was allowed to.
         self.ended = False
+        #: The moment at which an operator last gave up all that was promised, or 0.
+        self.reset_at = 0
 
     def _now(self) -> int:
         self._moment += 1
@@ -271,6 +276,10 @@ class Ledger:
         """Whether one of these nodes' caches has all that is acknowledged and not yet durable."""
         return all(any(node in op.holders for node in nodes) for op in self._volatile)
 
+    def must_hold(self, write: Op) -> bool:
+        """Whether this line has acknowledged the write, and nothing can have taken it since."""
+        return write.ledger is self and write.submitted > self.reset_at and not write.losable
+
     # Judging.
 
     def check(
@@ -292,7 +301,7 @@ class Ledger:
                 found = image[place : place + SECTOR_BYTES]
                 if found != expected[place : place + SECTOR_BYTES]:
                     sector = first + place // SECTOR_BYTES
-                    wanted = _describe(expected[place : place + SECTOR_BYTES], sector)
+                    wanted = describe(expected[place : place + SECTOR_BYTES], sector)
                     raise self._wrong(sector, found, [wanted], what)
 
     def allows(self, image: bytes | bytearray) -> bool:
@@ -342,7 +351,7 @@ class Ledger:
             return
         shown = [f"{op!r}{' acked' if op.acked else ''}" for op in allowed]
         if settled:
-            shown.insert(0, _describe(before, sector))
+            shown.insert(0, describe(before, sector))
         raise self._wrong(sector, found, shown, what)
 
     def _wrong(
@@ -351,7 +360,7 @@ class Ledger:
         return Violation(
             Rule.LEDGER,
             f"{what}: sector {sector} (byte {sector * SECTOR_BYTES}) shows "
-            f"{_describe(found, sector)}, allowed: {'; '.join(allowed)}",
+            f"{describe(found, sector)}, allowed: {'; '.join(allowed)}",
         )
 
     def _allowed(self, history: _Sector, durable: bool) -> tuple[bool, list[Op]]:
@@ -436,6 +445,7 @@ class Ledger:
 
     def lose_history(self, image: bytes | bytearray) -> None:
         """An operator accepted the loss of data: what this copy holds is the truth from now on."""
+        self.reset_at = self._moment
         self._volatile.clear()
         self._singly.clear()
         self._settled[:] = image[: self.size_bytes]
@@ -452,7 +462,13 @@ def _in_flight_only(history: _Sector) -> _Sector:
     return left
 
 
-def _describe(found: bytes | bytearray, sector: int) -> str:
+def version_in(found: bytes | bytearray) -> int:
+    """The version that a sector shows; 0 for zeroes."""
+    return _TOKEN.unpack_from(found)[0]
+
+
+def describe(found: bytes | bytearray, sector: int) -> str:
+    """Name what a sector holds."""
     version, shown = _TOKEN.unpack_from(found)
     if found == sector_bytes(version, sector):
         return f"v{version}" if version else "zeroes"

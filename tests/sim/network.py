@@ -109,6 +109,8 @@ class Pipe:
         self._flip = False
         #: Whether a byte of it was changed on the way.
         self.corrupted = False
+        #: Nothing of it arrives before this time.
+        self.delayed_until_s = 0.0
 
     @property
     def coming(self) -> int:
@@ -158,6 +160,10 @@ class Pipe:
     def _arrive(self) -> None:
         if self._network.holds(self.receiver):
             self._network.wait(self._arrive)
+            return
+        clock = self._network.clock
+        if clock.now_s < self.delayed_until_s:
+            clock.after(max(self.delayed_until_s - clock.now_s, 1e-9), self._arrive)
             return
         self._waking = False
         while self._segments and self._segments[0][0] <= self._network.clock.now_s:
@@ -314,12 +320,18 @@ class Network:
     def stalled(self) -> bool:
         return bool(self.stalled_for)
 
-    def reset(self) -> None:
-        """Break every connection at any byte; each side learns of it by itself."""
-        for socket in self._sockets:
+    def reset(self, only: list[Socket] | None = None, spare: Sequence[Socket] = ()) -> None:
+        """Break every connection, or these, at any byte; each side learns of it by itself."""
+        for socket in self._sockets if only is None else only:
+            if socket in spare:
+                continue
             pipe = socket.incoming
             keep = 0 if socket.owner in self.held_for else self.choice.randint(0, pipe.coming)
             pipe.end(RESET, keep, self.choice.random() * NOTICED_S)
+
+    def delay(self, pipe: Pipe, seconds: float) -> None:
+        """Hold back one direction of one connection."""
+        pipe.delayed_until_s = self.clock.now_s + seconds
 
     def corrupt(self, receiver: str) -> None:
         """A byte on its way to this node is changed."""

@@ -26,6 +26,7 @@ from tests.sim.cells import Column, Event
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import DataDisk, Loss, SectorDisk
 from tests.sim.disk_work import DiskWork
+from tests.sim.forwarding.port import GatewayPort
 from tests.sim.laws import Laws
 from tests.sim.ledger import Ledger, Op
 from tests.sim.network import Socket
@@ -103,6 +104,8 @@ class Node:
         self.vouched_truly = False
         #: The failover settings in the configuration file, and those of the running daemon.
         self.configured = self.policy = FailoverPolicy()
+        #: `export = "any"`, from its next process on.
+        self.exports_any = False
         #: The daemon outlives a crash of its worker, and keeps the arming for the next one.
         self._has_daemon = False
         self._arming: Arming | None = None
@@ -200,9 +203,9 @@ class Node:
         self._answers.clear()
         self._seen = _NOTHING_SEEN
         self.port = PeerPort(self)
-        self.client_port = ClientPort(self)
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
+        self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata)
         self.turn(lambda: None)
@@ -219,6 +222,7 @@ class Node:
             return
         self.later(self.volume.tick_s, self._tick)
         self.volume.tick()
+        self.client_port.tick()
         self.work.look_for_room()
 
     def disk_failed(self, reason: str) -> None:
@@ -277,7 +281,7 @@ class Node:
         self.backlog = Backlog()
         self.incarnation += 1
         self.port.end(silent=silent)
-        self.client_port.end()
+        self.client_port.end(silent=silent)
         if was_running:
             self.contact_lost_step = self.world.clock.step
             self.world.lines.ended(self, died=died)
@@ -305,7 +309,7 @@ class Node:
             then()
 
         def leave(number: int) -> None:
-            self.core.set_clients(["client"] * len(self.clients))
+            self.core.set_clients(["client"] * self.client_port.client_count)
             self.core.leave(number)
 
         self.admin(leave, left)
@@ -351,7 +355,7 @@ class Node:
             if not volume.state.outbox.replies:
                 self.laws.watch(volume)
             action()
-            while self.volume is volume and not (box := volume.take()).empty:
+            while self.volume is volume and not (box := self._take()).empty:
                 self.turns += 1
                 self.laws.watch(volume)
                 self._carry_out(box)
@@ -366,6 +370,10 @@ class Node:
         if self.volume is volume:
             self._look()
             self.client_port.resume()
+
+    def _take(self) -> Outbox:
+        self.client_port.poll()
+        return self.core.take()
 
     @property
     def phase_before(self) -> Phase:
@@ -441,6 +449,7 @@ class Node:
         for op in box.reads:
             self.client_port.read(cast(Op, op))
         if box.disk:
+            self.client_port.before_writes([cast(Op, job[0]) for job in box.disk])
             self.work.write(box.disk)
         if box.apply:
             self.work.apply(box.apply)
@@ -475,6 +484,17 @@ class Node:
     def serving(self) -> bool:
         """Whether a client that connects now is served."""
         return self.running and not (self.stopping or self.backlog.frozen) and self.core.serving
+
+    @property
+    def gateway_port(self) -> GatewayPort | None:
+        """The gateway of the running process, if it has one."""
+        port = self.client_port
+        return port if self.running and isinstance(port, GatewayPort) else None
+
+    @property
+    def accepts_riders(self) -> bool:
+        """Whether a client that may be forwarded is taken now."""
+        return self.gateway_port is not None and self.gateway_port.accepts
 
     @property
     def ghosts(self) -> int:
@@ -551,6 +571,8 @@ class Node:
     def disconnect(self) -> None:
         """`replctl disconnect`."""
         self.turn(lambda: self.core.state.peers[self.peer].drop("an operator disconnected it"))
+        if self.gateway_port is not None:
+            self.turn(self.gateway_port.disconnect)
 
     @property
     def unanswered(self) -> int:

@@ -14,6 +14,7 @@ from tests.sim import actions, failover, orders, unmounted
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
+from tests.sim.forwarding import seeds as forwarding
 from tests.sim.geometry import applied
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.network import Link
@@ -25,7 +26,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, orders, unmounted)
+KINDS = (actions, failover, forwarding, orders, unmounted)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -86,6 +87,8 @@ class Scenario:
         if plan.has_engine:
             probe = partial(failover.probe_replaced_primary, world)
             world.on_change.append(lambda: world.clock.after(0.0, probe))
+        if plan.load.rides:
+            world.export_any(*world.nodes.values())
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world)
@@ -104,6 +107,9 @@ class Scenario:
                 self._calm()
             if self.plan.drill:
                 self._drill()
+            if self.plan.load.rides:
+                forwarding.drill(self)
+                self._calm()
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -193,6 +199,8 @@ class Scenario:
         world.say("world", "the faults stop")
         self.heal()
         world.register.heal()
+        if world.dialer is not None:
+            world.dialer.is_blocked, world.may_replicate = False, True
         for node in world.nodes.values():
             world.set_slow(node, 1.0)
         world.network.link = Link(split=self.plan.link.split)
@@ -285,6 +293,8 @@ class Scenario:
         if not last.acked:
             raise Violation(Rule.CONVERGENCE, "the last write was not answered")
         self._wait("sync again", world.established, CONVERGENCE_S)
+        if world.dialer is not None:
+            self._wait_until_drained()
         if any(node.client_port.in_flight for node in world.nodes.values()):
             raise Violation(Rule.OPS, f"a request was lost: {self._state()}")
         world.check_equal()
@@ -294,6 +304,14 @@ class Scenario:
         client.leave()
         for client in self.clients:
             client.start()
+
+    def _wait_until_drained(self) -> None:
+        ports = [node.client_port for node in self.world.nodes.values()]
+        self.run_until(CONVERGENCE_S, lambda: all(port.is_drained for port in ports))
+        if not all(port.is_drained for port in ports):
+            raise Violation(
+                Rule.KEPT_REQUESTS, "no client waits, and a gateway still keeps requests"
+            )
 
     def _idle(self) -> bool:
         return all(client.idle for client in self.clients)
@@ -372,8 +390,10 @@ def plan_of(seed: int) -> Plan:
     honest = actions.drawn(lie=False)
     plan = make_plan(seed, honest, actions.drawn(lie=True), actions.drawn(lie=False, aimed=True))
     if failover.has_engine(seed):
-        return failover.with_failover(plan)
-    return forced(plan, honest) if seed % 10 in FORCED_SEEDS else plan
+        plan = failover.with_failover(plan)
+    elif seed % 10 in FORCED_SEEDS:
+        plan = forced(plan, honest)
+    return forwarding.with_forwarding(plan) if forwarding.has_forwarding(seed) else plan
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:

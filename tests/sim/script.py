@@ -36,6 +36,7 @@ What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE 
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
+`tests/sim/forwarding/script.py` adds the lines for clients on both nodes.
 
     python -m tests.sim.script FILE…             run these; say which line does not come true
     python -m tests.sim.script --rewrite FILE…   make such lines say what happens instead
@@ -58,6 +59,7 @@ from repl.core.model.verdict import Verdict
 from tests.sim import arbiter, failover
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
+from tests.sim.forwarding import script as forwarding
 from tests.sim.geometry import Geometry, applied
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.node import Node, with_engine
@@ -131,6 +133,10 @@ class Script:
     def _line(self, words: list[str]) -> None:
         if words[0] == "expect":
             self._expect(words[1:])
+        elif words[0] in forwarding.VERBS:
+            forwarding.event(self, words[0], words[1:])
+        elif forwarding.is_client(words[0]):
+            forwarding.order(self, words[0], words[1], words[2:])
         elif words[0] == "etcd":
             self._arbiter_event(words[1], words[2:])
         elif words[0] == "crm":
@@ -231,7 +237,7 @@ class Script:
             self._run(0.02)
         elif verb == "stop":
             node.stop()
-            self._until(lambda: not node.running)
+            self.until(lambda: not node.running)
         elif verb == "freeze":
             node.backlog.frozen = True
         elif verb == "thaw":
@@ -304,7 +310,8 @@ class Script:
         else:
             self._client_order(node, verb, words)
 
-    def _client_order(self, node: Node, verb: str, words: list[str]) -> None:
+    def new_op(self, verb: str, words: list[str]) -> Op:
+        """Return the request of a line, and remember it under its label."""
         fua = verb.endswith("!")
         kind = OpKind(verb.rstrip("!"))
         label = words[-1]
@@ -313,12 +320,16 @@ class Script:
             op = Op(10_000 + number, kind, 0, 0, False)
         else:
             op = Op(number, kind, _size(words[0]), _size(words[1]), fua)
+        self.ops[label] = op
+        return op
+
+    def _client_order(self, node: Node, verb: str, words: list[str]) -> None:
+        op = self.new_op(verb, words)
         client = self.clients.get(node.name)
         if client is None or client.node is None:
             client = self.clients[node.name] = Client(self.world, Load())
-            self._until(lambda: node.serving and not node.ghosts)
+            self.until(lambda: node.serving and not node.ghosts)
             client.attach_to(node)
-        self.ops[label] = op
         client.submit(op)
 
     # Expectations.
@@ -329,9 +340,10 @@ class Script:
             if holds():
                 raise NotSo("it is so")
         else:
-            self._until(self._condition(words))
+            self.until(self._condition(words))
 
-    def _until(self, condition: Callable[[], bool]) -> None:
+    def until(self, condition: Callable[[], bool]) -> None:
+        """Let time pass until the condition holds."""
         clock = self.world.clock
         if not clock.run_until(clock.now_s + EXPECT_S, condition):
             raise NotSo("it did not come true")
@@ -362,6 +374,8 @@ class Script:
     def _condition(self, words: list[str]) -> Callable[[], bool]:
         world = self.world
         what = words[0]
+        if forwarding.is_client(what):
+            return forwarding.condition(self.clients[what], words[1:])
         if what == "ack":
             op = self.ops[words[1]]
             return lambda: op.acked
@@ -420,6 +434,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "disk": lambda node: node.core.state.disk_state_text,
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
+    **forwarding.VALUES,
     "intents": lambda node: str(node.core.maps.intents.count),
     "dirty": lambda node: str(node.core.maps.dirty[node.peer].set_bytes),
     "shows-differing": lambda node: str(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim import failover
+from tests.sim.forwarding import seeds as forwarding
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.swarm import Totals, run_batch
 from tests.sim.unreachable import wrongly_unreachable
@@ -60,6 +61,16 @@ def test_no_seed_of_the_large_set_with_an_engine_breaks_a_promise(group: int) ->
     first = failover.FIRST_SEED + group * 200
     assert failover.has_engine(first) and failover.has_engine(first + 99)
     _run(first, 100)
+
+
+#: The first seed with `export = "any"` under Pacemaker, without an engine, and under etcd.
+FORWARDING_SEEDS = [forwarding.FIRST_SEED + hundreds * 100 for hundreds in range(3)]
+
+
+@pytest.mark.parametrize("first", FORWARDING_SEEDS[1:2])
+def test_no_fixed_seed_with_forwarding_breaks_a_promise(first: int) -> None:
+    assert forwarding.has_forwarding(first)
+    assert _run(first + 1, 2).counted >= 1
 
 
 def test_a_seed_replays_exactly() -> None:

@@ -41,6 +41,18 @@ class Rule(enum.Enum):
     LEASE = "lease"
     #: A pair without blockers does not fail over in time, or the arbiter's outage stops it.
     LIVENESS = "liveness"
+    #: A write takes effect over newer data: as a replay, or after its client has moved on.
+    REPLAY = "old-write"
+    #: A client reads data that is older than a write acknowledged to any client of either node.
+    STALE_READ = "stale-read"
+    #: A client stays connected although data that it wrote or read is gone.
+    UNSEEN_LOSS = "unseen-loss"
+    #: A gateway closes a client, or drops its request, without a cause.
+    RIDES = "rides-through"
+    #: A client that must stay on the primary is forwarded.
+    PINNED = "pinned"
+    #: A gateway keeps a request or a result that no client needs.
+    KEPT_REQUESTS = "kept-requests"
 
 
 class Violation(AssertionError):

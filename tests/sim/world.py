@@ -22,6 +22,8 @@ from tests.sim.clock import Clock
 from tests.sim.dice import Dice
 from tests.sim.disk import Loss
 from tests.sim.fencing import Fencing
+from tests.sim.forwarding.history import History
+from tests.sim.forwarding.link import Dialer
 from tests.sim.geometry import Geometry
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.lines import Lines
@@ -59,6 +61,11 @@ class World:
         self.register = Register(self, self.dice.arbiter)
         self.pacemaker = Pacemaker(self, self.dice.arbiter)
         self.fencing = Fencing(self)
+        self.history = History()
+        #: Set once a node has `export = "any"`.
+        self.dialer: Dialer | None = None
+        #: False while only the gateways can connect.
+        self.may_replicate = True
         #: An operator has paused failover at some time.
         self.was_paused = False
         #: `alone = "ask"` on both nodes, and the generations (by node) that an operator let go on.
@@ -135,10 +142,16 @@ class World:
 
     # Contact.
 
+    def export_any(self, *nodes: Node) -> None:
+        """Configure `export = "any"` for the next process of these nodes."""
+        self.dialer = self.dialer or Dialer(self)
+        for node in nodes:
+            node.exports_any = True
+
     def _dial(self) -> None:
         self.clock.after(DIAL_INTERVAL_S * (0.5 + self.dice.world.random()), self._dial)
         alpha, beta = self.alpha, self.beta
-        if self.network.cut or self.network.stalled:
+        if self.network.cut or self.network.stalled or not self.may_replicate:
             return
         ready = alpha.running and beta.running and not alpha.stopping and not beta.stopping
         ready = ready and not (alpha.backlog.frozen or beta.backlog.frozen)
@@ -310,10 +323,18 @@ class World:
         is_unknown = theirs.generation.id not in {entry.id for entry in node.laws.record.lineage}
         return is_revalidating or (is_unknown and theirs.generation.answered)
 
+    def only_continues(self, node: Node) -> bool:
+        """Whether the node's gateway began its generation, and clients were answered meanwhile."""
+        return node.gateway_port is not None and _only_continues(node.laws.record.lineage)
+
     def check_permitted(self, node: Node) -> None:
         """Where leave must be asked for, nobody is answered alone without an operator's word, or
         the peer's own."""
         entries = node.laws.record.lineage
+        while node.gateway_port is not None and _only_continues(entries):
+            if (node.name, entries[1].id) in self.continued:
+                return
+            entries = entries[1:]
         if not self.alone_asks or entries[0].origin is not Origin.ALONE or len(entries) < 2:
             return
         if (node.name, entries[1].id) in self.continued:
@@ -521,6 +542,13 @@ class World:
         if node.name in self._sworn and not node.stored_facts().holds_release:
             self._sworn.discard(node.name)
         return node.name in self._sworn
+
+
+def _only_continues(entries: lineage.Lineage) -> bool:
+    """Whether the newest generation is one that a gateway began on a primary that was alone."""
+    if len(entries) < 2 or entries[0].origin is not Origin.ALONE:
+        return False
+    return (entries[0].members, entries[0].permit) == (entries[1].members, entries[1].permit)
 
 
 #: What a source is in while its target is no whole copy.

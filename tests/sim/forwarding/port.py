@@ -1,0 +1,368 @@
+"""A simulated node's side of its clients with `export = "any"`: the real `Gateway` before the core.
+
+`ClientPort` judges each attempt on the local volume. This port adds the connections, the link, and
+the rules of a gateway's caller: one end for each request and each result, and a true reason for
+each client that is closed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from repl.core.forwarding import view
+from repl.core.forwarding.effects import Effects, Job, Reason
+from repl.core.forwarding.gateway import Gateway, Route
+from repl.core.forwarding.messages import Forward, Heard, Ping, Reply
+from repl.core.wire import PeerError
+from tests.sim.client_port import ClientPort
+from tests.sim.forwarding.history import Request, Session
+from tests.sim.forwarding.link import PREAMBLE, LinkEnd
+from tests.sim.ledger import WRITES, Op, OpKind
+from tests.sim.network import Loop
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.client import Client
+    from tests.sim.node import Node
+
+#: How long a node may take to notice that a client has left. The last stands for a lost FIN.
+NOTICED_S = (0.0, 0.0, 0.01, 8.0)
+
+
+@dataclass(eq=False)
+class Attempt:
+    """One job on the local volume. For `ClientPort` it stands in for the client of `op`."""
+
+    port: GatewayPort
+    job: Job
+    op: Op
+    #: The node has been serving ever since the job began.
+    is_current: bool = True
+
+    def holds(self, _op: Op) -> bool:
+        return self.is_current
+
+    def answered(self, _op: Op) -> None:
+        """`GatewayPort` reports the result, also where `ClientPort` finds no client to tell."""
+
+
+class GatewayPort(ClientPort):
+    """The gateway of one process."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._world = world = node.world
+        self._history = world.history
+        view.enable(node.core)
+        self._view = view.view_of(node.core)
+        self.gateway = Gateway(self._view, world.random_id, node.core.now, world.timeouts)
+        self.began = self._history.now()
+        self._accepts_from_s = world.clock.now_s + world.timeouts.meeting_s
+        self.loop = Loop(world.clock, node.backlog)
+        #: The link that the gateway uses, and all open ends, including those without a preamble.
+        self.link: LinkEnd | None = None
+        self.ends: list[LinkEnd] = []
+        self._sessions: dict[Client, Session] = {}
+        #: Sessions whose clients have left, and of which the gateway has not been told.
+        self._unnoticed: list[Session] = []
+        #: Requests and results that the gateway has taken and not yet returned.
+        self._requests: set[Request] = set()
+        self._results: set[Attempt] = set()
+        self._attempts: dict[Op, Attempt] = {}
+        #: Counts the periods in which this process serves.
+        self._term = 0
+
+    # Clients.
+
+    @property
+    def ghosts(self) -> int:
+        """None: the gateway must order a new client's writes after those of a client that left."""
+        return 0
+
+    @property
+    def accepts(self) -> bool:
+        """Whether the worker takes a client that can be forwarded."""
+        node = self._node
+        is_ready = self._world.clock.now_s >= self._accepts_from_s or node.serving
+        is_refused = self._view.peer_forwards is False and not node.serving
+        return is_ready and not (is_refused or node.stopping or node.backlog.frozen)
+
+    @property
+    def client_count(self) -> int:
+        return len(self.clients) + self.gateway.peer_clients
+
+    def attach(self, client: Client) -> None:
+        super().attach(client)
+        session = self._history.on_connected(client, self._node.name, not client.rides)
+        self._sessions[client] = session
+        self._in_turn(lambda: self.gateway.connect(session, session.pinned))
+
+    def detach(self, client: Client, noticed_s: float | None = None) -> None:
+        session = self._end_session(client)
+        self._unnoticed.append(session)
+        if noticed_s is None:
+            noticed_s = self._world.dice.forwarding.choice(NOTICED_S)
+        if noticed_s and not self._node.backlog.frozen:
+            self._node.later(noticed_s, lambda: self._notice([session]))
+        else:
+            # A frozen process finds the end of the connection right behind its last requests.
+            self._in_turn(lambda: self._notice([session]))
+
+    def _end_session(self, client: Client) -> Session:
+        self.clients.remove(client)
+        session = self._sessions.pop(client)
+        self._history.on_ended(session)
+        return session
+
+    def _notice(self, sessions: list[Session]) -> None:
+        for session in sessions:
+            if session in self._unnoticed:
+                self._unnoticed.remove(session)
+                self.gateway.disconnect(session)
+
+    def submit(self, op: Op) -> None:
+        session = self._sessions[op.owner]
+        request = self._history.on_request(session, op)
+
+        def give() -> None:
+            if session.first_wrote == request.began:
+                # The NBD server probes the other connections before a connection's first write.
+                self._notice([each for each in self._unnoticed if each.ended < session.began])
+            self._requests.add(request)
+            self.gateway.request(session, request, op.kind in WRITES, op.offset, op.length)
+
+        self._in_turn(give)
+
+    def _in_turn(self, action) -> None:
+        node = self._node
+        node.backlog.unless_frozen(lambda: node.client_port is self and node.turn(action))
+
+    # The volume.
+
+    def tick(self) -> None:
+        self.gateway.tick(self._node.core.now)
+
+    def _observe(self) -> None:
+        before, self._view = self._view, view.view_of(self._node.core)
+        if before.serving and not self._view.serving:
+            self._void_attempts()
+        self.gateway.observe(self._view)
+
+    def _void_attempts(self) -> None:
+        self._term += 1
+        for attempt in self._attempts.values():
+            attempt.is_current = False
+
+    def _begin(self, job: Job) -> None:
+        request = job.op
+        op = Op(0, OpKind.FLUSH, 0, 0, False) if request is None else request.op.again()
+        op.owner = self._attempts[op] = Attempt(self, job, op)
+        self._enter(op)
+        if self._must_stall:
+            self._stalled.append(op)
+        else:
+            self._feed(op)
+
+    def before_writes(self, ops: list[Op]) -> None:
+        node = self._node
+        for op in ops:
+            self._history.check_landing(self._attempts[op].job.op, node.name, node.data.image)
+
+    def reply(self, op: Op) -> None:
+        self._observe()
+        super().reply(op)
+        self._done(op)
+
+    def read(self, op: Op) -> None:
+        self._observe()
+        super().read(op)
+
+    def _read(self, op: Op, before: bytearray) -> None:
+        self._observe()
+        was_in_flight = op in self._in_flight
+        super()._read(op, before)
+        if was_in_flight and op not in self._in_flight:
+            self._done(op)
+
+    def _done(self, op: Op) -> None:
+        node, attempt = self._node, self._attempts.pop(op)
+        request = attempt.job.op
+        if request is not None:
+            self._results.add(attempt)
+            if op.acked and not request.session.ended:
+                primary = (self, self._term, node.ledger)
+                self._history.audit(request.session, primary, node.name, node.data.image)
+        self.gateway.done(attempt.job, attempt)
+
+    def forget(self, op: Op) -> None:
+        self._observe()
+        if op not in self._in_flight:
+            raise Violation(Rule.OPS, f"{self._node.name}: {op} was let go of twice")
+        self._free(op)
+        self.gateway.dropped(self._attempts.pop(op).job)
+
+    def abandon(self) -> None:
+        """The gateway decides which clients a demotion closes."""
+
+    def end(self, *, silent: bool) -> None:
+        for session in self._sessions.values():
+            self._history.on_ended(session)
+        super().abandon()
+        super().end(silent=silent)
+        self.loop.stop()
+        for end in self.ends:
+            end.close(silent=silent)
+        self.ends.clear()
+
+    # The link.
+
+    def on_messages(self, end: LinkEnd, messages: list) -> None:
+        def receive() -> None:
+            for message in messages:
+                if message is PREAMBLE:
+                    self._close_link()
+                    self.link = end
+                    self._node.say("has a link")
+                    self.gateway.link_up()
+                elif end is self.link:
+                    self._receive(message)
+
+        self._node.turn(receive)
+
+    def _receive(self, message) -> None:
+        node = self._node
+        if node.world.verbose and not isinstance(message, Ping):
+            node.say(f"  ⇐ {_shown(message)}")
+        try:
+            self.gateway.receive(message)
+        except PeerError as error:
+            self._world.peer_error(node, str(error))
+
+    def on_link_lost(self, end: LinkEnd) -> None:
+        if end is self.link:
+            self._node.turn(self._lose_link)
+        if end in self.ends:
+            self.ends.remove(end)
+            end.close()
+
+    def disconnect(self) -> None:
+        self._lose_link()
+
+    def _lose_link(self) -> None:
+        self._close_link()
+        self.gateway.link_down()
+
+    def _close_link(self) -> None:
+        if self.link is not None:
+            self._node.say("loses its link")
+            self.ends.remove(self.link)
+            self.link.close()
+            self.link = None
+
+    # The gateway's effects.
+
+    def poll(self) -> None:
+        self._observe()
+        while not (effects := self.gateway.take()).empty:
+            self._carry_out(effects)
+            self._observe()
+        if self.gateway.route is not Route.WAITING:
+            self._accepts_from_s = 0.0
+        if len(self._requests) != len(self.gateway.kept):
+            text = f"{len(self._requests)} requests are open, {len(self.gateway.kept)} are kept"
+            raise Violation(Rule.KEPT_REQUESTS, f"{self._node.name}: {text}")
+
+    def _carry_out(self, effects: Effects) -> None:
+        node = self._node
+        if effects.drop_link:
+            self._close_link()
+        for session, reason in effects.close:
+            self._close(session, reason)
+        for message in effects.send:
+            if not isinstance(message, Ping):
+                node.effect()
+            if isinstance(message, Reply):
+                self._results.discard(message.result)
+            self.link.send(message)
+        for request, attempt in effects.answers:
+            node.effect()
+            self._results.discard(attempt)
+            self._answer(request, attempt)
+        for request in effects.released:
+            self._return(request)
+            if not request.session.ended:
+                raise Violation(Rule.RIDES, f"{node.name} drops {request}, which is connected")
+        for attempt in effects.discarded:
+            self._results.discard(attempt)
+        for job in effects.submit:
+            self._begin(job)
+        for token in effects.new_writers:
+            self._notice(list(self._unnoticed))
+            self.gateway.settled(token)
+        if effects.new_generation:
+            view.leave_peer_behind(node.core)
+
+    def _return(self, request: Request) -> None:
+        if request not in self._requests:
+            raise Violation(Rule.OPS, f"{self._node.name}: {request} has ended twice")
+        self._requests.remove(request)
+
+    def _answer(self, request: Request, attempt: Attempt) -> None:
+        self._return(request)
+        session, name = request.session, self._node.name
+        if attempt.job.op is not request or not attempt.op.acked:
+            raise Violation(Rule.OPS, f"{name} answers {request}, which no primary has answered")
+        if session.pinned and attempt.port is not self:
+            raise Violation(Rule.PINNED, f"{name} has forwarded {request}, a block device")
+        if not session.ended:
+            self._history.on_answer(request, attempt.op)
+            request.op.acked = True
+            session.client.answered(request.op)
+
+    def _close(self, session: Session, reason: Reason) -> None:
+        node = self._node
+        if session in self._unnoticed:
+            self._unnoticed.remove(session)
+        if session.ended:
+            return
+        node.say(f"closes a client: {reason.value}")
+        if not self._is_true(reason, session):
+            raise Violation(
+                Rule.RIDES, f"{node.name} closes a client without cause: {reason.value}"
+            )
+        self._end_session(session.client)
+        session.client.closed_for = reason.value
+        session.client.detached()
+
+    def _is_true(self, reason: Reason, session: Session) -> bool:
+        """Whether what has really happened could justify this reason."""
+        world, peer = self._world, self._world.other(self._node)
+        if reason is Reason.NOT_PRIMARY:
+            return session.pinned
+        if reason is Reason.CANNOT_FORWARD:
+            return not isinstance(peer.client_port, GatewayPort)
+        if reason in (Reason.DATA_LOST, Reason.HISTORY_LOST):
+            return len(world.lines.all) > 1 or bool(world.ledger.reset_at)
+        others = [each for each in self._history.sessions if each.node == peer.name]
+        if reason is Reason.OVERWRITTEN:
+            return any(each.last_wrote for each in others)
+        # A process that has started since cannot say what its predecessor did.
+        is_new = not isinstance(peer.client_port, GatewayPort) or peer.incarnation > 1
+        return is_new or len(world.lines.all) > 1 or any(each.first_wrote for each in others)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the gateway holds no request and no result."""
+        return not (self._requests or self._results or self._in_flight)
+
+
+def _shown(message) -> str:
+    if isinstance(message, Forward):
+        return f"Forward {message.number} {message.op.op}"
+    if isinstance(message, Reply):
+        return f"Reply {message.number} {message.result.op}"
+    if isinstance(message, Heard):
+        return f"Heard {message.count}"
+    fields = {name: getattr(message, name) for name in message.__slots__ if name != "lineage"}
+    return f"{type(message).__name__} {fields or ''}"
