@@ -10,7 +10,8 @@ class Write:
 
     `waiting` counts the replicas that have not applied it yet. `needs_local_sync` means that a
     peer which may have applied it has disconnected, so the write is synced locally before it is
-    acknowledged (see `ClientWrites.lost`).
+    acknowledged (see `ClientWrites.lost`). `syncs_early` means that both nodes start to sync as
+    soon as they have applied it, because a flush is certain or likely to follow.
     """
 
     __slots__ = (
@@ -22,6 +23,7 @@ class Write:
         "number",
         "offset",
         "op",
+        "syncs_early",
         "waiting",
     )
 
@@ -31,6 +33,7 @@ class Write:
         self.offset = offset
         self.length = length
         self.fua = fua
+        self.syncs_early = fua
         self.number = 0
         self.waiting = 0
         self.launched = False

@@ -370,7 +370,8 @@ class Receiver:
         if kind is Type.SYNC:
             if seq > self._last_seq:
                 raise PeerError("SYNC: it names a frame that was not sent")
-            self.sync()
+            if seq > self._sync_seq:
+                self.sync()
         elif kind is Type.CLEAR_INTENTS:
             self._on_durable_report(offset)
             self._clear_intents(seq)

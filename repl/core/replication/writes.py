@@ -34,6 +34,10 @@ from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, PeerEr
 _WRITE: Final = WriteKind.WRITE
 _WRITE_FRAME: Final = Type.WRITE
 
+#: After this many flushes in a row that each followed a single write, the next write is synced
+#: without waiting for its flush.
+LOCKSTEP_FLUSHES: Final = 2
+
 #: Above every sequence number. In `_recovering_members`: the end of the resync is not sent yet.
 _END_NOT_SENT = 1 << 62
 
@@ -130,6 +134,11 @@ class ClientWrites:
         #: peer has stored the end of its recovery.
         self._recovering_members: dict[str, int] = {}
         self._flushes: dict[Op, None] = {}
+        #: `number` at the last flush, and how many flushes in a row followed a single write.
+        self._flushed_number = 0
+        self._lockstep_flushes = 0
+        #: The number of the write that is expected to be flushed next, or 0.
+        self._expected_number = 0
         #: Incremented by `abandon`, so that late callbacks for abandoned requests do nothing.
         self._epoch = 0
         #: Cache for `_may_acknowledge`: the record in memory, the stored record, and the result.
@@ -221,7 +230,16 @@ class ClientWrites:
             # A flush with nothing to sync asks no member. It would not cover a successor's writes.
             self._awaiting_lease.append((self.flush, op))
         else:
+            self._expect_flush()
             self._flush(op, Waiter.FLUSH)
+
+    def _expect_flush(self) -> None:
+        """Notice a client that flushes after each write, as the log of a database does."""
+        writes, self._flushed_number = self.number - self._flushed_number, self.number
+        if writes:
+            self._lockstep_flushes = self._lockstep_flushes + 1 if writes == 1 else 0
+        if self._lockstep_flushes >= LOCKSTEP_FLUSHES:
+            self._expected_number = self.number + 1
 
     def refuse(self, op: Op) -> None:
         """Drop a request that arrives while this node is not serving, and close the clients.
@@ -324,7 +342,10 @@ class ClientWrites:
                     volume.hooks.on_handshakes_unblocked()
             return
         self._applying.pop(op, None)
-        self._volume.syncs.unsynced.add(write.offset, write.length)
+        syncs = self._volume.syncs
+        syncs.unsynced.add(write.offset, write.length)
+        if write.syncs_early:
+            syncs.request_background()
         self.one_done(write)
 
     def on_ack(self, peer: Peer, applied: int, durable: int) -> None:
@@ -407,7 +428,10 @@ class ClientWrites:
         barrier = Barrier({peer.name for peer in members}, waiter, then)
         for peer in members:
             peer.require_durable(barrier)
-        self._volume.syncs.request(barrier.local_done)
+        if waiter is Waiter.FLUSH or waiter is Waiter.WRITE:
+            self._volume.syncs.require(barrier.local_done)
+        else:
+            self._volume.syncs.request(barrier.local_done)
 
     def _claim(self, entry: Write | Reservation) -> bool:
         """Claim the entry's byte range, and return whether that succeeded.
@@ -436,6 +460,8 @@ class ClientWrites:
         self.in_flight[write.op] = write
         self.number += 1
         write.number = self.number
+        if write.number == self._expected_number:
+            write.syncs_early = True
         volume = self._volume
         if volume.intents.touch(write.offset, write.length, write.number):
             self._launch(write)
@@ -619,6 +645,8 @@ def replicate(peer: Peer, write: Write) -> None:
     if peer.is_member:
         write.waiting += 1
         peer.awaiting.append((seq, write))
+        if write.syncs_early:
+            peer.ask_sync()
 
 
 def _mark_for_absent(peer: Peer, write: Write) -> None:

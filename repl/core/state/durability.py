@@ -3,7 +3,7 @@
 Changes to the volume record and the bitmaps take effect in memory at once. A caller that needs them
 durable registers a callback here. At most one commit and one sync run at a time, and all requests
 made meanwhile share the next one. A callback runs only after a commit or sync that began *after*
-its request.
+its request. The exception is `Syncs.require`, which a client's flush uses.
 
 A `Barrier` completes when earlier writes are durable locally and on every member. Flushes use it to
 keep the all-members rule (`docs/internals/replication.md`).
@@ -155,8 +155,20 @@ class Syncs:
         """Call `then` when everything written to the backing before now is durable."""
         self._waiting.append(then)
 
+    def require(self, then: Then) -> None:
+        """Call `then` when every completed client write is durable, which may be at once.
+
+        If no write has completed since the last sync began, that sync suffices.
+        """
+        if not self.unsynced.is_empty:
+            self._waiting.append(then)
+        elif self._running:
+            self._carried.append(then)
+        else:
+            then()
+
     def request_background(self) -> None:
-        """Request a background sync, without a callback, to limit the amount of unsynced data."""
+        """Request a sync that nothing waits for yet."""
         if not self._waiting:
             self._waiting.append(_do_nothing)
 
@@ -218,6 +230,15 @@ class Unsynced:
             # A zeroing may cover terabytes. Record only enough extents to make a sync due.
             last = min(last, first + (BACKGROUND_SYNC_BYTES >> _EXTENT_SHIFT))
             self._extents.update(range(first + 1, last + 1))
+
+    def add_unknown(self) -> None:
+        """Record that the backing may hold unsynced data which this count has not seen."""
+        self._written_bytes += 1
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing was written."""
+        return not self._written_bytes
 
     def clear(self) -> None:
         """Reset the count, because a sync covers everything written so far."""

@@ -309,6 +309,7 @@ class VolumeState:
     def set_role(self, role: Role) -> None:
         """Switch the role in memory. Only `Roles` does that."""
         self.is_primary = role is Role.PRIMARY
+        self.syncs.unsynced.add_unknown()  # a former process, or the peer, may have written
 
     @property
     def role_text(self) -> str:
@@ -720,13 +721,19 @@ class Peer:
     def require_durable(self, barrier: Barrier, *, established: bool = True) -> None:
         """Notify `barrier` once everything sent so far is durable on the peer.
 
+        A client's barrier covers only completed writes, so it needs only the acknowledged frames.
+        It can then share a sync that is already running.
+
         Unless `established` is false, the peer must also be established.
         """
         if established and not self.is_established:
             self._keep_waiting(barrier)
         else:
-            self._barriers.append((self.sent_seq, barrier))
-            self.ask_sync()
+            is_for_client = barrier.waiter is Waiter.FLUSH or barrier.waiter is Waiter.WRITE
+            seq = self.acked_seq if is_for_client else self.sent_seq
+            self._barriers.append((seq, barrier))
+            if seq > self._sync_asked_seq and seq > self.durable_seq:
+                self.ask_sync()
             self.release_durable()
 
     def release_durable(self) -> None:
