@@ -228,7 +228,7 @@ class DiskWork:
             if generation.id in {entry.id for entry in before.lineage}:
                 pass  # its mark, or a way back to it: nothing new has to be durable for that
             elif generation.members == (after.node_id,):
-                if not node.world.superseded(node):
+                if not (node.world.superseded(node) or node.world.only_continues(node)):
                     node.ledger.went_alone(node.name)
                     node.world.check_durable(node)
             elif node.core.state.peers[node.peer].phase is Phase.JOINING:
