@@ -37,7 +37,7 @@ MARKED_FOLDERS = ("e2e", "interop")
 
 
 def allowed_skips() -> dict[str, str]:
-    """Return node id → name of the probe, as the file lists them."""
+    """Return node id or test file → name of the probe, as the file lists them."""
     allowed = {}
     for line in ALLOWED_SKIPS.read_text().splitlines():
         if line.strip() and not line.startswith("#"):
@@ -70,7 +70,7 @@ class SkipPolice:
         allowed = allowed_skips()
         sentences = []
         for node_id, reason in sorted(self.skipped.items()):
-            probe = allowed.get(node_id)
+            probe = allowed.get(node_id) or allowed.get(node_id.partition("::")[0])
             if probe is None:
                 sentences.append(f"{node_id} was skipped and is not allowed to be: {reason}")
             elif probe not in PROBES:

@@ -9,7 +9,7 @@
 set -euo pipefail
 
 readonly PACKAGES=(
-    corosync pacemaker pacemaker-cli-utils resource-agents crmsh
+    corosync pacemaker pacemaker-cli-utils resource-agents crmsh pcs
     libxml2-utils kmod psmisc iputils-arping
     nfs-ganesha nfs-ganesha-vfs rpcbind libnfs-utils samba smbclient
     tgt libiscsi-bin qemu-block-extra postgresql-15 postgresql-client-15 drbd-utils
@@ -58,7 +58,7 @@ for package in "$work"/archives/*.deb; do
 done
 # The tests see these files read-only, and `crm` would compile itself at each call.
 modules=/usr/lib/python3/dist-packages
-for module in "$work/root$modules"/{crmsh,parallax,dateutil,lxml}; do
+for module in "$work/root$modules"/{crmsh,pcs,dacite,parallax,dateutil,lxml}; do
     [[ ! -d $module ]] || /usr/bin/python3 -m compileall -q -s "$work/root" -p / "$module"
 done
 

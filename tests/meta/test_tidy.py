@@ -191,7 +191,8 @@ def test_allowed_skips_name_tests_and_probes_that_exist() -> None:
         path, _, name = node_id.partition("::")
         assert probe in PROBES, f"{node_id}: no probe {probe}"
         assert (ROOT / path).exists(), f"{path} does not exist"
-        assert f"def {name.partition('[')[0]}(" in (ROOT / path).read_text(), node_id
+        definition = f"def {name.partition('[')[0]}(" if name else "def test_"
+        assert definition in (ROOT / path).read_text(), node_id
 
 
 def test_nothing_generated_is_under_version_control() -> None:
