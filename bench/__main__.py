@@ -59,15 +59,17 @@ def say(text: str) -> None:
 
 
 def chosen(
-    suite: Suite, only: str, repetitions: int | None, runtime_s: int | None, retakes: int
+    suite: Suite, only: str, repetitions: int | None, runtime_s: int | None, retakes: int | None
 ) -> Suite:
     """Return the suite with what the options change; `only` is searched in rows' keys."""
+    has_rounds = suite.rounds > 1
     return dataclasses.replace(
         suite,
         rows=tuple(row for row in suite.rows if re.search(only, row.key)),
-        repetitions=repetitions or suite.repetitions,
+        repetitions=1 if has_rounds else repetitions or suite.repetitions,
+        rounds=repetitions or suite.rounds if has_rounds else 1,
         runtime_s=runtime_s or suite.runtime_s,
-        retakes=retakes,
+        retakes=suite.retakes if retakes is None else retakes,
         # Who asks for so many gets them.
         time_max_s=math.inf if repetitions else suite.time_max_s,
     )
@@ -103,7 +105,8 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
         for key, contender in CONTENDERS.items()
         if any(key in row.contenders for row in suite.rows)
     }
-    doubts = shortage(runner.needed_bytes(suite, taking_part), folder)
+    doubts: tuple[str, ...] = ()
+    require_room(runner.needed_bytes(suite, taking_part), folder)
     begun_s = time.monotonic()
     facts, started, commit = machine.facts(folder), runner.now_text(), commit_of(ROOT)
     found_memory = measured_memory() if with_memory else None
@@ -128,7 +131,7 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
                 suite=suite.name,
                 commit=commit,
                 started=started,
-                repetitions=repetition + 1,
+                repetitions=(repetition + 1) * suite.rounds,
                 runtime_s=suite.runtime_s,
                 took_s=time.monotonic() - begun_s,
                 machine=facts,
@@ -146,35 +149,27 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
     return run
 
 
-def shortage(needed_bytes: int, folder: Path) -> tuple[str, ...]:
-    """Return a doubt if the page cache cannot hold all volumes.
-
-    Raises UsageError if the disk cannot.
-    """
-    free_bytes, available_bytes = shutil.disk_usage(folder).free, machine.available_bytes()
-    volumes = f"the volumes of this suite have {needed_bytes / GIB:.1f} GiB"
-    if free_bytes < needed_bytes:
+def require_room(needed_bytes: int, folder: Path) -> None:
+    """Raise UsageError if the disk cannot hold the volumes."""
+    if (free_bytes := shutil.disk_usage(folder).free) < needed_bytes:
         raise click.UsageError(
-            f"{volumes}, {folder} has {free_bytes / GIB:.1f} free: choose another --folder"
+            f"the volumes of this suite have {needed_bytes / GIB:.1f} GiB, "
+            f"{folder} has {free_bytes / GIB:.1f} free: choose another --folder"
         )
-    if available_bytes < needed_bytes:
-        return (
-            f"{volumes}, and {available_bytes / GIB:.1f} GiB of memory were available: some "
-            "figures are those of the disk",
-        )
-    return ()
 
 
 def write_report(run: Run, path: Path) -> None:
     """Write Markdown and plots beside a results file."""
-    text = path.with_suffix(".md")
-    text.write_text(report.markdown(run))
+    path.with_suffix(".md").write_text(report.markdown(run))
+    draw(targets.answers(run), path)
+    say(f"results: {path}; the report and the plot lie beside it")
+
+
+def draw(answers: list[targets.Answer], path: Path) -> None:
     try:
-        drawn = plot.draw(run, path)
+        plot.draw(answers, path.with_suffix(".svg"))
     except plot.NoMatplotlib as missing:
-        drawn = []
-        say(f"no plots: {missing}")
-    say(f"results: {path}, report: {text}, plots: {', '.join(map(str, drawn)) or 'none'}")
+        say(f"no plot: {missing}")
 
 
 def prepare() -> None:
@@ -203,8 +198,8 @@ def report_command(path: Path) -> None:
 @options.FULL
 @options.SCALE
 def targets_command(full: Path, scale: Path) -> None:
-    """Show what is wanted beside what `make bench-full` and `make bench-scale` have measured."""
-    found = targets.answers(results.load(full), tables.load(scale))
+    """Show the targets beside what a suite, and `make bench-scale` if it ran, have measured."""
+    found = targets.answers(results.load(full), tables.load(scale) if scale.exists() else None)
     click.echo("\n".join(targets.markdown(found)))
 
 
@@ -212,9 +207,9 @@ def targets_command(full: Path, scale: Path) -> None:
 @options.FULL
 @options.SCALE
 def publish_command(full: Path, scale: Path) -> None:
-    """Put both runs into docs/performance.md and bench/figures/, which are committed."""
+    """Put a run's headline rows into docs/performance.md and bench/figures/speed.svg."""
     try:
-        publish.publish(results.load(full), tables.load(scale), ROOT)
+        publish.publish(results.load(full), ROOT)
     except (publish.Doubtful, plot.NoMatplotlib) as refused:
         raise click.ClickException(f"nothing was changed:\n{refused}") from refused
 
@@ -231,8 +226,6 @@ def publish_command(full: Path, scale: Path) -> None:
 @click.option(
     "--retakes",
     type=click.IntRange(0, 10),
-    default=Suite.retakes,
-    show_default=True,
     help="How often at most a sample is taken again that the machine's host disturbed.",
 )
 @options.FOLDER
@@ -242,7 +235,7 @@ def run_command(
     only: str,
     repetitions: int | None,
     runtime_s: int | None,
-    retakes: int,
+    retakes: int | None,
     folder: Path,
     output: Path | None,
 ) -> None:
@@ -252,7 +245,7 @@ def run_command(
         raise click.UsageError(f"no row's key matches {only!r}")
     prepare()
     say(
-        f"{suite.cells} cells, {suite.repetitions} repetitions of {suite.runtime_s} s: "
+        f"{suite.cells} cells, {suite.repetitions * suite.rounds} samples of {suite.runtime_s} s: "
         f"about {runner.estimate_s(suite) / 60:.0f} min"
     )
     path = output or options.results_path(suite.name, only)
@@ -286,10 +279,7 @@ def scale_command(
     wanted = [*targets.markdown(targets.answers(scale=run)), "", *targets.unanswered(scale=run)]
     text = "\n".join([tables.markdown(run), "## What is wanted", "", *wanted, ""])
     path.with_suffix(".md").write_text(text)
-    try:
-        plot.draw_curves(run, path.with_suffix(".svg"))
-    except plot.NoMatplotlib as missing:
-        say(f"no plot: {missing}")
+    draw(targets.answers(scale=run), path)
     click.echo(text)
     sys.exit(1 if run.breakages else 0)
 

@@ -27,17 +27,32 @@ class Stage(enum.Enum):
     POURED = "poured"
     #: The same with 5 ms each way between the nodes.
     DISTANT = "distant"
-    #: A sparse volume so large that nearly every write meets an extent at rest.
+    #: A sparse volume on the disk, so large that nearly every write meets a new extent.
     COLD = "cold"
+    #: A volume full of data that lies on the disk and not in the page cache.
+    DISK = "disk"
+    #: PostgreSQL on a filesystem.
+    DATABASE = "database"
     #: Local, while the second copy is being brought up to date.
     RESYNC = "resync"
+
+    @property
+    def is_cached(self) -> bool:
+        return self not in (Stage.COLD, Stage.DISK, Stage.DATABASE)
 
 
 #: Each way.
 LINK_DELAY_MS = 5.0
 LOCAL_BYTES = 256 * MIB
-COLD_BYTES = 64 * GIB
-RESYNC_BYTES = 3 * GIB
+SIZES = {
+    Stage.LOCAL: LOCAL_BYTES,
+    Stage.POURED: 512 * MIB,
+    Stage.DISTANT: LOCAL_BYTES,
+    Stage.COLD: 256 * GIB,
+    Stage.DISK: 4 * GIB,
+    Stage.DATABASE: 2 * GIB,
+    Stage.RESYNC: 3 * GIB,
+}
 
 
 @dataclass(frozen=True)
@@ -81,16 +96,16 @@ class Suite:
     time_max_s: float = math.inf
     #: How often at most a sample that the host disturbed is taken again.
     retakes: int = 2
+    #: How many samples of each cell a repetition takes on the same processes and files.
+    rounds: int = 1
 
     @property
     def cells(self) -> int:
         return sum(len(row.contenders) for row in self.rows)
 
 
-PAIRS = ("repl", "repl-interpreted", "limit", "limit-crc", "mirror-tcp", "mirror-unix", "quorum")
-SINGLES = ("repl-single", "nbdserver", "limit-single", "nbdkit", "qemu-nbd", "nbd-server")
-#: What the floors of the first figure are measured against.
-FLOOR_PAIRS = ("repl", "repl-interpreted", "limit", "mirror-tcp", "mirror-unix")
+PAIRS = ("repl", "repl-interpreted", "limit", "mirror-tcp", "mirror-unix")
+SINGLES = ("repl-single", "nbdserver", "limit-single", "nbdkit", "qemu-nbd")
 #: What nearly every row of the full suite is measured against.
 NEAR_PAIRS = ("repl", "limit", "mirror-tcp", "mirror-unix")
 TLS_SINGLES = ("nbdserver-tls", "nbdkit-tls")
@@ -121,6 +136,32 @@ WRITE_1M, READ_1M = Workload("write", MIB, 4), Workload("read", MIB, 4)
 READ_1M_MALLOC = replace(READ_1M, buffers="malloc")
 
 
+def headline_rows(*more: str) -> tuple[Row, ...]:
+    """Return the rows of the published table. `more` of our contenders take part on the disk."""
+
+    def row(stage: Stage, key: str, load: Workload, other: str, *words: str) -> Row:
+        if stage.is_cached:
+            return replace(_row(key, load, ("repl", other), *words), stage=stage)
+        # The final sync is counted, so it must have only counted writes to finish.
+        load = replace(load, ramp_ms=0)
+        return replace(_row(key, load, ("repl", *more, other), *words), stage=stage)
+
+    disk, cold, poured, mirror = Stage.DISK, Stage.COLD, Stage.POURED, "mirror-unix"
+    return (
+        row(disk, "disk-write-1m", replace(WRITE_1M, count=SIZES[disk] // MIB), mirror, "4 GiB"),
+        row(disk, "disk-read-4k-32", READ, "qemu-nbd", "on the disk"),
+        row(disk, "disk-read-4k-1", READ_1, "qemu-nbd", "on the disk"),
+        row(disk, "disk-read-1m", READ_1M, "qemu-nbd", "on the disk"),
+        row(disk, "disk-flush", replace(WRITE_1, flush_every=1), mirror, "flushed, on the disk"),
+        row(cold, "cold", replace(WRITE, count=8192), mirror, "over 256 GiB"),
+        row(cold, "cold-1", replace(WRITE_1, count=4096), mirror, "over 256 GiB"),
+        Row("pgbench", "pgbench, 4 clients", WRITE_4, ("repl", *more, "bare"), Stage.DATABASE),
+        row(poured, "poured-write-128k", WRITE_128K, "limit", "in the cache"),
+        row(poured, "poured-write-1m", WRITE_1M, "limit", "in the cache"),
+        row(poured, "poured-write-4k-32", WRITE, mirror, "in the cache"),
+    )
+
+
 def pair_rows(
     wide: tuple[str, ...], short: tuple[str, ...], pinned: tuple[str, ...]
 ) -> tuple[Row, ...]:
@@ -143,15 +184,11 @@ def pair_rows(
         _row("write-4k-4x32", replace(WRITE, connections=4), short, "four connections"),
         _row("flush-each", replace(WRITE_1, flush_every=1), short, "a flush after each"),
         _row("flush-32", replace(WRITE, flush_every=32), short, "flushes after every 32"),
-        replace(
-            _row("poured-write-4k-32", WRITE, short, "into what was written in 1 MiB pieces"),
-            stage=Stage.POURED,
-        ),
-        *setting_rows(short),
+        *setting_rows(),
     )
 
 
-def setting_rows(short: tuple[str, ...]) -> tuple[Row, ...]:
+def setting_rows() -> tuple[Row, ...]:
     """Return the rows in which something else is going on, or the link is a long one."""
     return (
         replace(_row("busy", WRITE, ("repl",), "busy control plane"), polled=True),
@@ -165,7 +202,6 @@ def setting_rows(short: tuple[str, ...]) -> tuple[Row, ...]:
         replace(
             _row("far-write-128k", WRITE_128K, DISTANT_PAIRS, "10 ms away"), stage=Stage.DISTANT
         ),
-        replace(_row("cold", WRITE, short, "cold intent map"), stage=Stage.COLD),
         *resync_rows(),
     )
 
@@ -210,22 +246,15 @@ def _only(rows: tuple[Row, ...], keys: str) -> tuple[Row, ...]:
     return tuple(by_key[key] for key in keys.split())
 
 
-QUICK = Suite(
-    "quick",
-    _only(pair_rows(FLOOR_PAIRS, FLOOR_PAIRS, FLOOR_PAIRS), "write-4k-1 write-4k-32 write-128k"),
-    repetitions=3,
-    runtime_s=2,
-    time_max_s=4 * MINUTE_S,
-)
+QUICK = Suite("quick", headline_rows(), repetitions=1, runtime_s=2, retakes=0, rounds=3)
 STANDARD = Suite(
     "standard",
     (
         _row("write-4k-32", WRITE, PAIRS),
         *_only(
-            pair_rows(FLOOR_PAIRS, SHORT_PAIRS, (*SHORT_PAIRS, "repl-no-spin")),
+            pair_rows(PAIRS, SHORT_PAIRS, (*SHORT_PAIRS, "repl-no-spin")),
             "write-4k-1 write-4k-1-pinned read-4k-32 write-128k write-1m mix-4k-32 write-4k-4x32 "
-            "flush-32 busy tls-peer tls-client far-write-4k-32 cold resync "
-            "resynced",
+            "flush-32 busy tls-peer tls-client far-write-4k-32 resync resynced",
         ),
         *_only(
             single_rows(SINGLES, SHORT_SINGLES), "one-write-4k-1 one-write-4k-32 one-read-4k-32"
@@ -237,7 +266,11 @@ STANDARD = Suite(
 )
 FULL = Suite(
     "full",
-    (*pair_rows(PAIRS, NEAR_PAIRS, (*PAIRS, "repl-no-spin")), *single_rows(SINGLES, SHORT_SINGLES)),
+    (
+        *headline_rows("repl-writeback"),
+        *pair_rows(PAIRS, NEAR_PAIRS, (*PAIRS, "repl-no-spin")),
+        *single_rows(SINGLES, SHORT_SINGLES),
+    ),
     repetitions=5,
     runtime_s=5,
     time_max_s=115 * MINUTE_S,

@@ -34,6 +34,8 @@ class Place:
     size_bytes: int
     #: Of the link between the two nodes, each way.
     delay_ms: float = 0.0
+    #: The volume is to lie in the page cache, so a contender must not bypass that.
+    is_cached: bool = True
 
     def backing(self, name: str) -> Path:
         """Make an empty sparse file of the volume's size."""

@@ -10,7 +10,7 @@ import json
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from bench.processes import ContenderBroke, missing_command
@@ -42,6 +42,10 @@ class Workload:
     #: Where the client's buffers begin: "mmap" with a page, as a kernel's and a virtual machine's
     #: do, "malloc" 16 bytes behind one (docs/performance.md).
     buffers: str = "mmap"
+    #: The run ends after so many requests, and not after a time.
+    count: int = 0
+    #: Time before the measuring begins.
+    ramp_ms: int = RAMP_MS
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,13 @@ class Measured:
     longest_us: float
     #: fio's own processor time as a share of one processor, per connection.
     fio_cpu_share: float
+
+    def delayed_by(self, extra_s: float) -> Measured:
+        """Return the figures of the same work if it took this much longer."""
+        runtime_s = self.runtime_s + extra_s
+        share = self.runtime_s / runtime_s
+        iops, bytes_per_s = self.iops * share, self.bytes_per_s * share
+        return replace(self, runtime_s=runtime_s, iops=iops, bytes_per_s=bytes_per_s)
 
 
 def missing() -> str:
@@ -88,8 +99,7 @@ def arguments_for_each(
         "size": part,
         "numjobs": workload.connections,
         "offset_increment": part,
-        "runtime": runtime_s,
-        "ramp_time": f"{RAMP_MS}ms",
+        "ramp_time": f"{workload.ramp_ms}ms",
         "unified_rw_reporting": "mixed",
         "lat_percentiles": 1,
         "clat_percentiles": 0,
@@ -98,6 +108,7 @@ def arguments_for_each(
         # Other places each time: a sample that is taken again would find a cold volume warm.
         "randrepeat": 0,
     }
+    options |= {"number_ios": workload.count} if workload.count else {"runtime": runtime_s}
     if workload.read_percent is not None:
         options["rwmixread"] = workload.read_percent
     if workload.flush_every:
@@ -106,7 +117,8 @@ def arguments_for_each(
     return [
         "fio",
         *(f"--{key}={value}" for key, value in options.items()),
-        *("--time_based", "--group_reporting", "--thread"),
+        *(() if workload.count else ("--time_based",)),
+        *("--group_reporting", "--thread"),
         # Options before the first name are those of every job.
         *(option for uri in uris for option in ("--name=load", f"--uri={uri}")),
     ]

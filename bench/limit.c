@@ -1,13 +1,12 @@
 /* The limit: the same bytes over the same two hops, and nothing else.
  *
- *   limit secondary --listen PORT --file FILE [--crc]
- *   limit primary --socket PATH --file FILE [--peer PORT] [--crc]
+ *   limit secondary --listen PORT --file FILE
+ *   limit primary --socket PATH --file FILE [--peer PORT]
  *
  * The primary is an NBD server on a Unix socket. One wake-up takes one receive from a client and
  * everything complete in it: one sendmsg to the secondary, one pwrite a request, reads from the
  * local file. The secondary writes what one receive held and acknowledges it with one frame. A FLUSH
- * syncs both files. Without --peer the primary is alone; with --crc each frame carries the crc32c of
- * its payload and the secondary verifies it.
+ * syncs both files. Without --peer the primary is alone.
  *
  * It keeps no order between overlapping writes, no metadata, no state; it trusts its peer and its
  * clients and ends at the first surprise. What is slower than this is what a product adds; what is
@@ -35,8 +34,6 @@
 #include <sys/uio.h>
 #include <sys/un.h>
 #include <unistd.h>
-
-#include "crc32c.h"
 
 enum {
     REQUEST_BYTES_MAX = 4 << 20,
@@ -78,7 +75,7 @@ enum kind { FRAME_WRITE, FRAME_FLUSH, FRAME_ACK };
 struct frame {
     uint32_t kind, length;
     uint64_t seq, offset;
-    uint32_t crc, unused[5];
+    uint32_t unused[6];
 };
 _Static_assert(sizeof(struct frame) == 48, "the product's frame header has 48 bytes");
 
@@ -102,7 +99,6 @@ struct pending {
 
 static int file_fd, peer_fd = -1;
 static uint64_t file_bytes, sent_seq, acked_seq, serials;
-static bool with_crc;
 static struct client clients[CLIENTS_MAX];
 static struct pending in_flight[IN_FLIGHT_MAX];
 static struct frame frames[PIECES_MAX / 2];
@@ -215,8 +211,6 @@ static void serve_secondary(uint16_t port)
             if (frame.kind == FRAME_FLUSH) {
                 flushes = true;
             } else {
-                if (with_crc && crc32c(payload, frame.length) != frame.crc)
-                    errx(1, "frame %llu is broken", (unsigned long long)frame.seq);
                 write_file(payload, frame.length, frame.offset);
             }
             in.start += sizeof frame + frame.length;
@@ -285,8 +279,7 @@ static void add_frame(struct client *client, enum kind kind, const struct reques
         send_frames();
     struct frame *frame = &frames[pieces_used / 2];
     *frame = (struct frame){.kind = kind, .length = length, .seq = ++sent_seq,
-                            .offset = be64toh(request->offset),
-                            .crc = with_crc ? crc32c(payload, length) : 0};
+                            .offset = be64toh(request->offset)};
     pieces[pieces_used++] = (struct iovec){frame, sizeof *frame};
     pieces[pieces_used++] = (struct iovec){payload, length};
     if (sent_seq - acked_seq > IN_FLIGHT_MAX)
@@ -475,9 +468,7 @@ int main(int count, char **arguments)
     uint16_t listen_port = 0, peer_port = 0;
     for (int i = 2; i < count; i++) {
         bool last = i + 1 == count;
-        if (!strcmp(arguments[i], "--crc"))
-            with_crc = true;
-        else if (!strcmp(arguments[i], "--socket") && !last)
+        if (!strcmp(arguments[i], "--socket") && !last)
             socket_path = arguments[++i];
         else if (!strcmp(arguments[i], "--file") && !last)
             file = arguments[++i];
@@ -492,8 +483,6 @@ int main(int count, char **arguments)
     if (!file || (file_fd = open(file, O_RDWR | O_CLOEXEC)) < 0 || fstat(file_fd, &status))
         err(2, "--file %s", file ? file : "is missing");
     file_bytes = (uint64_t)status.st_size;
-    if (with_crc)
-        prepare_crc();
     prctl(PR_SET_PDEATHSIG, SIGKILL);  /* nothing outlives the benchmark */
     if (count > 1 && !strcmp(arguments[1], "secondary") && listen_port)
         serve_secondary(listen_port);

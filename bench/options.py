@@ -65,11 +65,12 @@ RESULTS = click.option(
     help="Results file; default: build/bench/SUITE.json, or SUITE-part.json with --only. Report "
     "and plots lie beside it.",
 )
+_WHOLE = (results_path("full", ""), results_path("quick", ""))
 FULL = click.option(
     "--full",
     type=click.Path(path_type=Path),
-    default=results_path("full", ""),
-    help="What `make bench-full` left; default: build/bench/full.json.",
+    default=lambda: max(_WHOLE, key=lambda path: path.stat().st_mtime if path.exists() else 0),
+    help="What a suite left; default: the newer of build/bench/full.json and quick.json.",
 )
 SCALE = click.option(
     "--scale",

@@ -12,7 +12,9 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from bench import machine
@@ -33,6 +35,21 @@ def populate(path: Path) -> None:
             os.pwrite(fd, zeroes, offset)
     finally:
         os.close(fd)
+
+
+def write_out(paths: Sequence[Path], *, then_forget: bool = False) -> float:
+    """Sync the files side by side, and return the seconds that took. Optionally uncache them."""
+
+    def one(path: Path) -> None:
+        with path.open("rb") as file:
+            os.fdatasync(file.fileno())
+            if then_forget:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    begun_s = time.monotonic()
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(one, paths))
+    return time.monotonic() - begun_s
 
 
 def cannot_hold(size_bytes: int) -> str:

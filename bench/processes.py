@@ -98,44 +98,9 @@ def running(
         end_group(process)
 
 
-@contextlib.contextmanager
-def running_daemon(
-    command: Sequence[str], pid_file: Path, log: Path, ready: Callable[[], bool]
-) -> Iterator[int]:
-    """As `running`, for a server that puts itself into the background and writes a pid file."""
-    with log.open("ab") as output:
-        done = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            timeout=START_DEADLINE_S,
-            check=False,
-        )
-    if done.returncode != 0:
-        raise ContenderBroke(f"{command[0]} ended with {done.returncode}:\n{log_tail(log)}")
-    group = 0
-    try:
-        group = wait_for(lambda: int(pid_file.read_text() or 0), START_DEADLINE_S, "its pid file")
-        wait_for(ready, START_DEADLINE_S)
-        yield group
-    except DeadlineMissed as missed:
-        raise ContenderBroke(f"{command[0]} is not ready: {missed}\n{log_tail(log)}") from None
-    finally:
-        if group:
-            kill_group(group)
-
-
 def end_group(process: subprocess.Popen[bytes]) -> None:
     """Kill a process that was started here and everything it forked; wait until all is gone."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait(STOP_DEADLINE_S)
-    kill_group(process.pid)
-
-
-def kill_group(group: int) -> None:
-    """Kill a process group and wait until nothing of it is left."""
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(group, signal.SIGKILL)
-    wait_for(lambda: not process_group_members(group), STOP_DEADLINE_S, "it is gone")
+    wait_for(lambda: not process_group_members(process.pid), STOP_DEADLINE_S, "it is gone")

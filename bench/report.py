@@ -13,12 +13,10 @@ from bench.results import Cell, Machine, RowFacts, Run, Sample
 from bench.summary import (
     Comparison,
     Spread,
-    comparisons,
     measures_fio,
     median_of,
     row_comparisons,
     speed,
-    spread,
     verdict,
 )
 
@@ -83,36 +81,11 @@ def in_words(found: Comparison) -> str:
     """Return what a row comes to."""
     parts = []
     if found.limit is not None:
-        parts.append(f"{_ranged(found.limit)} of the C limit")
+        parts.append(f"{found.limit} of the C limit")
     if found.peer is not None:
         word = verdict(found.peer).value
-        parts.append(f"{_ranged(found.peer)} × the fastest other one, {found.peer_key} ({word})")
+        parts.append(f"{found.peer} × the fastest other one, {found.peer_key} ({word})")
     return f"{found.contender}: {'; '.join(parts)}." if parts else ""
-
-
-def _ranged(ratio: Spread) -> str:
-    return f"{ratio.median:.2f} ({ratio.low:.2f} – {ratio.high:.2f})"
-
-
-def ratio_table(run: Run) -> list[str]:
-    """Return the overview: every row in which one of ours took part."""
-
-    def shown(ratio: Spread | None) -> str:
-        return "–" if ratio is None else _ranged(ratio)
-
-    lines = [
-        (
-            found.row.title,
-            found.contender,
-            shown(found.limit),
-            shown(found.peer),
-            found.peer_key or "–",
-            verdict(found.peer).value if found.peer else "–",
-        )
-        for found in comparisons(run)
-    ]
-    head = "row | ours | of the C limit | of the fastest other | which is | verdict"
-    return table(lines, head) if lines else ["Nothing of ours was measured."]
 
 
 def memory_sentence(run: Run) -> str:
@@ -207,10 +180,6 @@ def markdown(run: Run) -> str:
         "",
         *targets.markdown(targets.answers(run)),
         "",
-        "## Ratios, taken within each repetition",
-        "",
-        *ratio_table(run),
-        "",
         "## Rows",
     ]
     for row in run.rows:
@@ -221,23 +190,6 @@ def markdown(run: Run) -> str:
 
 
 def brief(run: Run) -> str:
-    """Return what a terminal shows after the quick suite."""
-    lines = []
-    for row in run.rows:
-        lines.append(row.title)
-        for cell in run.cells:
-            if cell.row == row.key:
-                speeds = spread(cell)
-                lines.append(
-                    f"  {cell.contender:<12} {speeds.median:>9,.0f} IOPS "
-                    f"({speeds.low:,.0f} – {speeds.high:,.0f}) "
-                    f"{median_of(cell, lambda s: s.bytes_per_s) / 1e6:>7,.0f} MB/s  "
-                    f"p99 {median_of(cell, lambda s: s.p99_us):,.0f} µs  "
-                    f"CPU {median_of(cell, lambda s: s.cpu_us_per_op):,.1f} µs/op"
-                )
-        lines += [
-            f"  {sentence}" for each in row_comparisons(run, row) if (sentence := in_words(each))
-        ]
-    lines += ["", checks_sentence(run), memory_sentence(run), *map(str, targets.answers(run))]
-    lines += trouble(run)
-    return "\n".join(lines)
+    """Return what a terminal shows after a suite."""
+    wanted = targets.markdown(targets.answers(run))
+    return "\n".join([*wanted, "", checks_sentence(run), memory_sentence(run), *trouble(run)])

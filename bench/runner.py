@@ -14,22 +14,21 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from bench import accounting, fio, machine, resync
+from bench import accounting, database, fio, machine, resync
 from bench.cells import (
-    COLD_BYTES,
     LINK_DELAY_MS,
-    LOCAL_BYTES,
-    RESYNC_BYTES,
+    SIZES,
     Row,
     Stage,
     Suite,
 )
 from bench.contender import Contender, Place, Served
 from bench.copies import first_difference
-from bench.pages import cannot_hold, held, populate
+from bench.pages import cannot_hold, held, populate, write_out
 from bench.polling import Poller
 from bench.processes import ContenderBroke
 from bench.results import Breakage, Cell, CopyCheck, Sample
@@ -37,19 +36,16 @@ from tests.support.daemon import process_group_members
 
 CLIENT_CPU, PRIMARY_CPU = 0, 1
 VERIFY_BYTES = 16 << 20
+#: For a load that ends after a number of requests, on a disk that may be slow.
+DISK_DEADLINE_S = 600.0
+#: Our write intents adapt to scattered writes within this time.
+WARM_UP_S = 2
 #: A sample that lost more than this to other guests of its host is taken again, if there is time.
 #: (It loses several times as much speed: what runs again meets cold caches, and others that wait.)
 STOLEN_SHARE_MAX = 0.02
 #: Retakes may have so much of a repetition's part of the suite's time. A host that disturbs every
 #: sample would else make the run three times as long.
 RETAKES_TIME_SHARE = 1 / 3
-SIZES = {
-    Stage.LOCAL: LOCAL_BYTES,
-    Stage.POURED: LOCAL_BYTES,
-    Stage.DISTANT: LOCAL_BYTES,
-    Stage.COLD: COLD_BYTES,
-    Stage.RESYNC: RESYNC_BYTES,
-}
 
 _T = TypeVar("_T")
 
@@ -61,9 +57,13 @@ def rotated(sequence: Sequence[_T], by: int) -> list[_T]:
 
 
 def needed_bytes(
-    suite: Suite, contenders: Mapping[str, Contender], sizes: Mapping[Stage, int] = SIZES
+    suite: Suite,
+    contenders: Mapping[str, Contender],
+    sizes: Mapping[Stage, int] = SIZES,
+    *,
+    in_cache: bool = False,
 ) -> int:
-    """Return the size of all volumes that are up at once, at most: on disk and in the page cache.
+    """Return the most room that the volumes of one stage take on the disk, or `in_cache`.
 
     Those of the cold stage are sparse and stay nearly empty.
     """
@@ -72,14 +72,15 @@ def needed_bytes(
         keys = {key for row in suite.rows if row.stage is stage for key in row.contenders}
         return sum(sizes[stage] * (2 if contenders[key].replicated else 1) for key in keys)
 
-    return max(of_stage(stage) for stage in Stage if stage is not Stage.COLD)
+    stages = [each for each in Stage if (each.is_cached if in_cache else each is not Stage.COLD)]
+    return max(map(of_stage, stages))
 
 
 def cannot_measure(row: Row) -> str:
     """Return why nobody can be measured in this row here, or nothing."""
     if row.pinned and (os.cpu_count() or 1) < 2:
         return "one processor only: client and server cannot be apart"
-    return row.missing
+    return row.missing or (database.missing() if row.stage is Stage.DATABASE else "")
 
 
 class Runner:
@@ -106,7 +107,7 @@ class Runner:
         self.breakages: list[Breakage] = []
         self.missing = {key: contender.missing() for key, contender in contenders.items()}
         #: Why no volume is locked into the page cache; empty if all are.
-        self.not_held = cannot_hold(needed_bytes(suite, contenders, sizes))
+        self.not_held = cannot_hold(needed_bytes(suite, contenders, sizes, in_cache=True))
         self._rows = [row for row in suite.rows if not cannot_measure(row)]
 
     @property
@@ -125,7 +126,7 @@ class Runner:
             self.repeat(repetition)
 
     def repeat(self, repetition: int) -> None:
-        """Take one sample of each cell."""
+        """Start each stage anew, and take the suite's rounds of samples."""
         self._retakes = self._suite.retakes
         self._retakes_left_s = RETAKES_TIME_SHARE * self._suite.time_max_s / self._suite.repetitions
         for stage in Stage:
@@ -144,25 +145,33 @@ class Runner:
             up: dict[str, Served] = {}
             for key in rotated(present, repetition):
                 with self._noting(key, f"starting, {stage.value}", repetition):
-                    up[key] = self._start(stack, key, stage, repetition)
-            for number, row in enumerate(rows):
-                self._row(row, up, repetition, number)
-            for key, served in up.items():
+                    up[key] = self.start(stack, key, rows, repetition)
+            rounds = self._suite.rounds
+            for sample in range(repetition * rounds, (repetition + 1) * rounds):
+                for number, row in enumerate(rows):
+                    self._row(row, up, sample, number)
+            for key, served in up.items() if stage is not Stage.DATABASE else ():
                 with self._noting(key, f"comparing copies, {stage.value}", repetition):
                     self._check(key, served, stage, repetition)
 
-    def _start(
-        self, stack: contextlib.ExitStack, key: str, stage: Stage, repetition: int
+    def start(
+        self, stack: contextlib.ExitStack, key: str, rows: Sequence[Row], repetition: int = 0
     ) -> Served:
+        """Bring a contender up for these rows of one stage, until `stack` is closed."""
+        first = next(row for row in rows if key in row.contenders)
+        stage = first.stage
         folder = self._folder / f"{stage.value}-{repetition}-{key}"
         folder.mkdir()
         delay_ms = LINK_DELAY_MS if stage is Stage.DISTANT else 0.0
-        place = Place(folder, self._sizes[stage], delay_ms)
+        place = Place(folder, self._sizes[stage], delay_ms, stage.is_cached)
         stack.callback(_empty, folder)
         served = stack.enter_context(self._contenders[key].serve(place))
-        if stage is Stage.POURED:
-            fio.run(fio.fill_arguments(served.uri, place.size_bytes))
-        for copy in served.copies if stage is not Stage.COLD else ():
+        if stage is Stage.DATABASE:
+            return stack.enter_context(database.running_on(served, folder))
+        fills_itself = first.workload.count * first.workload.block_bytes == place.size_bytes
+        if stage in (Stage.POURED, Stage.DISK) and not fills_itself:
+            fio.run(fio.fill_arguments(served.uri, place.size_bytes), DISK_DEADLINE_S)
+        for copy in served.copies if stage.is_cached else ():
             if stage is not Stage.POURED:
                 populate(copy)
             if not self.not_held:
@@ -211,13 +220,7 @@ class Runner:
         return self._load(row, served, repetition, runtime_s)
 
     def _load(self, row: Row, served: Served, repetition: int, runtime_s: int) -> Sample:
-        size_bytes = self._sizes[row.stage]
-        if row.resyncing:
-            resync.begin(served, size_bytes)
-        else:
-            os.sync()
-        command = fio.arguments(row.workload, served.uri, size_bytes, runtime_s)
-        deadline_s = runtime_s + fio.DEADLINE_EXTRA_S
+        self.prepare(row, served)
         accounting.reset_peaks(served.groups)
         peaks = [0]
 
@@ -226,20 +229,15 @@ class Runner:
 
         before_s, ticks = accounting.cpu_s(served.groups), machine.processor_ticks()
         with contextlib.ExitStack() as stack:
-            client_cpu = stack.enter_context(placed(row, served))
             poller = stack.enter_context(Poller(served)) if row.polled else None
-            printed = fio.run(command, deadline_s, client_cpu, watch)
+            measured = self.measure(row, served, runtime_s, watch)
         stolen_share = machine.processor_ticks().since(ticks).stolen_share
         watch()
         used_s = accounting.cpu_s(served.groups) - before_s
-        try:
-            measured = fio.parse(printed)
-        except ValueError as error:
-            raise ContenderBroke(str(error)) from error
         note = poller.summary() if poller is not None else ""
         if row.resyncing:
             note = f"{resync.end(served)} of {runtime_s} s"
-        active_s = measured.runtime_s + fio.RAMP_MS / 1000
+        active_s = measured.runtime_s + row.workload.ramp_ms / 1000
         return Sample(
             repetition=repetition,
             operations=measured.operations,
@@ -254,6 +252,35 @@ class Runner:
             stolen_share=stolen_share,
             note=note,
         )
+
+    def prepare(self, row: Row, served: Served) -> None:
+        """Put a contender into the state in which a sample of the row begins."""
+        size_bytes = self._sizes[row.stage]
+        if row.resyncing:
+            resync.begin(served, size_bytes)
+            return
+        if row.stage is Stage.COLD and served.nodes:
+            warm_up = replace(row.workload, count=0)
+            fio.run(fio.arguments(warm_up, served.uri, size_bytes, WARM_UP_S))
+        os.sync()
+        if row.stage in (Stage.COLD, Stage.DISK):
+            write_out(served.copies, then_forget=True)
+
+    def measure(
+        self, row: Row, served: Served, runtime_s: int, watch: Callable[[], object] = lambda: None
+    ) -> fio.Measured:
+        """Run the row's load once. On the disk, the time includes a sync of every replica."""
+        if row.stage is Stage.DATABASE:
+            return database.measure(served, runtime_s)
+        command = fio.arguments(row.workload, served.uri, self._sizes[row.stage], runtime_s)
+        deadline_s = DISK_DEADLINE_S if row.workload.count else runtime_s + fio.DEADLINE_EXTRA_S
+        with placed(row, served) as client_cpu:
+            printed = fio.run(command, deadline_s, client_cpu, watch)
+        try:
+            measured = fio.parse(printed)
+        except ValueError as error:
+            raise ContenderBroke(str(error)) from error
+        return measured if row.stage.is_cached else measured.delayed_by(write_out(served.copies))
 
     def _check(self, key: str, served: Served, stage: Stage, repetition: int) -> None:
         """Write and verify through the export, then compare the copies."""
@@ -316,7 +343,7 @@ def repetitions_in_time(suite: Suite, now_s: Callable[[], float] = time.monotoni
 def progress_line(suite: Suite, row: Row, key: str, sample: Sample) -> str:
     """Return what is said of a sample when it is taken."""
     return (
-        f"{sample.repetition + 1}/{suite.repetitions}  {row.title:<42} {key:<12} "
+        f"{sample.repetition + 1}/{suite.repetitions * suite.rounds}  {row.title:<42} {key:<12} "
         f"{sample.iops:>9,.0f} IOPS {sample.bytes_per_s / 1e6:>7,.0f} MB/s "
         f"{f'{sample.stolen_share:.0%} stolen' if sample.stolen_share >= 0.01 else '':>10}  "
         f"{sample.note}"
@@ -342,7 +369,10 @@ def estimate_s(suite: Suite) -> float:
         len({key for row in suite.rows if row.stage is stage for key in row.contenders})
         for stage in stages
     )
-    return suite.repetitions * (suite.cells * sample_s + starts * 2.5)
+    counted = sum(len(row.contenders) for row in suite.rows if row.workload.count)
+    return suite.repetitions * (
+        suite.rounds * (suite.cells * sample_s + counted * 3) + starts * 2.5
+    )
 
 
 def now_text() -> str:

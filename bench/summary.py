@@ -27,6 +27,9 @@ class Spread:
     low: float
     high: float
 
+    def __str__(self) -> str:
+        return f"{self.median:.2f} ({self.low:.2f} – {self.high:.2f})"
+
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
         return cls(statistics.median(values), min(values), max(values))
@@ -102,20 +105,9 @@ class Comparison:
     peer: Spread | None = None
     peer_key: str = ""
 
-    @property
-    def of_limit(self) -> float | None:
-        return self.limit.median if self.limit else None
-
-    @property
-    def of_peer(self) -> float | None:
-        return self.peer.median if self.peer else None
-
 
 def row_comparisons(run: Run, row: RowFacts) -> list[Comparison]:
-    """Compare each of our contenders in a row.
-
-    The limit is the first one listed, which is the one without checksums.
-    """
+    """Compare each of our contenders in a row."""
     cells = {cell.contender: cell for cell in run.cells if cell.row == row.key}
     present: dict[Kind, list[str]] = {kind: [] for kind in Kind}
     for contender in run.contenders:
@@ -130,8 +122,3 @@ def row_comparisons(run: Run, row: RowFacts) -> list[Comparison]:
         limit = limits[0] if limits else None
         found.append(Comparison(row, key, limit, over.get(fastest), fastest))
     return found
-
-
-def comparisons(run: Run) -> list[Comparison]:
-    """Return those of all rows."""
-    return [found for row in run.rows for found in row_comparisons(run, row)]

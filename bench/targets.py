@@ -5,14 +5,13 @@ Pure. A target is a sentence that can be false: the report shows those that were
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from bench.markdown import table
 from bench.results import Run, Sample
 from bench.scale.tables import ScaleRun
-from bench.summary import Comparison, measures_fio, ratio, row_comparisons, speed
+from bench.summary import Spread, measures_fio, median_of, ratio, speed
 
 
 def p50_us(sample: Sample) -> float:
@@ -39,12 +38,18 @@ class Over:
     def rows(self) -> set[str]:
         return {self.ours[0], self.theirs[0]}
 
-    def of(self, run: Run) -> float | None:
+    def of(self, run: Run) -> Spread | None:
         """Return the ratio; None if one of them was not measured."""
         ours, theirs = run.cell(*self.ours), run.cell(*self.theirs)
-        if ours is None or theirs is None or (found := ratio(ours, theirs, self.value)) is None:
-            return None
-        return found.median
+        return ratio(ours, theirs, self.value) if ours and theirs else None
+
+    def own_speed(self, run: Run) -> str:
+        """Return our median speed with its unit."""
+        cell, (row,) = run.cell(*self.ours), [row for row in run.rows if row.key == self.ours[0]]
+        assert cell is not None
+        if row.in_megabytes:
+            return f"{median_of(cell, lambda sample: sample.bytes_per_s) / 1e6:,.0f} MB/s"
+        return f"{median_of(cell, speed):,.0f}/s"
 
     def measures_fio(self, run: Run) -> bool:
         """Whether it compares speeds of which one is the client's own."""
@@ -53,46 +58,17 @@ class Over:
 
 
 @dataclass(frozen=True)
-class OverFastest:
-    """Our requests per second over those of the fastest other project's program in the row."""
-
-    row: str
-    ours: str
-
-    @property
-    def rows(self) -> set[str]:
-        return {self.row}
-
-    def of(self, run: Run) -> float | None:
-        """Return the ratio; None if it was not measured."""
-        found = self._comparison(run)
-        return found.of_peer if found else None
-
-    def measures_fio(self, run: Run) -> bool:
-        """Whether one of the two was as fast as the client can be."""
-        found = self._comparison(run)
-        cells = [run.cell(self.row, key) for key in (self.ours, found.peer_key)] if found else []
-        return any(cell and measures_fio(cell) for cell in cells)
-
-    def _comparison(self, run: Run) -> Comparison | None:
-        of_row = (
-            each for row in run.rows if row.key == self.row for each in row_comparisons(run, row)
-        )
-        return next((each for each in of_row if each.contender == self.ours), None)
-
-
-@dataclass(frozen=True)
 class Figure:
-    """The median of a figure in the first line of a scale table."""
+    """A figure in the first line of a scale table."""
 
     table: str
     name: str
 
-    def of(self, run: ScaleRun) -> float | None:
-        """Return the median; None if it was not measured."""
+    def of(self, run: ScaleRun) -> Spread | None:
+        """Return the figure; None if it was not measured."""
         for each in run.tables:
             if each.key == self.table and (values := each.points[0].figures.get(self.name)):
-                return statistics.median(values)
+                return Spread.of(values)
         return None
 
 
@@ -104,7 +80,7 @@ class Target:
     #: What is compared with what.
     ratio: str
     must: float
-    asked: Over | OverFastest | Figure
+    asked: Over | Figure
     #: What would be good; nobody calls it missed.
     aim: float | None = None
     at_most: bool = False
@@ -118,31 +94,19 @@ class Answer:
     """A target and what was measured."""
 
     target: Target
-    value: float
+    value: Spread
+    own_speed: str = ""
     measures_fio: bool = False
 
     @property
     def reached(self) -> bool:
-        return self.target.reached(self.value)
-
-    def __str__(self) -> str:
-        target = self.target
-        bound = "at most" if target.at_most else "at least"
-        word = "reached" if self.reached else "NOT REACHED"
-        return (
-            f"{target.workload}: {target.ratio}: {self.value:.2f}, "
-            f"wanted {bound} {target.must:g}: {word}"
-        )
+        return self.target.reached(self.value.median)
 
 
-def _write(
-    workload: str, row: str, musts: tuple[float, float], peer_must: float
-) -> tuple[Target, Target]:
-    """Return the targets of a write into two copies; `musts`: what must be, what is aimed at."""
-    must, aim = musts
-    return (
-        Target(workload, "IOPS of the limit's", must, Over((row, "repl"), (row, "limit")), aim=aim),
-        Target(workload, "IOPS of the fastest other's", peer_must, OverFastest(row, "repl")),
+def _headline(workload: str, row: str, other: str, must: float, aim: float) -> Target:
+    names = {"mirror-unix": "QEMU's mirror", "limit": "the C limit", "bare": "a bare filesystem"}
+    return Target(
+        workload, f"÷ {names.get(other, other)}", must, Over((row, "repl"), (row, other)), aim
     )
 
 
@@ -155,8 +119,6 @@ def _read(workload: str, row: str, musts: tuple[float, float]) -> tuple[Target, 
     )
 
 
-_WRITES = "replicated 4 KiB random write, depth 32"
-_INTERPRETED = Over(("write-4k-32", "repl-interpreted"), ("write-4k-32", "limit"))
 _SINGLE = "replicated 4 KiB random write, depth 1, pinned"
 _PINNED = ("write-4k-1-pinned", "repl"), ("write-4k-1-pinned", "limit")
 _ASLEEP = Over(("write-4k-1-pinned", "repl-no-spin"), _PINNED[1], p50_us)
@@ -167,14 +129,24 @@ _BUSY = Over(("busy", "repl"), ("tls-peer", "repl"), p99_us)
 _BESIDE = "during a resync, depth 32"
 _DURING = ("resync", "repl"), ("resynced", "repl")
 
+#: The published table: what `make bench-quick` measures.
+HEADLINE = (
+    _headline("4 KiB random read, depth 32", "disk-read-4k-32", "qemu-nbd", 1.5, 2.5),
+    _headline("4 KiB random read, depth 1", "disk-read-4k-1", "qemu-nbd", 1.0, 1.3),
+    _headline("1 MiB sequential read", "disk-read-1m", "qemu-nbd", 1.0, 1.5),
+    _headline("1 MiB sequential write of 4 GiB", "disk-write-1m", "mirror-unix", 2.0, 2.8),
+    _headline("4 KiB write and flush", "disk-flush", "mirror-unix", 0.7, 1.0),
+    _headline("4 KiB random write over 256 GiB, depth 32", "cold", "mirror-unix", 1.0, 1.5),
+    _headline("4 KiB random write over 256 GiB, depth 1", "cold-1", "mirror-unix", 0.8, 1.0),
+    _headline("pgbench on a mounted volume", "pgbench", "bare", 0.6, 0.8),
+    _headline("In the cache: 128 KiB write", "poured-write-128k", "limit", 0.75, 0.9),
+    _headline("In the cache: 1 MiB write", "poured-write-1m", "limit", 0.75, 0.9),
+    _headline("In the cache: 4 KiB write, depth 32", "poured-write-4k-32", "mirror-unix", 2.5, 3.5),
+)
 TARGETS = (
-    *_write(_WRITES, "write-4k-32", (0.65, 0.8), 2.5),
-    Target(_WRITES, "IOPS of the limit's, not compiled", 0.5, _INTERPRETED),
+    *HEADLINE,
     Target(_SINGLE, "p50 of the limit's", 1.5, _ASLEEP, aim=1.0, at_most=True),
     Target(_SINGLE, "p50 of the limit's, with the spin", 1.25, Over(*_PINNED, p50_us), 1.0, True),
-    Target(_SINGLE, "IOPS of the fastest other's", 1.3, OverFastest(_PINNED[0][0], "repl")),
-    *_write("replicated 128 KiB sequential write", "write-128k", (0.8, 0.95), 3),
-    *_write("replicated 1 MiB sequential write", "write-1m", (0.7, 0.9), 1.8),
     *_read(_READS, "one-read-4k-32", (0.65, 0.85)),
     Target(_READS, "CPU per operation of nbdkit's", 1, _READ_CPU, at_most=True),
     *_read("1 MiB sequential read, one copy", "one-read-1m", (0.9, 1.5)),
@@ -197,25 +169,18 @@ TARGETS = (
 )
 
 
-def _value(target: Target, run: Run | None, scale: ScaleRun | None) -> float | None:
-    if isinstance(target.asked, Figure):
-        return target.asked.of(scale) if scale else None
-    return target.asked.of(run) if run else None
-
-
-def _measures_fio(target: Target, run: Run | None) -> bool:
-    if run is None or isinstance(target.asked, Figure):
-        return False
-    return target.asked.measures_fio(run)
+def _answer(target: Target, run: Run | None, scale: ScaleRun | None) -> Answer | None:
+    asked = target.asked
+    if isinstance(asked, Figure):
+        return Answer(target, value) if scale and (value := asked.of(scale)) else None
+    if run is None or (value := asked.of(run)) is None:
+        return None
+    return Answer(target, value, asked.own_speed(run), asked.measures_fio(run))
 
 
 def answers(run: Run | None = None, scale: ScaleRun | None = None) -> list[Answer]:
-    """Return the targets that these runs say something to."""
-    return [
-        Answer(target, value, _measures_fio(target, run))
-        for target in TARGETS
-        if (value := _value(target, run, scale)) is not None
-    ]
+    """Return the targets that these runs have measured."""
+    return [answer for target in TARGETS if (answer := _answer(target, run, scale))]
 
 
 def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[str]:
@@ -225,7 +190,7 @@ def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[st
     return [
         f"NOT MEASURED: {target.workload}: {target.ratio}"
         for target in TARGETS
-        if _value(target, run, scale) is None
+        if _answer(target, run, scale) is None
         and (
             target.asked.table in keys
             if isinstance(target.asked, Figure)
@@ -236,7 +201,9 @@ def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[st
 
 def markdown(found: Iterable[Answer]) -> list[str]:
     """Return the table of what was measured beside what is wanted."""
-    return table(map(_line, found), "workload | ratio | must | aim | measured | reached")
+    return table(
+        map(_line, found), "Workload | Ours | Ratio | Median (range) | Must | Aim | Reached"
+    )
 
 
 def _line(answer: Answer) -> Sequence[str]:
@@ -244,9 +211,10 @@ def _line(answer: Answer) -> Sequence[str]:
     sign = "≤" if target.at_most else "≥"
     return (
         target.workload,
+        answer.own_speed,
         target.ratio,
+        f"{answer.value}{' (!)' if answer.measures_fio else ''}",
         f"{sign} {target.must:g}",
         "" if target.aim is None else f"{target.aim:g}",
-        f"{answer.value:.2f}{' (!)' if answer.measures_fio else ''}",
         "yes" if answer.reached else "**no**",
     )

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bench.contender import Contender
 from bench.contenders.limit import Limit
-from bench.contenders.ours import NbdServer, Repl, Tls
-from bench.contenders.plain import Nbdkit, NbdServerC, QemuNbd
+from bench.contenders.ours import WRITEBACK, NbdServer, Repl, Tls
+from bench.contenders.plain import Nbdkit, QemuNbd
 from bench.contenders.qemu import QemuPair
+from bench.database import BareFilesystem
 from tests.support.daemon import ROOT
 
 CONTENDERS: dict[str, Contender] = {
@@ -14,6 +15,7 @@ CONTENDERS: dict[str, Contender] = {
     for contender in (
         Repl("repl", "this project, two copies", replicated=True),
         Repl("repl-interpreted", "this project, not compiled", replicated=True, root=ROOT),
+        Repl("repl-writeback", "this project, writeback", replicated=True, options=(WRITEBACK,)),
         Repl("repl-no-spin", "this project, no spin", replicated=True, options=("spin = false",)),
         Repl(
             "repl-tls", "this project, two copies, peers over TLS", replicated=True, tls=Tls.PEERS
@@ -25,10 +27,8 @@ CONTENDERS: dict[str, Contender] = {
             tls=Tls.EVERYWHERE,
         ),
         Limit("limit", "C limit, two copies", replicated=True),
-        Limit("limit-crc", "C limit with crc32c", replicated=True, crc=True),
         QemuPair("mirror-tcp", "qemu mirror over TCP"),
         QemuPair("mirror-unix", "qemu mirror over a Unix socket", unix=True),
-        QemuPair("quorum", "qemu quorum over TCP", quorum=True),
         Repl("repl-single", "this project, one copy", replicated=False),
         NbdServer("nbdserver", "nbdserver (ours, plain file)"),
         NbdServer("nbdserver-tls", "nbdserver over TLS", tls=True),
@@ -36,6 +36,6 @@ CONTENDERS: dict[str, Contender] = {
         Nbdkit("nbdkit", "nbdkit file"),
         Nbdkit("nbdkit-tls", "nbdkit file over TLS", tls=True),
         QemuNbd(),
-        NbdServerC(),
+        BareFilesystem(),
     )
 }

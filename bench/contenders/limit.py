@@ -12,41 +12,40 @@ from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, missing_command, running
 from tests.support.daemon import PORTS, ROOT
 
-SOURCES = (ROOT / "bench/limit.c", ROOT / "bench/crc32c.h")
+SOURCE = ROOT / "bench/limit.c"
 BUILD_FOLDER = ROOT / "build/bench"
 COMPILE = ("gcc", "-O2", "-Wall", "-Wextra", "-Werror")
 
 
 def compiled() -> Path:
     """Compile the program unless this very source is compiled already; return its path."""
-    source = b"".join(path.read_bytes() for path in SOURCES)
+    source = SOURCE.read_bytes()
     program = BUILD_FOLDER / f"limit-{hashlib.sha256(source).hexdigest()[:12]}"
     if not program.exists():
         BUILD_FOLDER.mkdir(parents=True, exist_ok=True)
         # Under another name first: a program of this name is a whole one.
         half = program.with_suffix(".half")
         done = subprocess.run(
-            [*COMPILE, "-o", str(half), str(SOURCES[0])],
+            [*COMPILE, "-o", str(half), str(SOURCE)],
             capture_output=True,
             text=True,
             check=False,
         )
         if done.returncode != 0:
-            raise ContenderBroke(f"{SOURCES[0]} does not compile:\n{done.stderr}")
+            raise ContenderBroke(f"{SOURCE} does not compile:\n{done.stderr}")
         half.rename(program)
     return program
 
 
 class Limit(Contender):
-    """On one node, or with a second one that writes the same; with checksums or without."""
+    """On one node, or with a second one that writes the same."""
 
     kind = Kind.LIMIT
 
-    def __init__(self, key: str, title: str, *, replicated: bool, crc: bool = False) -> None:
+    def __init__(self, key: str, title: str, *, replicated: bool) -> None:
         self.key = key
         self.title = title
         self.replicated = replicated
-        self._options = ("--crc",) if crc else ()
 
     def missing(self) -> str:
         return missing_command("gcc")
@@ -72,5 +71,5 @@ class Limit(Contender):
 
     def _run(self, stack: contextlib.ExitStack, place: Place, command: list[str]) -> int:
         log = place.folder / f"{command[0]}.log"
-        whole = [str(compiled()), *command, *self._options]
+        whole = [str(compiled()), *command]
         return stack.enter_context(running(whole, log, lambda: "ready" in log.read_text()))

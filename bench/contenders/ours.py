@@ -17,6 +17,7 @@ from tests.support.daemon import PORTS, ROOT, DeadlineMissed, Node, VolumeSpec
 from tests.support.pair import is_in_sync
 
 VOLUME = "r0"
+WRITEBACK = 'cache = "writeback"'
 #: What stands for a commit where files lie in no repository, or git does not answer.
 NO_COMMIT = "no commit"
 #: This tree with its hot path compiled, as an installation has it (deploy/setup/compile.sh).
@@ -84,7 +85,11 @@ class Repl(Contender):
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
-        volumes = (VolumeSpec(VOLUME, place.size_bytes, self._options),)
+        options = {*self._options}
+        # `bench.compare` also runs commits that have only the page cache, and no key for it.
+        if place.is_cached and "writeback" in (self._root / "repl/config/settings.py").read_text():
+            options.add(WRITEBACK)
+        volumes = (VolumeSpec(VOLUME, place.size_bytes, tuple(options)),)
         names = ("alpha", "beta") if self.replicated else ("alpha",)
         nodes = [Node(name, place.folder / name, volumes, root=self._root) for name in names]
         metrics_port = PORTS.take()

@@ -1,20 +1,16 @@
-"""Other projects' NBD servers over a plain file: nbdkit, qemu-nbd, nbd-server."""
+"""Other projects' NBD servers over a plain file: nbdkit and qemu-nbd."""
 
 from __future__ import annotations
 
 import abc
 import contextlib
-import grp
-import os
-import pwd
 from collections.abc import Iterator
 from pathlib import Path
 
 from bench.certificates import server_certificates, unverified
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders.qemu import fastest_aio, first_line
-from bench.processes import accepts, missing_command, running, running_daemon
-from tests.support.daemon import PORTS
+from bench.processes import accepts, missing_command, running
 
 
 class PlainServer(Contender):
@@ -23,7 +19,6 @@ class PlainServer(Contender):
     kind = Kind.PEER
     replicated = False
     program: str
-    export = ""
 
     def missing(self) -> str:
         return missing_command(self.program)
@@ -37,19 +32,13 @@ class PlainServer(Contender):
 
     def uri(self, socket: Path) -> str:
         """Return under which name clients find the export."""
-        return f"nbd+unix:///{self.export}?socket={socket}"
-
-    @contextlib.contextmanager
-    def run(self, place: Place, command: list[str], socket: Path) -> Iterator[int]:
-        """Run the command until the end of the block; yield its process group."""
-        with running(command, place.folder / "server.log", lambda: accepts(socket)) as group:
-            yield group
+        return f"nbd+unix:///?socket={socket}"
 
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
         backing, socket = place.backing("plain"), place.folder / "nbd.sock"
         command = self.command(place, backing, socket)
-        with self.run(place, command, socket) as group:
+        with running(command, place.folder / "server.log", lambda: accepts(socket)) as group:
             yield Served(self.uri(socket), (group,), (), (backing,))
 
 
@@ -79,39 +68,8 @@ class QemuNbd(PlainServer):
     program = "qemu-nbd"
 
     def command(self, place: Place, backing: Path, socket: Path) -> list[str]:
+        cache = "writeback" if place.is_cached else "none"
         return [
-            *(self.program, "--persistent", "--shared=0", "--format=raw", "--cache=writeback"),
+            *(self.program, "--persistent", "--shared=0", "--format=raw", f"--cache={cache}"),
             *(f"--aio={fastest_aio()}", f"--socket={socket}", str(backing)),
         ]
-
-
-class NbdServerC(PlainServer):
-    """nbd-server 3.x: a process for each connection."""
-
-    key = "nbd-server"
-    title = "nbd-server"
-    program = "nbd-server"
-    export = "r0"
-
-    def version(self) -> str:
-        return first_line([self.program, "-V"])
-
-    def command(self, place: Place, backing: Path, socket: Path) -> list[str]:
-        config = place.folder / "nbd-server.conf"
-        user = pwd.getpwuid(os.getuid()).pw_name
-        group = grp.getgrgid(os.getgid()).gr_name
-        # It listens on TCP as well, whether it is asked to or not.
-        config.write_text(
-            f"[generic]\n user = {user}\n group = {group}\n unixsock = {socket}\n"
-            f" listenaddr = 127.0.0.1\n port = {PORTS.take()}\n"
-            f"[{self.export}]\n exportname = {backing}\n filesize = {place.size_bytes}\n"
-            " flush = true\n fua = true\n"
-        )
-        return [self.program, "-C", str(config), "-p", str(place.folder / "pid")]
-
-    @contextlib.contextmanager
-    def run(self, place: Place, command: list[str], socket: Path) -> Iterator[int]:
-        # In the foreground it serves one connection and ends.
-        log, pid_file = place.folder / "server.log", place.folder / "pid"
-        with running_daemon(command, pid_file, log, lambda: accepts(socket)) as group:
-            yield group

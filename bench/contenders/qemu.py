@@ -1,4 +1,4 @@
-"""qemu-storage-daemon with two copies: its synchronous mirror, and its quorum driver.
+"""qemu-storage-daemon with two copies: its synchronous mirror.
 
 The mirror is what qemu offers for a copy that is never behind: `blockdev-mirror` with
 `copy-mode=write-blocking`. The export must exist *before* the job starts, or clients talk past the
@@ -44,11 +44,10 @@ class QemuPair(Contender):
     kind = Kind.PEER
     replicated = True
 
-    def __init__(self, key: str, title: str, *, unix: bool = False, quorum: bool = False) -> None:
+    def __init__(self, key: str, title: str, *, unix: bool = False) -> None:
         self.key = key
         self.title = title
         self._unix = unix
-        self._quorum = quorum
 
     def missing(self) -> str:
         return missing_command(PROGRAM)
@@ -62,28 +61,20 @@ class QemuPair(Contender):
             source, target = place.backing("primary"), place.backing("secondary")
             group, peer = self._secondary(stack, place, target)
             front, monitor = place.folder / "nbd.sock", place.folder / "qmp.sock"
-            exported = "both" if self._quorum else "local"
             command = [
                 PROGRAM,
                 *("--blockdev", file_node("local", source)),
                 *("--blockdev", f"driver=nbd,node-name=peer,export=copy,{peer}"),
-                *(self._quorum_arguments() if self._quorum else ()),
                 *("--nbd-server", f"addr.type=unix,addr.path={front}"),
-                *("--export", f"type=nbd,id=e,name=r0,node-name={exported},writable=on"),
+                *("--export", "type=nbd,id=e,name=r0,node-name=local,writable=on"),
                 *("--chardev", f"socket,id=qmp,path={monitor},server=on,wait=off"),
                 *("--monitor", "chardev=qmp"),
             ]
             log = place.folder / "primary.log"
             up = lambda: accepts(front) and monitor.exists()  # noqa: E731
             primary = stack.enter_context(running(command, log, up))
-            if not self._quorum:
-                start_mirror(monitor)
+            start_mirror(monitor)
             yield Served(f"nbd+unix:///r0?socket={front}", (primary,), (group,), (source, target))
-
-    def _quorum_arguments(self) -> Sequence[str]:
-        # Both must take a write; a read is answered by the first child alone.
-        node = "driver=quorum,node-name=both,vote-threshold=1,read-pattern=fifo"
-        return ("--blockdev", f"{node},children.0=local,children.1=peer")
 
     def _secondary(
         self, stack: contextlib.ExitStack, place: Place, target: Path

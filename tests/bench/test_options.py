@@ -30,7 +30,7 @@ def test_part_of_a_suite_does_not_replace_the_whole() -> None:
     assert options.results_path("full", "^cold") != options.results_path("full", "")
 
 
-@pytest.mark.parametrize("row", ["cold", "busy", "resynced", "tls-peer", "far-write-4k-1"])
+@pytest.mark.parametrize("row", ["busy", "one-read-1m"])
 def test_no_profile_is_taken_without_the_setting_of_its_row(row: str) -> None:
     result = CliRunner().invoke(profiling.main, [row])
     assert result.exit_code == 2

@@ -18,7 +18,6 @@ def test_row_shows_median_range_and_ratios() -> None:
     limit, peer = "0.55 (0.50 – 0.60)", "5.50 (4.00 – 10.00)"
     said = f"repl: {limit} of the C limit; {peer} × the fastest other one, mirror-tcp (faster)."
     assert said in text
-    assert f"| row write-4k-32 | repl | {limit} | {peer} | mirror-tcp | faster |" in text
 
 
 def test_large_blocks_are_shown_in_megabytes() -> None:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from bench import fio, resync, runner
+from bench import database, fio, resync, runner
 from bench.cells import FULL, QUICK, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
+from bench.contenders import CONTENDERS
 from bench.contenders.limit import Limit
 from bench.copies import first_difference
 from bench.fio import Workload
@@ -58,7 +60,7 @@ def suite_of(*contenders: str) -> Suite:
 
 def ran(suite: Suite, tmp_path: Path, **contenders: Contender) -> Runner:
     by_key = {key.replace("_", "-"): contender for key, contender in contenders.items()}
-    one = Runner(suite, by_key, tmp_path, print, {Stage.LOCAL: 16 * MIB})
+    one = Runner(suite, by_key, tmp_path, print, dict.fromkeys(Stage, 16 * MIB))
     one.run()
     return one
 
@@ -111,22 +113,38 @@ def test_row_that_waits_for_a_feature_is_not_run(tmp_path: Path) -> None:
 
 
 def test_limit_keeps_two_equal_copies_and_yields_figures(tmp_path: Path) -> None:
-    done = ran(
-        suite_of("limit", "limit-crc"),
-        tmp_path,
-        limit=Limit("limit", "C limit", replicated=True),
-        limit_crc=Limit("limit-crc", "C limit with crc32c", replicated=True, crc=True),
-    )
+    done = ran(suite_of("limit"), tmp_path, limit=Limit("limit", "C limit", replicated=True))
     assert done.breakages == []
     assert [(check.contender, check.difference_offset) for check in done.checks] == [
-        ("limit", None),
-        ("limit-crc", None),
+        ("limit", None)
     ]
     for cell in done.cells:
         (sample,) = cell.samples
         assert sample.operations > 0
         assert sample.peak_bytes > 0
     assert not list(tmp_path.rglob("*.img")), "backing files are given back"
+
+
+def test_rounds_on_the_disk_count_the_final_sync(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "write_out", lambda *_, **__: 1000.0)
+    row = Row("w", "a write", Workload("write", MIB, 4, count=16, ramp_ms=0), ("l",), Stage.DISK)
+    suite = Suite("tiny", (row,), repetitions=1, runtime_s=1, rounds=2)
+    done = ran(suite, tmp_path, l=Limit("l", "C limit", replicated=True))
+    (cell,) = done.cells
+    assert [(sample.repetition, sample.operations) for sample in cell.samples] == [(0, 16), (1, 16)]
+    assert all(sample.iops < 16 / 1000 for sample in cell.samples)
+    assert len(done.checks) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(database.missing()), reason="needs root and PostgreSQL")
+def test_pgbench_runs_on_a_mounted_volume_and_on_the_bare_filesystem():
+    (row,) = [row for row in QUICK.rows if row.stage is Stage.DATABASE]
+    with tempfile.TemporaryDirectory() as folder:
+        done = Runner(Suite("tiny", (row,), 1, 1), CONTENDERS, Path(folder), print)
+        done.run()
+    assert done.breakages == []
+    assert [cell.contender for cell in done.cells if cell.samples[0].operations] == ["repl", "bare"]
 
 
 def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
@@ -156,7 +174,7 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         Workload("randrw", 4096, 8, connections=2, read_percent=70, flush_every=4),
         Workload("read", MIB, 4),
     ]
-    with Limit("limit", "C limit", replicated=True, crc=True).serve(place) as served:
+    with Limit("limit", "C limit", replicated=True).serve(place) as served:
         for load in loads:
             fio.parse(fio.run(fio.arguments(load, served.uri, place.size_bytes, 1)))
         fio.run(fio.verify_arguments(served.uri, place.size_bytes))
@@ -225,7 +243,7 @@ def test_retakes_end_with_their_time_and_not_between_those_who_are_compared(
         return runs.sample(100.0).model_copy(update={"stolen_share": 0.3})
 
     monkeypatch.setattr(Runner, "_sample", sample)
-    monkeypatch.setattr(Runner, "_start", lambda *_: Served("", ()))
+    monkeypatch.setattr(Runner, "start", lambda *_: Served("", ()))
     monkeypatch.setattr(Runner, "_check", lambda *_: None)
     (row,) = suite_of("one", "other").rows
     rows = (

@@ -54,21 +54,20 @@ def test_verdict_has_a_mirror_image(speeds: list[float]) -> None:
 def test_ratio_is_taken_within_a_repetition_however_the_machine_changes() -> None:
     # Half as fast as the limit each time, on a machine that was slow for half of the run.
     found = compared(repl=[100, 10, 11, 110], limit=[200, 20, 22, 220], mirror_tcp=[50, 5, 5, 50])
-    assert found.of_limit == 0.5
     assert found.limit == Spread(0.5, 0.5, 0.5)
 
 
 def test_ratio_is_taken_to_the_fastest_of_the_others() -> None:
     found = compared(repl=[100], limit=[200], mirror_tcp=[10], mirror_unix=[50])
     assert found.peer_key == "mirror-unix"
-    assert found.of_peer == 2.0
-    assert found.of_limit == 0.5
+    assert found.peer.median == 2.0
+    assert found.limit.median == 0.5
 
 
 def test_ratio_is_absent_without_anybody_to_compare_with() -> None:
     found = compared(repl=[100])
-    assert found.of_limit is None
-    assert found.of_peer is None
+    assert found.limit is None
+    assert found.peer is None
 
 
 def test_row_without_ours_compares_nothing() -> None:

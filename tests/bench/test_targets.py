@@ -7,6 +7,7 @@ import pytest
 from bench import targets
 from bench.cells import FULL
 from bench.scale.tables import Point, ScaleRun
+from bench.summary import Spread
 from bench.targets import TARGETS, Answer, Figure, Target
 from tests.bench.runs import run_of, scale_run_of
 
@@ -24,36 +25,27 @@ def test_full_run_and_scale_run_answer_every_target() -> None:
     assert [answer.target for answer in found] == list(TARGETS)
 
 
-def test_ratio_is_taken_to_the_limit_and_to_the_fastest_other() -> None:
-    run = run_of(
-        {"write-4k-32": {"repl": [60], "limit": [100], "mirror-tcp": [5], "mirror-unix": [20]}}
-    )
-    limit, fastest = targets.answers(run)
-    assert (limit.value, limit.reached) == (0.6, False)
-    assert (fastest.value, fastest.reached) == (3.0, True)
-
-
 @pytest.mark.parametrize(
     ("at_most", "value", "reached"),
     [(False, 2, True), (False, 1.99, False), (True, 2, True), (True, 2.01, False)],
 )
 def test_target_is_reached_at_its_value(at_most: bool, value: float, reached: bool) -> None:
-    answer = Answer(Target("work", "ratio", 2, Figure("t", "f"), at_most=at_most), value)
+    answer = Answer(
+        Target("work", "ratio", 2, Figure("t", "f"), at_most=at_most), Spread(value, 0, 9)
+    )
     assert answer.reached is reached
-    assert ("NOT REACHED" in str(answer)) is not reached
     assert ("**no**" in targets.markdown([answer])[2]) is not reached
 
 
-@pytest.mark.parametrize("other", ["limit", "mirror-tcp"])
-def test_speed_that_is_the_clients_own_is_marked(other: str) -> None:
-    run = run_of({"write-4k-32": {"repl": [60], other: [100]}})
+def test_speed_that_is_the_clients_own_is_marked() -> None:
+    run = run_of({"poured-write-1m": {"repl": [60], "limit": [100]}})
     (answer,) = targets.answers(run)
-    assert "0.60 |" in targets.markdown([answer])[2]
+    assert "0.60 (0.60 – 0.60) |" in targets.markdown([answer])[2]
     ours, theirs = run.cells
     busy = theirs.samples[0].model_copy(update={"fio_cpu_share": 0.95})
     cells = (ours, theirs.model_copy(update={"samples": (busy,)}))
     (answer,) = targets.answers(run.model_copy(update={"cells": cells}))
-    assert "0.60 (!) |" in targets.markdown([answer])[2]
+    assert "0.60) (!) |" in targets.markdown([answer])[2]
 
 
 def test_what_was_not_measured_answers_nothing() -> None:
@@ -61,9 +53,8 @@ def test_what_was_not_measured_answers_nothing() -> None:
 
 
 def test_target_whose_row_broke_is_named_and_one_of_another_suite_is_not() -> None:
-    broken = run_of({"write-1m": {"limit": [100], "mirror-tcp": [50]}})
+    broken = run_of({"poured-write-1m": {"limit": [100], "mirror-tcp": [50]}})
     assert targets.unanswered(broken, scale_run(of_the_slowest=1.0)) == [
-        "NOT MEASURED: replicated 1 MiB sequential write: IOPS of the limit's",
-        "NOT MEASURED: replicated 1 MiB sequential write: IOPS of the fastest other's",
+        "NOT MEASURED: In the cache: 1 MiB write: ÷ the C limit",
         "NOT MEASURED: resync beside writes: rate of one without",
     ]
