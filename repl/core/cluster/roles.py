@@ -22,9 +22,13 @@ from repl.core.model.states import Phase, Role, Task
 from repl.core.model.verdict import granted, refused
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
+from repl.core.resync import recovery
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
+
+#: The request with which a former primary promotes itself, if resuming needs a new generation.
+_RESUMING = PromoteRequest(by="a restart")
 
 
 class Roles:
@@ -220,7 +224,8 @@ class Roles:
         """Resume as primary in the same generation, if a resume is pending and safe.
 
         An established peer must agree first, since it may have been promoted meanwhile. If this
-        node is alone in its in-sync set and is the peer's resync source, it resumes at once.
+        node is alone in its in-sync set and is the peer's resync source, it resumes at once. It
+        does not wait for a long resync of an inconsistent member, but is promoted without it.
         """
         if (
             not self._volume.resume_pending
@@ -233,6 +238,8 @@ class Roles:
             self._ask(peer, resume=True)
         elif peer.phase is Phase.SOURCE and self._volume.record.alone:
             self._resumed()
+        elif recovery.is_long_resync(peer) and judge(self._volume, _RESUMING).verdict.ok:
+            self.promote(0, _RESUMING)
 
     def _resumed(self) -> None:
         self._volume.cancel_resume()
@@ -520,6 +527,9 @@ def _origin(request: PromoteRequest) -> Origin:
 
 def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) -> None:
     """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
+    if request is _RESUMING:
+        volume.emit("RESUMED", "resuming as primary after a restart, while the peer is resynced")
+        return
     fields: dict[str, Any] = {
         "evidence": evidence,
         "generation": volume.record.generation.counter,
