@@ -152,3 +152,39 @@ def test_held_write_of_a_closed_connection_gives_everything_back(run):
         assert (new.backend.batches, new.budget.used_bytes) == ([], 0)
 
     run(scenario())
+
+
+@pytest.mark.parametrize("writers", ["many", "one"])
+def test_writer_on_another_server_waits_for_a_writer_that_has_left_or_is_evicted(run, writers):
+    async def scenario():
+        guarded, cleared = GuardedExport(), []
+        old, reader = guarded.connect(), guarded.connect()
+        for each in (old, reader):
+            each.connection.export = dataclasses.replace(EXPORT, writers=writers)
+        await old.client.send(write(0, b"old"))
+        await old.held(1)
+        if writers == "many":
+            old.client.close()
+        guarded.barrier.on_foreign_writer(lambda: cleared.append(True))
+        assert not cleared and old.connection.client_has_left
+        old.backend.answer()
+        await eventually(lambda: cleared, "the old writer is finished")
+        assert not reader.connection.closed
+        end(guarded, old, reader)
+
+    run(scenario())
+
+
+def test_late_write_of_a_closed_connection_is_dropped_after_a_writer_on_another_server(run):
+    async def scenario():
+        guarded = GuardedExport()
+        old = guarded.connect(tcp=True)
+        await works(old)
+        guarded.barrier.on_foreign_writer(lambda: None)
+        await old.client.send(write(0, b"late"))
+        old.client.close()
+        await eventually(lambda: old.connection.closed, "it is reset")
+        assert old.backend.held == []
+        end(guarded, old)
+
+    run(scenario())
