@@ -18,6 +18,7 @@ def config(*failover, volume=""):
 
 
 ETCD, CERTIFICATES = 'engine = "etcd"', 'certificates = "voter"'
+PACEMAKER = 'engine = "pacemaker"'
 HOSTS = [f"10.0.0.{number}:7791" for number in range(1, 9)]
 THREE = endpoints(*HOSTS[:3])
 LOOPBACK = endpoints("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", scheme="http")
@@ -40,12 +41,13 @@ def folder(tmp_path):
         config(ETCD, CERTIFICATES, endpoints(*HOSTS[:4], "10.0.0.1:7792")),
         config(ETCD, CERTIFICATES, endpoints("[fd00::1]:7791", "b.example:7791", HOSTS[0])),
         config(ETCD, LOOPBACK),
+        config(PACEMAKER, "lease_s = 1", "fence_after_s = 30"),
         # Switching the engine off takes one line.
         config('engine = "manual"', THREE, 'certificates = "gone"', volume='prefer = "alpha"'),
     ],
 )
 def test_accepted(folder, text):
-    assert bool(load(folder, text).failover.arbiter_id) == (ETCD in text)
+    assert bool(load(folder, text).failover.arbiter_id) == (ETCD in text or PACEMAKER in text)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +83,13 @@ def test_accepted(folder, text):
         (config(*GOOD, 'prefix = "a b"'), "failover.prefix"),
         (config(*GOOD, volume='prefer = "witness"'), "volumes.r0.prefer"),
         (config(*GOOD, volume='alone = "ask"'), "volumes.r0.alone"),
+        (config(*GOOD, "fence_after_s = 5"), "failover.fence_after_s"),
+        (config(PACEMAKER, "fence_after_s = 0"), "failover.fence_after_s"),
+        (config(PACEMAKER, THREE), "failover.endpoints"),
+        (config(PACEMAKER, 'prefix = "/repl"'), "failover.prefix"),
+        (config(PACEMAKER, volume='prefer = "alpha"'), "volumes.r0.prefer"),
+        (config(PACEMAKER, volume='start = ["unit:nfs"]'), "volumes.r0.start"),
+        (config(PACEMAKER, volume='alone = "ask"'), "volumes.r0.alone"),
     ],
 )
 def test_mistake_is_reported_under_its_key(folder, text, key):

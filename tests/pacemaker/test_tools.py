@@ -1,0 +1,44 @@
+"""Running a tool: its failures become one kind of error, and no process outlives its call."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from repl.pacemaker import tools
+from repl.pacemaker.output import PacemakerError
+from tests.pacemaker.captures import FOLDER
+from tests.support.daemon import wait_for
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (["no-such-tool"], "No such file"),
+        (["sh", "-c", "echo broken >&2; exit 3"], "broken"),
+        (["sh", "-c", f"cat {FOLDER}/history-down.xml; exit 102"], "connect to fencer"),
+        (["sh", "-c", "exit 3"], "3"),
+    ],
+    ids=["missing", "stderr", "xml", "silent"],
+)
+def test_failure_carries_the_tools_reason(command, reason):
+    with pytest.raises(PacemakerError, match=reason):
+        asyncio.run(tools.run(command, 60))
+
+
+def test_tool_that_hangs_is_an_error():
+    with pytest.raises(PacemakerError):
+        asyncio.run(tools.run(["sleep", "600"], 0.05))
+
+
+def test_cancelled_call_kills_its_tool(tmp_path):
+    pid_file = tmp_path / "pid"
+
+    async def cancel_when_running():
+        command = ["sh", "-c", f"echo $$ >{pid_file}; exec sleep 600"]
+        call = asyncio.create_task(tools.run(command, 600))
+        await asyncio.to_thread(wait_for, lambda: pid_file.exists() and pid_file.read_text())
+        call.cancel()
+
+    asyncio.run(cancel_when_running())
+    wait_for(lambda: not Path("/proc", pid_file.read_text().strip()).exists())
