@@ -84,7 +84,10 @@ class Worker:
             wire = socket.socket(fileno=fds.pop(0)) if fds else None
             agreed = terms.from_json(message["agreed"])
             leftover = base64.b64decode(message["leftover"])
-            volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, message["peer_name"]))
+            name, primary_only = message["peer_name"], message.get("primary_only", True)
+            volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, name, primary_only))
+        elif kind == "peer" and message.get("forwarding"):
+            volume.take_link(socket.socket(fileno=fds.pop(0)))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
         elif kind in ("register", "cluster"):
