@@ -37,7 +37,7 @@ class Outcome(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def tools(tmp_path, monkeypatch):
-    """Put the stand-ins and `replctl` on the PATH of daemons and agents, and return their folder."""
+    """Put the stand-ins and `replctl` on the PATH of daemons and agents; return their folder."""
     replctl = f'PYTHONPATH={ROOT} exec {sys.executable} -m repl.cli.main "$@"'
     for name, script in (TOOLS | {"replctl": replctl}).items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
