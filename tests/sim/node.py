@@ -507,7 +507,7 @@ class Node:
 
     def client_gone(self) -> None:
         """A client closed its connection."""
-        if self.running:
+        if self.running and self.gateway_port is None:
             self.note(Event.CLIENT_GONE)
 
     # Operators and peers.

@@ -24,7 +24,9 @@ class Session:
     pinned: bool
     began: int
     first_wrote: int = 0
-    last_wrote: int = 0
+    #: When its first write, and its latest, landed on a primary.
+    first_landed: int = 0
+    last_landed: int = 0
     ended: int = 0
     #: By sector: the newest acknowledged write that this client has made or read.
     seen: dict[int, Request] = field(default_factory=dict)
@@ -86,7 +88,6 @@ class History:
         request = Request(op, session, self.now())
         if op.kind in WRITES:
             session.first_wrote = session.first_wrote or request.began
-            session.last_wrote = request.began
             for sector in _sectors(op):
                 self._writes[sector].append(request)
         if op.kind is OpKind.WRITE:
@@ -106,7 +107,10 @@ class History:
             if 0 < left < other.session.began:
                 text = f"{node} writes {request} over {other}, whose client came after it had left"
                 raise Violation(Rule.REPLAY, text)
-        request.landed = request.landed or self.now()
+        session = request.session
+        session.last_landed = self.now()
+        session.first_landed = session.first_landed or self.moment
+        request.landed = request.landed or self.moment
 
     def on_answer(self, request: Request, attempt: Op) -> None:
         """The client gets the result of `attempt` as its answer."""

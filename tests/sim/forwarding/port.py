@@ -66,12 +66,16 @@ class GatewayPort(ClientPort):
         self._sessions: dict[Client, Session] = {}
         #: Sessions whose clients have left, and of which the gateway has not been told.
         self._unnoticed: list[Session] = []
+        #: Those of which it has been told.
+        self._forgotten: set[Session] = set()
         #: Requests and results that the gateway has taken and not yet returned.
         self._requests: set[Request] = set()
         self._results: set[Attempt] = set()
         self._attempts: dict[Op, Attempt] = {}
         #: Counts the periods in which this process serves.
         self._term = 0
+        #: The last moment at which the peer is known to have been in a session with this gateway.
+        self._together_at = 0
 
     # Clients.
 
@@ -119,6 +123,7 @@ class GatewayPort(ClientPort):
         for session in sessions:
             if session in self._unnoticed:
                 self._unnoticed.remove(session)
+                self._forgotten.add(session)
                 self.gateway.disconnect(session)
 
     def submit(self, op: Op) -> None:
@@ -226,12 +231,14 @@ class GatewayPort(ClientPort):
                     self._node.say("has a link")
                     self.gateway.link_up()
                 elif end is self.link:
-                    self._receive(message)
+                    self._receive(*message)
 
         self._node.turn(receive)
 
-    def _receive(self, message) -> None:
+    def _receive(self, message, in_session_at: int) -> None:
         node = self._node
+        if isinstance(message, (Forward, Reply)) and self.gateway.is_in_session:
+            self._together_at = max(self._together_at, in_session_at)
         if node.world.verbose and not isinstance(message, Ping):
             node.say(f"  ⇐ {_shown(message)}")
         try:
@@ -269,6 +276,9 @@ class GatewayPort(ClientPort):
             self._observe()
         if self.gateway.route is not Route.WAITING:
             self._accepts_from_s = 0.0
+        elif any(each.session in self._forgotten for each in self._requests):
+            text = f"{self._node.name} has no primary, and keeps requests of a client that has left"
+            raise Violation(Rule.KEPT_REQUESTS, text)
         if len(self._requests) != len(self.gateway.kept):
             text = f"{len(self._requests)} requests are open, {len(self.gateway.kept)} are kept"
             raise Violation(Rule.KEPT_REQUESTS, f"{self._node.name}: {text}")
@@ -284,7 +294,7 @@ class GatewayPort(ClientPort):
                 node.effect()
             if isinstance(message, Reply):
                 self._results.discard(message.result)
-            self.link.send(message)
+            self.link.send((message, self._history.now() if self.gateway.is_in_session else 0))
         for request, attempt in effects.answers:
             node.effect()
             self._results.discard(attempt)
@@ -344,12 +354,13 @@ class GatewayPort(ClientPort):
             return not isinstance(peer.client_port, GatewayPort)
         if reason in (Reason.DATA_LOST, Reason.HISTORY_LOST):
             return len(world.lines.all) > 1 or bool(world.ledger.reset_at)
+        since = self._together_at
         others = [each for each in self._history.sessions if each.node == peer.name]
         if reason is Reason.OVERWRITTEN:
-            return any(each.last_wrote for each in others)
-        # A process that has started since cannot say what its predecessor did.
-        is_new = not isinstance(peer.client_port, GatewayPort) or peer.incarnation > 1
-        return is_new or len(world.lines.all) > 1 or any(each.first_wrote for each in others)
+            return any(each.last_landed > since for each in others)
+        if peer.gateway_port is None or peer.gateway_port.began > since:
+            return True  # a new process cannot say what its predecessor did
+        return any(each.first_wrote and not 0 < each.first_landed < since for each in others)
 
     @property
     def is_drained(self) -> bool:

@@ -36,6 +36,8 @@ class Mutant:
     script: str = ""
     #: Without a script: the bug needs seeds with a failover engine.
     needs_engine: bool = False
+    #: Without a script: the hunt begins at this seed instead.
+    first_seed: int = 0
 
     def apply(self, root: Path) -> tuple[Path, str]:
         """Return the file under `root` that gets the bug, and its new text.
@@ -656,6 +658,124 @@ MUTANTS: tuple[Mutant, ...] = (
         "elif True:",
         *_FORK,
         script="pacemaker-fencing-off",
+    ),
+    # Forwarding.
+    _mutant(
+        "release-a-claim-before-it-is-heard",
+        "Hosting.reply",
+        "self._answered.append(entry)",
+        "self._answered.append(entry); self._order.release(entry)",
+        Rule.REPLAY,
+        script="forward-lost-reply",
+        quick=True,
+    ),
+    _mutant(
+        "replay-an-overwritten-write",
+        "AbsenceLog.overlaps",
+        ">= 0",
+        "< -1",
+        Rule.REPLAY,
+        script="forward-overwritten",
+    ),
+    _mutant(
+        "hide-a-new-writer",
+        "Gateway._go_without_peer",
+        "has_new_writer = True",
+        "has_new_writer = False",
+        Rule.REPLAY,
+        script="forward-client-moves",
+    ),
+    _mutant(
+        "first-write-without-asking-the-peer",
+        "Gateway.request",
+        "True, self._random_id()",
+        "True, 0",
+        Rule.REPLAY,
+        script="forward-client-moves-on-a-slow-link",
+    ),
+    _mutant(
+        "trust-the-account-of-a-new-worker",
+        "History.has_gap",
+        "entry.counter <= accounted_after",
+        "False",
+        Rule.REPLAY,
+        script="forward-client-moves-and-primary-restarts",
+    ),
+    _mutant(
+        "go-on-in-a-generation-that-the-peer-knows",
+        "Gateway._try_without_peer",
+        "view.lineage[0].id != self._told_id",
+        "True",
+        Rule.REPLAY,
+        script="forward-client-moves-from-a-node-that-was-behind",
+    ),
+    _mutant(
+        "welcome-before-the-old-session-has-ended",
+        "Gateway._advance",
+        " and not self._hosted_running",
+        "",
+        Rule.REPLAY,
+        Rule.OPS,
+        Rule.PROTOCOL,
+        script="forward-new-link-beside-a-hung-disk",
+    ),
+    _mutant(
+        "answer-the-peer-alone-without-a-sync",
+        "Gateway._hosted_done",
+        "if self._alone and",
+        "if False and",
+        Rule.UNSEEN_LOSS,
+        script="forward-lone-primary-loses-power",
+        quick=True,
+    ),
+    _mutant(
+        "ride-through-lose-data",
+        "Gateway._prepare_route",
+        "if loss is not None:",
+        "if False:",
+        Rule.UNSEEN_LOSS,
+        script="forward-lose-data",
+    ),
+    _mutant(
+        "ride-through-a-discarded-history",
+        "History.loss_in",
+        "if self._seen and all(",
+        "if False and all(",
+        Rule.UNSEEN_LOSS,
+        script="forward-split-brain",
+    ),
+    _mutant(
+        "forward-a-block-device",
+        "Gateway._close_stranded",
+        "if each.pinned",
+        "if False",
+        Rule.PINNED,
+        script="forward-block-device",
+    ),
+    _mutant(
+        "close-every-client-at-a-demotion",
+        "Gateway._close_stranded",
+        "if each.pinned",
+        "if True",
+        Rule.RIDES,
+        script="forward-switch-and-kill",
+    ),
+    _mutant(
+        "keep-the-requests-of-a-client-that-left",
+        "Gateway.disconnect",
+        "self._release_departed()",
+        "pass",
+        Rule.KEPT_REQUESTS,
+        script="forward-no-primary",
+    ),
+    _mutant(
+        "never-replay-to-the-peer",
+        "Gateway._on_welcome",
+        "self._start_kept()\n        self._send(Ready())\n        self._announce_writers()",
+        "self._send(Ready())",
+        Rule.CONVERGENCE,
+        Rule.LIVENESS,
+        first_seed=3_000_100,
     ),
     # The metadata file.
     _mutant(

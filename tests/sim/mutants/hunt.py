@@ -43,7 +43,7 @@ class Kill:
 
 def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     """Run the mutant's script, or seeds until one fails, on the mutated product."""
-    first_seed = failover.FIRST_SEED if mutant.needs_engine else FIRST_SEED
+    first_seed = mutant.first_seed or (failover.FIRST_SEED if mutant.needs_engine else FIRST_SEED)
     command = ["tests.sim", "--seeds", f"{first_seed}..{first_seed + seeds - 1}"]
     if mutant.script:
         command = ["tests.sim.script", str(ROOT / "tests/scripts" / f"{mutant.script}.txt")]
