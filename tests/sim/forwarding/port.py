@@ -37,8 +37,12 @@ class Attempt:
     port: GatewayPort
     job: Job
     op: Op
-    #: The node has been serving ever since the job began.
-    is_current: bool = True
+    term: int
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the node has been serving ever since the job began."""
+        return self.term == self.port.term
 
     def holds(self, _op: Op) -> bool:
         return self.is_current
@@ -73,7 +77,7 @@ class GatewayPort(ClientPort):
         self._results: set[Attempt] = set()
         self._attempts: dict[Op, Attempt] = {}
         #: Counts the periods in which this process serves.
-        self._term = 0
+        self.term = 0
         #: The last moment at which the peer is known to have been in a session with this gateway.
         self._together_at = 0
 
@@ -151,18 +155,13 @@ class GatewayPort(ClientPort):
     def _observe(self) -> None:
         before, self._view = self._view, view.view_of(self._node.core)
         if before.serving and not self._view.serving:
-            self._void_attempts()
+            self.term += 1
         self.gateway.observe(self._view)
-
-    def _void_attempts(self) -> None:
-        self._term += 1
-        for attempt in self._attempts.values():
-            attempt.is_current = False
 
     def _begin(self, job: Job) -> None:
         request = job.op
         op = Op(0, OpKind.FLUSH, 0, 0, False) if request is None else request.op.again()
-        op.owner = self._attempts[op] = Attempt(self, job, op)
+        op.owner = self._attempts[op] = Attempt(self, job, op, self.term)
         self._enter(op)
         if self._must_stall:
             self._stalled.append(op)
@@ -191,13 +190,9 @@ class GatewayPort(ClientPort):
             self._done(op)
 
     def _done(self, op: Op) -> None:
-        node, attempt = self._node, self._attempts.pop(op)
-        request = attempt.job.op
-        if request is not None:
+        attempt = self._attempts.pop(op)
+        if attempt.job.op is not None:
             self._results.add(attempt)
-            if op.acked and not request.session.ended:
-                primary = (self, self._term, node.ledger)
-                self._history.audit(request.session, primary, node.name, node.data.image)
         self.gateway.done(attempt.job, attempt)
 
     def forget(self, op: Op) -> None:
@@ -327,6 +322,10 @@ class GatewayPort(ClientPort):
             raise Violation(Rule.PINNED, f"{name} has forwarded {request}, a block device")
         if not session.ended:
             self._history.on_answer(request, attempt.op)
+            host = attempt.port._node
+            if attempt.is_current and host.gateway_port is attempt.port:
+                primary = (attempt.port, attempt.term, host.ledger)
+                self._history.audit(session, primary, host.name, host.data.image)
             request.op.acked = True
             session.client.answered(request.op)
 

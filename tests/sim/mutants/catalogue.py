@@ -107,8 +107,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "clear-an-intent-under-a-write-in-flight",
         "Intents.clear_up_to",
-        "if last <= number and extent not in self.coming",
-        "if extent not in self.coming",
+        "if last <= number and region not in self.coming",
+        "if region not in self.coming",
         Rule.ORDER,
         Rule.DIRTY,
     ),
@@ -130,8 +130,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "clear-the-intent-of-an-extent-that-is-written-again",
         "Intents.clear_suspects",
-        "if extent not in self.hot and extent not in self.coming:",
-        "if True:",
+        "for region in (*self.hot, *self.coming):",
+        "for region in ():",
         Rule.ORDER,
         *_DATA,
     ),
@@ -162,6 +162,42 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._cleared(cleared, with_maps=True)",
         "self._cleared(cleared, with_maps=False)",
         *_DATA,
+    ),
+    _mutant(
+        "widen-a-region-without-its-bits",
+        "Intents._widen",
+        "self._mark(region)",
+        "pass",
+        Rule.ORDER,
+    ),
+    _mutant(
+        "clear-the-suspects-within-a-region",
+        "Intents._clear",
+        "if not is_suspect:",
+        "if True:",
+        *_DATA,
+    ),
+    # Long recoveries.
+    _mutant(
+        "leave-out-a-former-primarys-suspects",
+        "needs_own_suspects",
+        "return not follows_source or ",
+        "return ",
+        *_DATA,
+    ),
+    _mutant(
+        "let-the-target-give-way-before-the-source-has-synced",
+        "Source.start",
+        "if self._form is Form.AS_RESYNC:",
+        "if False:",
+        Rule.LEDGER,
+    ),
+    _mutant(
+        "return-no-unsynced-write",
+        "Source._begin",
+        "self._compare.merge(peer.unsynced_there)",
+        "pass",
+        Rule.LEDGER,
     ),
     # Acknowledgements.
     _mutant(
@@ -213,10 +249,16 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "answer-a-flush-without-the-own-disk",
         "ClientWrites.barrier",
-        "self._volume.syncs.request(barrier.local_done)",
+        "self._volume.syncs.require(barrier.local_done)",
         "barrier.local_done()",
         Rule.LEDGER,
-        Rule.DIRTY,
+    ),
+    _mutant(
+        "share-a-sync-that-began-before-the-write",
+        "Syncs.require",
+        "if not self.unsynced.is_empty:",
+        "if not self.unsynced.is_empty and not self._running:",
+        Rule.LEDGER,
     ),
     # Dirty maps.
     _mutant(
