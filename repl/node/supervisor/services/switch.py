@@ -22,6 +22,7 @@ from typing import Final
 from repl import errors
 from repl.api.commands import VERBS
 from repl.api.schema import VolumeStatus
+from repl.api.status import clients_that_hold
 from repl.attach.drivers.driver import CLIENTS
 from repl.errors import NoSuchThing, Refused, ReplError
 from repl.node.ipc import Message
@@ -158,16 +159,14 @@ class Switch:
         )
 
     async def _foreign_clients(self, status: VolumeStatus) -> list[str]:
-        """Return the NBD clients that will remain when the services have stopped."""
-        foreign = []
-        for name in status["client_names"]:
+        """Return the NBD clients that will prevent a demotion once the services have stopped."""
+        foreign, names = [], clients_that_hold(status)
+        for name in names:
             local = _LOCAL_CLIENT.match(name)
             if local is None or not await self._is_of_service(int(local[1])):
                 foreign.append(name)
         record = self._site.attachment()
-        is_over_tcp = record is not None and not any(
-            map(_LOCAL_CLIENT.match, status["client_names"])
-        )
+        is_over_tcp = record is not None and not any(map(_LOCAL_CLIENT.match, names))
         if record is not None and is_over_tcp and await self._is_of_service(record.guardian.pid):
             # Without an NBD socket, the device's connections cannot be told from others.
             return foreign[CLIENTS.get(record.way, 1) :]
@@ -191,7 +190,7 @@ class Switch:
                 await self._calls.call("check")
             deadline_s = time.monotonic() + (CLIENT_LEAVES_S if had_services else 0)
             while not drop_clients and time.monotonic() < deadline_s:
-                if not (await self._status())["clients"]:
+                if not clients_that_hold(await self._status()):
                     break
                 await self._worker.changed(CLIENT_PAUSE_S)
             return await self._request("demote", drop_clients=drop_clients, by=by)
