@@ -80,7 +80,7 @@ def test_insecure_is_explained_where_it_is_set() -> None:
 
 
 def test_every_command_that_the_examples_name_exists() -> None:
-    text = "".join(file.read_text() for file in sorted(EXAMPLES.iterdir()))
+    text = "".join(file.read_text() for file in sorted(EXAMPLES.rglob("*.*")))
     named = re.findall(r"(?:`|:  |    )replctl ((?:[a-z][a-z-]+ ?)+)", text)
     assert len(named) >= 5
     for words in named:

@@ -25,9 +25,10 @@ from tests.support.probes import no_network_namespaces
 
 
 class Site:
-    """Three blank machines. `repld` and `replctl` are on a login's PATH, but not on systemd's."""
+    """Machines by name. `repld` and `replctl` are on a login's PATH, but not on systemd's."""
 
-    def __init__(self, folder, stack, packages):
+    def __init__(self, folder, switch, machines):
+        self.switch, self.machines = switch, machines
         self.folder, self.output = folder, folder / "said.txt"
         self._path = f"{install_programs(folder / 'venv')}:{stand_ins.SYSTEMD_PATH}"
         self._stand_ins = [sys.executable, "-IS", shutil.copy(stand_ins.__file__, folder)]
@@ -37,17 +38,14 @@ class Site:
             program = folder / "sbin" / name
             program.write_text(f'#!/bin/sh\nexec {shlex.join(self._stand_ins)} {name} "$@"\n')
             program.chmod(0o755)
-        switch = Switch(1)
-        stack.callback(switch.end)
-        self.machines = {}
-        for number, name in enumerate(MACHINES, 1):
-            self.machines[name] = LabMachine(name, number, folder / name, switch, packages=packages)
-            stack.callback(self.machines[name].end)
-            self.boot(name)
 
     def boot(self, name):
+        self.machines[name].boot()
+        self.start_init(name)
+
+    def start_init(self, name):
+        """Start the enabled units and the server for `ssh` on a machine that has just booted."""
         machine = self.machines[name]
-        machine.boot()
         self.run(name, f"mount --bind {self.folder}/sbin /usr/local/sbin")
         command = [*self._stand_ins, "init", machine.address]
         with machine.popen(
@@ -61,6 +59,11 @@ class Site:
             said.write(f"\n--- on {name}\n{script}\n---\n")
         login = f"export PATH={self._path} HOME={machine.folder}; cd\n"
         assert machine.run(login + script, self.output).returncode == exit_status, script
+
+    def print_logs(self):
+        for log in sorted(self.folder.glob("*/var/log/**/*.log")):
+            print(log, *log.read_text(errors="replace").splitlines()[-30:], sep="\n")
+        print(self.output.read_text())
 
     def wait_ready(self):
         """Wait until both nodes say that a failover would work."""
@@ -107,16 +110,19 @@ class Site:
 
 @contextlib.contextmanager
 def blank_site(*, packages=False):
-    """Yield a `Site`, and print its logs at the end. packages: as for `LabMachine`."""
+    """Yield a `Site` of three blank machines, and print its logs at the end."""
     if no_network_namespaces():
         pytest.skip("this machine allows no namespaces")
     others = loop_devices()
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-")))
-        try:
-            yield Site(folder, stack, packages)
-        finally:
-            for log in sorted(folder.glob("*/var/log/**/*.log")):
-                print(log, *log.read_text(errors="replace").splitlines()[-30:], sep="\n")
-            print((folder / "said.txt").read_text())
+        site = Site(folder, Switch(1), {})
+        stack.callback(site.switch.end)
+        for number, name in enumerate(MACHINES, 1):
+            machine = LabMachine(name, number, folder / name, site.switch, packages=packages)
+            site.machines[name] = machine
+            stack.callback(machine.end)
+            site.boot(name)
+        stack.callback(site.print_logs)
+        yield site
     wait_for(lambda: not dead_devices(others), what="no loop device is left")

@@ -9,6 +9,7 @@ this file's copy.
 """
 
 import contextlib
+import fcntl
 import os
 import re
 import shlex
@@ -157,9 +158,15 @@ def systemctl(*arguments):
         units = units if "--now" in arguments else []
     actions = {"start": [start], "enable": [start], "stop": [stop], "disable": [stop]}
     actions |= {"restart": [stop, start], "daemon-reload": []}
+    # As under systemd, a job outlives a caller that is killed, and a unit has one job at a time.
+    if job := os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]))
+    os.setsid()
     for action in actions[verb]:
         for unit in units:
-            action(unit)
+            with (STATE / f"{unit}.lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                action(unit)
 
 
 def ssh(address, *words):
