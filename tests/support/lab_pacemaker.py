@@ -101,6 +101,8 @@ FIRST_CIB = """
 class PacemakerLab(BaseLab):
     """Two or three machines under Pacemaker."""
 
+    power_switch: PowerSwitch
+
     @classmethod
     @contextlib.contextmanager
     def make(
@@ -274,10 +276,15 @@ class PacemakerLab(BaseLab):
 
     def wait_idle(self, on=None):
         """Wait until Pacemaker has nothing left to do."""
-        self.run("crm_resource", "--wait", "--timeout=50s", on=on)
+
+        def is_idle():
+            leader = self.state(on).find("summary/current_dc").get("name")
+            return leader and "S_IDLE" in self.run("crmadmin", "--status", leader, on=on)
+
+        wait_for(is_idle, what="Pacemaker is idle")
 
     def wait_ready(self, volume="r0"):
-        """Also wait until Pacemaker has seen both replicas in their roles."""
+        """Also wait until Pacemaker is idle."""
         super().wait_ready(volume)
         self.wait_idle()
         return super().wait_ready(volume)

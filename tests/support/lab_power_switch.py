@@ -6,6 +6,7 @@ It listens on a Unix socket outside the machines, so no network fault reaches it
 import contextlib
 import socketserver
 import threading
+import time
 
 
 class PowerSwitch(socketserver.UnixStreamServer):
@@ -18,6 +19,8 @@ class PowerSwitch(socketserver.UnixStreamServer):
         self.is_dead = False
         #: The names of the machines that were fenced, and of those that a dead switch spared.
         self.fenced, self.spared = [], []
+        #: The `time.monotonic` of the last fencing.
+        self.fenced_s = 0.0
 
     @contextlib.contextmanager
     def serving(self):
@@ -44,6 +47,7 @@ class _Request(socketserver.StreamRequestHandler):
                     switch.spared.append(name)
                     return
                 switch.power_off(name)
+                switch.fenced_s = time.monotonic()
                 switch.fenced.append(name)
             if not switch.is_dead:
                 self.wfile.write(b"done\n")
