@@ -25,6 +25,11 @@ from setuptools.errors import BaseError, CCompilerError
 COMPILED_FILES = (
     "nbdserver/buffers.py",
     "nbdserver/connection.py",
+    "nbdserver/disk/cached_writes.py",
+    "nbdserver/disk/order.py",
+    "nbdserver/disk/queue.py",
+    "nbdserver/disk/ring.py",
+    "nbdserver/disk/staging.py",
     "nbdserver/files/range_lock.py",
     "nbdserver/protocol.py",
     "nbdserver/requests.py",

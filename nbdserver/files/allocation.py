@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from nbdserver.protocol import NBD_STATE_HOLE, NBD_STATE_ZERO
-from nbdserver.requests import Part
+from nbdserver.requests import Data, Part
 
 HOLE: Final = NBD_STATE_HOLE | NBD_STATE_ZERO
 #: A token bucket for lookups on the event loop thread: the fraction of the time that they may take,
@@ -30,6 +30,9 @@ LOOKUP_CREDIT_S_MAX: Final = 0.25
 PARTS_MAX: Final = 64
 #: The most extents in one BLOCK_STATUS reply. The client asks again for the rest.
 EXTENTS_MAX: Final = 4096
+#: `zeroes_in` finds holes in pieces of this size.
+ZERO_PIECE_BYTES: Final = 64 << 10
+_ZERO_PIECE: Final = bytes(ZERO_PIECE_BYTES)
 
 
 #: Returns the first range (start, end) at or after an offset that may hold data, or None if only
@@ -134,6 +137,22 @@ def _with_hidden_data(
                 position = end
         _append(found, offset - position, status)
     return found
+
+
+def zeroes_in(data: Data) -> list[tuple[int, int]] | None:
+    """Return the extents of data that was read, with zeroes as holes; None if there is no hole."""
+    length = len(data)
+    if length <= ZERO_PIECE_BYTES:
+        return [(length, HOLE)] if _ZERO_PIECE.startswith(data) else None
+    view = memoryview(data)
+    found: list[tuple[int, int]] = []
+    for start in range(0, length, ZERO_PIECE_BYTES):
+        piece = view[start : start + ZERO_PIECE_BYTES]
+        _append(found, len(piece), HOLE if _ZERO_PIECE.startswith(piece) else 0)
+    if len(found) > PARTS_MAX:
+        del found[PARTS_MAX - 1 :]
+        _append(found, length - sum(part for part, _ in found), 0)
+    return None if len(found) == 1 and not found[0][1] else found
 
 
 def cut(data: memoryview, extents: Sequence[tuple[int, int]]) -> list[Part]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import mmap
 import socket
 import ssl
 from collections import deque
@@ -24,6 +25,8 @@ from repl.link.send_window import SendWindow
 from repl.link.tls import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
+#: How many replaced receive buffers are kept, to be used again when no slice of them is left.
+RETIRED_BUFFERS_MAX = 8
 #: The receive buffer always has this much space from the start of the next frame.
 _FRAME_BYTES_MAX = HEADER_BYTES + PAYLOAD_BYTES_MAX
 SOCKET_BUFFER_BYTES = 4 << 20
@@ -62,7 +65,10 @@ class PeerConnection:
         self._fd = sock.fileno()
         self._on_frames = on_frames
         self._on_lost = on_lost
-        self._buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
+        self._memory = _new_memory()
+        self._buffer = memoryview(self._memory)
+        self._retired: deque[mmap.mmap] = deque(maxlen=RETIRED_BUFFERS_MAX)
+        self._paused = False
         self._start = 0
         self._end = 0
         self._outgoing: list[Piece] = []
@@ -122,6 +128,18 @@ class PeerConnection:
         """Keep the receive buffer intact after this turn: the caller still uses slices of it."""
         self._kept = True
 
+    def pause_receiving(self) -> None:
+        """Deliver no frames until `resume_receiving`. TCP then slows the peer down."""
+        if not (self._paused or self.closed):
+            self._paused = True
+            self._loop.remove_reader(self._fd)
+
+    def resume_receiving(self) -> None:
+        """End `pause_receiving`, if it is in force."""
+        if self._paused and not self.closed:
+            self._paused = False
+            self.start()
+
     def close(self) -> None:
         """Close the connection at once, without calling `on_lost`."""
         if self.closed:
@@ -170,7 +188,7 @@ class PeerConnection:
                 self._loop.call_soon(self._readable_still)
 
     def _readable_still(self) -> None:
-        if not self.closed:
+        if not (self.closed or self._paused):
             self._readable()
 
     def _make_room(self) -> None:
@@ -180,10 +198,17 @@ class PeerConnection:
             rest = bytes(self._buffer[self._start : self._end])
             if self._kept:
                 # The slices that are still in use keep the old buffer alive.
-                self._buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
+                self._replace_buffer()
                 self._kept = False
             self._buffer[: len(rest)] = rest
             self._start, self._end = 0, len(rest)
+
+    def _replace_buffer(self) -> None:
+        """Switch to other memory. New memory would cost a page fault for every 4 KiB received."""
+        retired = self._retired
+        memory = retired.popleft() if retired and _is_unused(retired[0]) else _new_memory()
+        retired.append(self._memory)
+        self._memory, self._buffer = memory, memoryview(memory)
 
     # Sending.
 
@@ -240,6 +265,19 @@ class PeerConnection:
         if not self.closed:
             self.close()
             self._on_lost(self, reason)
+
+
+def _new_memory() -> mmap.mmap:
+    return mmap.mmap(-1, RECEIVE_BUFFER_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
+def _is_unused(memory: mmap.mmap) -> bool:
+    """Return whether no slice of the memory is left. Python refuses to resize it until then."""
+    try:
+        memory.resize(len(memory))
+    except BufferError:
+        return False
+    return True
 
 
 def _drop_sent(pieces: list[Piece], count: int) -> None:

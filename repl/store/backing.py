@@ -1,7 +1,7 @@
 """The backing of one volume: a regular file or block device that holds its raw image.
 
 `Backing` owns the only descriptor used for the volume's data, and the lock on it. All calls block
-and may run in any thread.
+and may run in any thread, except those that `DiskQueue` makes around an operation in its ring.
 
 Two rules guard against writeback errors:
 
@@ -19,12 +19,12 @@ import fcntl
 import mmap
 import os
 import stat
-import struct
 import time
 from collections import deque
 from collections.abc import Sequence
 from typing import NoReturn
 
+from nbdserver.disk.direct import DirectIo, device_sector_bytes, known_size_bytes
 from nbdserver.linux import fallocate
 from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites, write_range_out
@@ -54,7 +54,6 @@ RETRY_PAUSE_S = 0.02
 #: How many recent write offsets are kept for `Sampler`.
 WRITTEN_OFFSETS_MAX = 32
 
-_BLKSSZGET = 0x1268
 _ZEROES = bytes(ZERO_BYTES)
 
 Buffer = bytes | bytearray | memoryview
@@ -65,6 +64,11 @@ class DataGone(OSError):
 
     Unlike an unreadable sector, this cannot be repaired by rewriting the affected range.
     """
+
+
+def is_no_space(error: Exception) -> bool:
+    """Return whether the error is one of `NO_SPACE`."""
+    return isinstance(error, OSError) and error.errno in NO_SPACE
 
 
 class Backing:
@@ -84,9 +88,11 @@ class Backing:
         self.alignment_bytes = 1
         self._device_takes_space = False
         if self.kind is BackingKind.BLOCK:
-            self.alignment_bytes = max(_sector_bytes(fd), mmap.PAGESIZE)
+            self.alignment_bytes = max(device_sector_bytes(fd), mmap.PAGESIZE)
             self._device_takes_space = takes_space_back(status.st_rdev)
         self._fd = fd
+        #: None unless the descriptor is in direct mode.
+        self.direct: DirectIo | None = None
         #: Detects writeback errors. Check it before reading through `fileno` directly.
         self.lost = LostWrites.of(path)
         #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
@@ -162,6 +168,15 @@ class Backing:
         if self.kind is BackingKind.FILE:
             self._marker = TruncationMarker.place(self._fd, size_bytes)
 
+    def use_direct_io(self) -> None:
+        """Bypass the page cache from now on, or raise DirectRefused. No call may be running.
+
+        A change to a part of a sector then rewrites all of it, so no two may share a sector.
+        """
+        self.direct = DirectIo(self._fd, self.size_bytes)
+        # A file system zeroes a part of a block through the page cache.
+        self.alignment_bytes = max(self.alignment_bytes, mmap.PAGESIZE)
+
     def fileno(self) -> int:
         """Return the descriptor, for system calls that query the file."""
         return self._fd
@@ -180,19 +195,27 @@ class Backing:
         # Check before reading too: other threads can see the pages that this read and its
         # read-ahead bring into the cache before the call returns.
         self._refuse_old_data()
-        if len(buffers) > BUFFERS_MAX or os.preadv(self._fd, buffers, offset) != length:
+        at_once = self.direct is None and len(buffers) <= BUFFERS_MAX
+        if not at_once or os.preadv(self._fd, buffers, offset) != length:
             self._read_in_pieces(buffers, offset)
         self._refuse_old_data()
 
     def _read_in_pieces(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
+        direct = self.direct
         for buffer in buffers:
             rest = memoryview(buffer)
             while rest:
-                got = os.preadv(self._fd, [rest], offset)
+                got = direct.read(rest, offset) if direct else os.preadv(self._fd, [rest], offset)
                 if got == 0:
                     raise DataGone(errno.EIO, f"{self.path} ends at {offset}: it was cut short")
                 rest = rest[got:]
                 offset += got
+
+    def end_reads(self) -> None:
+        """Raise DataGone if data that was just read may be stale, or zeroes after a truncation."""
+        if self.was_truncated():
+            raise DataGone(errno.EIO, f"{self.path} was cut short by another program")
+        self._refuse_old_data()
 
     def _refuse_old_data(self) -> None:
         """Raise DataGone if a writeback error has occurred.
@@ -212,14 +235,17 @@ class Backing:
         if self.lost.look_before_write(offset, length):
             self._refuse()
 
-    def refuse_if_cut_short(self) -> None:
+    def refuse_if_cut_short(self, *, blocking: bool = True) -> None:
         """Raise DataGone if the backing is, or was, shorter than the volume.
 
         Call it after a sync and after reading for a peer. Also call it before the last byte is
-        written: without a marker, that write would remove the only evidence.
+        written: without a marker, that write would remove the only evidence. Without `blocking`, a
+        network file system is not asked for the current size.
         """
-        is_file = self.kind is BackingKind.FILE
-        end = os.fstat(self._fd).st_size if is_file else os.lseek(self._fd, 0, os.SEEK_END)
+        if self.kind is BackingKind.BLOCK:
+            end = os.lseek(self._fd, 0, os.SEEK_END)
+        else:
+            end = os.fstat(self._fd).st_size if blocking else known_size_bytes(self._fd)
         if end < self.size_bytes:
             raise DataGone(errno.EIO, f"{self.path} ends at {end}: it was cut short")
         if self.was_truncated():
@@ -255,7 +281,7 @@ class Backing:
         """Fill the buffer from the page cache without blocking; return whether that succeeded.
 
         Returns False if part of the range is not cached, or if this Python or this file does not
-        support RWF_NOWAIT.
+        support RWF_NOWAIT. Not for direct mode.
         """
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
@@ -273,7 +299,7 @@ class Backing:
         return cached
 
     def pwrite(self, buffer: Buffer, offset: int) -> None:
-        """Write one buffer at `offset`; raise OSError."""
+        """Write one buffer at `offset`; raise OSError. Not for direct mode."""
         length = len(buffer)
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         if offset % self.lost.block_bytes or length % self.lost.block_bytes:
@@ -292,6 +318,9 @@ class Backing:
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
         self.written_offsets.append(offset)
+        if self.direct is not None:
+            self.direct.write(buffers, offset)
+            return
         if len(buffers) <= BUFFERS_MAX and os.pwritev(self._fd, buffers, offset) == length:
             return
         # After a short write, or with too many buffers, write everything buffer by buffer.
@@ -304,6 +333,31 @@ class Backing:
                     raise OSError(errno.EIO, f"{self.path} takes no byte at {offset}")
                 rest = rest[done:]
                 offset += done
+
+    def begin_write(self, offset: int, length: int) -> bool:
+        """Return whether a ring may do this write. `pwritev` must do one that needs a check."""
+        assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
+        if offset + length == self.size_bytes:
+            return False
+        if self.direct is None and self.lost.look_before_write(offset, length):
+            return False
+        self.written_offsets.append(offset)
+        return True
+
+    def begin_sync(self) -> bool:
+        """Return whether a ring may do the next sync, with `end_sync` after it."""
+        return not (self._sync_failed or self._to_read_back)
+
+    def end_sync(self, error: OSError | None) -> None:
+        """Make the checks of `sync` after a ring's fdatasync, which ended with `error`."""
+        try:
+            if error is not None:
+                raise error
+            self._refuse_old_data()
+            self.refuse_if_cut_short(blocking=False)
+        except OSError:
+            self._sync_failed = True
+            raise
 
     def sync(self) -> None:
         """Make all completed writes durable. After one failure, every later call fails too."""
@@ -440,8 +494,9 @@ class Backing:
     def prefetch(self, offset: int, length: int) -> None:
         """Ask the kernel to read ahead, which it may decline. Raises OSError like `preadv`."""
         self._refuse_old_data()
-        with contextlib.suppress(OSError):
-            os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_WILLNEED)
+        if self.direct is None:
+            with contextlib.suppress(OSError):
+                os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_WILLNEED)
 
     def _aligned(self, offset: int, length: int) -> tuple[int, int]:
         """Return the part of the range, possibly empty, that the device can be asked to zero."""
@@ -562,9 +617,3 @@ def write_out(path: str) -> None:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         finally:
             os.close(fd)
-
-
-def _sector_bytes(fd: int) -> int:
-    (sector,) = struct.unpack("i", fcntl.ioctl(fd, _BLKSSZGET, bytes(4)))
-    assert isinstance(sector, int) and sector > 0
-    return sector

@@ -1,14 +1,17 @@
 """Two real engines in this process, joined by a socket, with every step towards a disk recorded.
 
 The system calls that write, zero and sync are replaced while it runs; frames and replies are noted
-when they are handed to their connection, which is before they leave.
+when they are handed to their connection, which is before they leave. `ShuffledRing` stands in for
+the kernel's ring, and ends its operations in a random order.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import itertools
 import os
+import random
 import socket
 import struct
 import sys
@@ -22,6 +25,9 @@ from typing import Any
 import pytest
 
 from nbdserver.connection import Connection
+from nbdserver.disk import ring
+from nbdserver.disk.queue import DiskQueue
+from nbdserver.disk.threads import Done, IoThreads
 from nbdserver.export import ExportInfo
 from nbdserver.linux import fallocate
 from repl.core import wire
@@ -29,7 +35,6 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
-from repl.node.worker.datapath.iothreads import Done, IoThreads
 from repl.node.worker.datapath.loop import DataPath
 from repl.store.metadata.file import metadata_path
 from repl.store.open import Store, open_store
@@ -102,8 +107,19 @@ class Tape:
         monkeypatch.setattr(os, "fdatasync", self.fdatasync)
         monkeypatch.setattr(fallocate, "_call", self.fallocate)
 
+        #: By the method that will do it: the places through which a queued sync was asked for.
+        queued: dict[object, frozenset[str]] = {}
+        queue_sync = DiskQueue.sync
+
+        def sync(queue: DiskQueue, *arguments: Any) -> None:
+            queued[queue._file.sync] = places_on_the_way(sys._getframe(1))
+            queue_sync(queue, *arguments)
+
+        monkeypatch.setattr(DiskQueue, "sync", sync)
+
         def run(threads: IoThreads, call: Callable[..., Any], *args: Any, done: Done[Any]) -> None:
             asked = places_on_the_way(sys._getframe(1))
+            asked |= queued.pop(call, frozenset())
 
             def called() -> Any:
                 self._asked.places = asked
@@ -173,6 +189,84 @@ class Tape:
         return done
 
 
+class ShuffledRing(ring.Ring):
+    """A ring whose operations take effect and end at random moments, unless they are held."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, tape: Tape, fd: int, node: str) -> None:
+        super().__init__("shuffled")
+        self._loop, self._tape, self._fd, self._node = loop, tape, fd, node
+        self._choice = random.Random(node)
+        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._timers: dict[int, tuple[asyncio.TimerHandle, Callable[[], int]]] = {}
+        self._ended: list[tuple[int, int]] = []
+        #: While this is set, no write ends.
+        self.holds_writes = False
+        self.delay_s = 0.003
+        #: How many operations have ended before one that began earlier.
+        self.overtakings = 0
+
+    def fileno(self) -> int:
+        return self._eventfd
+
+    def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
+        tape, node = self._tape, self._node
+        memory = (ctypes.c_char * length).from_address(address)
+        if kind == ring.SYNC:
+            number = next(tape._numbers)
+            tape.note(SyncBegun(node, number))
+        elif kind == ring.WRITE:
+            data = bytes(memory)
+            blocks = tape._versions(data, offset)
+            tape.note(Begun(node, blocks))
+
+        def carry_out() -> int:
+            if kind == ring.READ:
+                return os.preadv(self._fd, [memory], offset)
+            if kind == ring.SYNC:
+                tape.note(SyncEnded(node, number, frozenset()))
+                return 0
+            assert bytes(memory) == data, "a buffer changed while the disk had it"
+            done = tape._pwritev(self._fd, [memory], offset)
+            tape.note(Written(node, blocks))
+            return done
+
+        self._schedule(kind, tag, carry_out)
+
+    def _schedule(self, kind: int, tag: int, carry_out: Callable[[], int]) -> None:
+        timer = self._loop.call_later(self._choice.random() * self.delay_s, self._end, kind, tag)
+        self._timers[tag] = timer, carry_out
+
+    def _end(self, kind: int, tag: int) -> None:
+        if self.holds_writes and kind == ring.WRITE:
+            self._schedule(kind, tag, self._timers[tag][1])
+            return
+        self.overtakings += tag != next(iter(self._timers))
+        self._ended.append((tag, self._timers.pop(tag)[1]()))
+        os.eventfd_write(self._eventfd, 1)
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._timers)
+
+    def end_all(self) -> None:
+        """End everything now, for a queue that is about to wait without its event loop."""
+        self.holds_writes = False
+        for tag, (timer, _) in list(self._timers.items()):
+            timer.cancel()
+            self._end(ring.READ, tag)
+
+    def submit(self) -> bool:
+        return True
+
+    def reap(self) -> list[tuple[int, int]]:
+        os.eventfd_read(self._eventfd)
+        ended, self._ended = self._ended, []
+        return ended
+
+    def close(self) -> None:
+        os.close(self._eventfd)
+
+
 class _Peer(PeerConnection):
     """Notes what is handed over to be sent."""
 
@@ -206,8 +300,19 @@ class _Client(Connection):
 class RecordedPair:
     """Two engines on one event loop, and one client of the primary."""
 
-    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, tape: Tape) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        loop: asyncio.AbstractEventLoop,
+        tape: Tape,
+        *,
+        direct: bool = False,
+        shuffled: bool = False,
+    ) -> None:
+        """Without `shuffled`, the engines have no ring and do their disk work in threads."""
         self._loop = loop
+        self._direct, self._shuffled = direct, shuffled
+        self.rings: dict[str, ShuffledRing] = {}
         self.tape = tape
         self.stores: dict[str, Store] = {}
         self.engines: dict[str, DataPath] = {}
@@ -252,6 +357,8 @@ class RecordedPair:
             now_s=time.monotonic(),
             wall_clock_s=int(time.time()),
         )
+        if self._shuffled:
+            self.rings[name] = ShuffledRing(self._loop, self.tape, store.backing.fileno(), name)
         return DataPath(
             self._loop,
             volume,
@@ -260,6 +367,8 @@ class RecordedPair:
             on_change=lambda: None,
             on_lost=lambda _name, _reason: None,
             on_fatal=lambda text: pytest.fail(text),
+            direct=self._direct,
+            ring_for=lambda _descriptor, _direct: (self.rings.get(name), ""),
         )
 
     def start(self) -> None:
@@ -399,6 +508,8 @@ class RecordedPair:
 
     def close(self) -> None:
         self._close_client()
+        for shuffled in self.rings.values():
+            shuffled.end_all()
         for name, engine in self.engines.items():
             engine.close()
             self.stores[name].close()

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from nbdserver.connection import Connection
+from nbdserver.disk.ring import open_ring
 from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
@@ -29,7 +30,7 @@ STRUCTURED = Terms(ReplyStyle.STRUCTURED, CONTEXTS)
 class ServedEngine:
     """Made by `primary`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, direct: bool, ring: bool) -> None:
         self.loop = asyncio.get_running_loop()
         numbers = itertools.count(1)
         arguments = (str(folder), "r0", SIZE_BYTES, str(folder / "r0.img"), ("beta",))
@@ -54,12 +55,17 @@ class ServedEngine:
             on_lost=lambda _name, _reason: None,
             on_fatal=lambda reason: None,
             limits=Limits(leave_s=20),
+            direct=direct,
+            ring_for=open_ring if ring else lambda _descriptor, _direct: (None, "a test"),
         )
         self.engine.start()
 
     @classmethod
-    async def primary(cls, folder: Path) -> ServedEngine:
-        served = cls(folder)
+    async def primary(
+        cls, folder: Path, *, direct: bool = False, ring: bool = True
+    ) -> ServedEngine:
+        """Without `ring`, all disk work passes the blocking methods of `Backing`."""
+        served = cls(folder, direct=direct, ring=ring)
         engine = served.engine
         assert (await served._asked(engine.adopt)).ok
         verdict = await served._asked(lambda answer: engine.promote(PromoteRequest(), answer))

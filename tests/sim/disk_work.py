@@ -9,19 +9,23 @@ import errno
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
+from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.queue import DiskQueue, Io
+from nbdserver.disk.threads import Done, IoThreads
 from repl.core.model.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.node.worker.datapath.client_writes import Writer
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
 from repl.store.metadata.commit import Metadata
 from tests.sim.cells import Event
-from tests.sim.disk import SECTOR_BYTES, Operation
+from tests.sim.disk import SECTOR_BYTES, Operation, SyncMark
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
+    import asyncio
+
     from tests.sim.node import Node
 
 
@@ -50,6 +54,10 @@ class _Backing:
     def preadv(self, buffers: list[bytearray], offset: int) -> None:
         (buffer,) = buffers
         buffer[:] = self._node.data.pread(offset, len(buffer))
+
+    def sync(self) -> SyncMark:
+        """Begin a sync, which covers what has landed by now. `DiskWork` ends it."""
+        return self._node.data.begin_sync()
 
     def read_back_at_sync(self, offset: int, length: int) -> None:
         """A simulated disk can read whatever it has synced."""
@@ -92,32 +100,31 @@ class _Backing:
 
 
 class _Threads:
-    """Where a long zeroing is carried out: it ends some time later, and much happens meanwhile."""
+    """Where the real queue's operations run. Each takes effect at one random moment, and is
+    reported at a later one, so that they overtake each other. A script can hold those of `kind`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, kind: str, slowness: float) -> None:
         self._node = node
+        self._kind = kind
+        self._slowness = slowness
 
-    def run(
-        self,
-        work: Callable[[DiskJob], bool],
-        job: DiskJob,
-        *,
-        done: Callable[[bool | None, Exception | None], None],
-    ) -> None:
-        def end() -> None:
-            ended, failure = None, None
+    def run(self, work: Callable[[], object], *, done: Done[object]) -> None:
+        node = self._node
+
+        def carry_out() -> None:
+            result, failure = None, None
             try:
-                ended = work(job)
+                result = work()
             except OSError as error:
                 failure = error
-            done(ended, failure)
+            node.later(self._delay_s(), lambda: done(result, failure))
 
-        node = self._node
-        node.later(node.world.disk_delay_s(node) * 3, lambda: node.unless_held("zeroings", end))
+        node.later(self._delay_s(), lambda: node.unless_held(self._kind, carry_out))
 
-
-#: What of a peer's frames does not lie side by side waits for a next turn, as in a long backlog.
-NO_TIME_S = -1.0
+    def _delay_s(self) -> float:
+        """Usually next to nothing, and now and then several times a sync's."""
+        world = self._node.world
+        return world.disk_delay_s(self._node) * self._slowness * world.dice.disks.random() ** 4
 
 
 class DiskWork:
@@ -127,19 +134,22 @@ class DiskWork:
         self._node = node
         self._metadata = metadata
         self._backing = _Backing(node)
-        self._applier = Applier(
-            volume,
-            cast(Backing, self._backing),
-            node.disk_failed,
-            NO_TIME_S,
-            self._in_next_turn,
+        backing = cast(Backing, self._backing)
+        direct = node.world.dice.disks.random() < 0.5
+        self._disk = DiskQueue(
+            cast("asyncio.AbstractEventLoop", None),
+            backing,
+            4096 if direct else 1,
+            None,
+            cast(IoThreads, _Threads(node, "transfers", 4)),
+            lambda deliver: deliver(),
         )
-        #: Number of a sync that waits until the frames before it are applied, or 0.
+        cached = None if direct else CachedWrites(self._disk.order, lambda: node.world.clock.now_s)
+        self._applier = Applier(volume, backing, self._disk, cached, node.disk_failed)
+        #: Number of a sync that waits until the frames before it are started, or 0.
         self._sync_waiting = 0
-        threads = cast(IoThreads, _Threads(node))
-        self._writer = Writer(
-            volume, cast(Backing, self._backing), threads, node.disk_failed, lambda feed: feed()
-        )
+        background = cast(IoThreads, _Threads(node, "zeroings", 4))
+        self._writer = Writer(volume, backing, self._disk, cached, background, node.disk_failed)
         self._block_bytes = 1 << volume.maps.remaining.block_shift
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
@@ -248,13 +258,6 @@ class DiskWork:
         """The clients' writes of a turn."""
         self._writer.write(jobs)
 
-    def _in_next_turn(self, feed: Callable[[], None]) -> None:
-        """At once or a little later."""
-        node = self._node
-        choice = node.world.dice.disks.random()
-        delay_s = 0.0 if choice < 0.5 else node.world.disk_delay_s(node) * 3 * choice
-        node.later(delay_s, feed)
-
     @property
     def applier_busy(self) -> bool:
         """Whether frames wait to be applied, and their payloads with them."""
@@ -273,7 +276,7 @@ class DiskWork:
         """At a turn's end: begin the sync that was asked for, if nothing of before is missing."""
         if self._sync_waiting and not self._applier.sync_waits:
             number, self._sync_waiting = self._sync_waiting, 0
-            self._sync(number)
+            self._disk.sync(self._on_sync_begun, number)
 
     def look_for_room(self) -> None:
         """As the engine does at its ticks."""
@@ -297,6 +300,10 @@ class DiskWork:
         node = self._node
 
         def read() -> None:
+            if self._applier.orphans:
+                # The engine would not even have begun the handshake.
+                node.later(node.world.disk_delay_s(node), read)
+                return
             digests: bytes | None = None
             hole_end = node.data.hole_end(offset)
             if hole_end < offset + length:
@@ -325,9 +332,8 @@ class DiskWork:
     def _forget_chunk(self, number: int) -> None:
         self.ready.pop(number, None)
 
-    def _sync(self, number: int) -> None:
-        node = self._node
-        mark = node.data.begin_sync()
+    def _on_sync_begun(self, io: Io) -> None:
+        node, number, mark = self._node, cast(int, io.context), cast(SyncMark, io.result)
 
         def done() -> None:
             try:

@@ -104,7 +104,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (durability, "RESYNC_SYNC_BYTES", geometry.copy_sync_bytes),
         (receiver, "CLEAR_INTENTS_BYTES", geometry.background_sync_bytes),
         (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
-        (client_writes, "ZERO_IN_TURN_BYTES", geometry.zero_in_turn_bytes),
+        (client_writes, "ZERO_STEP_BYTES", geometry.zero_in_turn_bytes),
         (intents, "HOT_REGIONS_MAX", geometry.hot_extents_max),
         (intents, "SCATTER_COMMITS", geometry.scatter_commits),
         (intents, "DOUBLINGS_MAX", 4),

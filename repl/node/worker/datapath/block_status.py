@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import islice
 
+from nbdserver.disk.threads import IoThreads
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_STATE_ZERO
 from nbdserver.requests import Extents, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.volume import Volume
 from repl.node.contexts import OUT_OF_SYNC_PREFIX
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
 
 STATE_OUT_OF_SYNC = 1

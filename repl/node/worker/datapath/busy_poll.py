@@ -18,8 +18,8 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from nbdserver.disk.threads import IoThreads
 from repl.node.clock import volume_now_s
-from repl.node.worker.datapath.iothreads import IoThreads
 
 #: How long the loop keeps polling after a turn.
 WINDOW_S: Final = 300e-6
@@ -82,6 +82,11 @@ class BusyPoll:
         if not self._looking and self._wanted(now_s):
             self._looking = True
             self._loop.call_soon(self._look)
+
+    def after_disk(self, begun_s: float) -> None:
+        """Record a turn for the disk's results. It prolongs a series, but does not start one."""
+        if self._streak and begun_s <= self._until_s:
+            self._until_s = self._now_s() + WINDOW_S
 
     def stop(self) -> None:
         """Stop spinning until the next series of small turns. Call it when there is other work."""

@@ -1,17 +1,19 @@
 """Serving the NBD requests that change nothing: reads, block status and hints.
 
-Cached data is served within the turn, and anything else is read in a thread. A failed read gets no
-reply, so that the client resends it to a node that can read the data. The core makes all
+Cached data is served within the turn, and anything else is read by the `DiskQueue`. A failed read
+gets no reply, so that the client resends it to a node that can read the data. The core makes all
 replication decisions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.files.allocation import cut
+from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io
+from nbdserver.disk.threads import IoThreads
+from nbdserver.files.allocation import cut, zeroes_in
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
@@ -19,7 +21,6 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.store.backing import Backing
 
 #: The most bytes that one NBD_CMD_CACHE request reads ahead.
@@ -40,12 +41,14 @@ class Reader:
         self,
         volume: Volume,
         backing: Backing,
+        disk: DiskQueue,
         threads: IoThreads,
         failed: Callable[[str], None],
         run_again: Callable[[Callable[[], None]], None],
     ) -> None:
         self._volume = volume
         self._backing = backing
+        self._disk = disk
         self._threads = threads
         self._failed = failed
         self._run_again = run_again
@@ -56,6 +59,9 @@ class Reader:
         self._pool = ChunkPool(
             ByteBudget(POOLED_READ_BYTES_MAX), POOLED_READ_BYTES_MAX, SPARE_READ_BYTES_MAX
         )
+        #: The reads that the disk has ended in this turn, and that `send_ended` has yet to send.
+        self._ended: list[Io] = []
+        self._on_ended: Callable[[Io], None] = self._ended.append
 
     def close(self) -> None:
         """Release the backing. No request may be served afterwards."""
@@ -66,13 +72,16 @@ class Reader:
         self._allocation.forget()
 
     def answer(self, request: Request, answered: set[Responder]) -> None:
-        """Serve a request, either immediately or in a thread.
+        """Serve a request, either immediately or in a later turn.
 
         If the reply is queued immediately, its connection is added to `answered`. The caller must
         then send that connection's replies.
         """
         if request.command == NBD_CMD_READ:
-            self._read(request, answered)
+            if self._backing.direct is None:
+                self._read(request, answered)
+            else:
+                self._read_later(request)
         elif isinstance(request, StatusRequest):
             statuses = self._status.answer(request, self._reply_status)
             if statuses is not None:
@@ -125,6 +134,9 @@ class Reader:
     def _read(self, request: Request, answered: set[Responder]) -> None:
         connection, length = request.connection, request.length
         assert connection is not None
+        if not self._disk.order.is_clear(request.offset, request.offset + length, False):
+            self._read_later(request)
+            return
         holes: _Holes | None = None
         if connection.tells_holes:
             holes = self._allocation.holes_now(request.offset, length, self._page_cache.hidden)
@@ -160,46 +172,48 @@ class Reader:
             _reply_data(request, buffer, holes, hold)
             answered.add(connection)
             return
-        self._read_in_thread(request, buffer, holes, hold)
+        self._disk.read(request.offset, length, buffer, self._on_ended, (request, holes, hold))
 
-    def _read_in_thread(
-        self,
-        request: Request,
-        buffer: bytearray | memoryview,
-        holes: _Holes | None,
-        hold: Chunk | None,
-    ) -> None:
-        self._threads.run(
-            self._backing.preadv,
-            [buffer],
-            request.offset,
-            done=lambda _result, error: self._done(request, buffer, holes, hold, error),
-        )
+    def _read_later(self, request: Request) -> None:
+        length = request.length
+        hold = self._pool.take(length) if length > IN_PLACE_BYTES_MIN else None
+        into = None if hold is None else hold.view[:length]
+        self._disk.read(request.offset, length, into, self._on_ended, (request, None, hold))
 
-    def _done(
-        self,
-        request: Request,
-        buffer: bytearray | memoryview,
-        holes: _Holes | None,
-        hold: Chunk | None,
-        error: Exception | None,
-    ) -> None:
-        connection = request.connection
-        if connection is None:
-            _release(hold)
+    def send_ended(self, paused: bool) -> None:
+        """Send the data of the reads that the disk has ended. Call it inside their turn.
+
+        `paused` says that the process stood still before this turn. Another node may be primary by
+        now, so the core then decides on the requests again.
+        """
+        if not self._ended:
             return
-        if error is None and self._backing.was_truncated():
-            error = OSError(f"{self._backing.path} was cut short by another program")
-        if error is not None:
-            _release(hold)
-            failure = error
-            self._run_again(lambda: self._could_not(request, failure))
-            return
-        if self._decided_again(request):
-            _release(hold)
-            return
-        _reply_data(request, buffer, holes, hold)
-        connection.send_replies()
+        ended = self._ended.copy()
+        self._ended.clear()
+        volume = self._volume
+        paused = paused or volume.is_revalidating or volume_now_s() - volume.now > PAUSE_S
+        is_direct = self._backing.direct is not None
+        answered: set[Responder] = set()
+        for io in ended:
+            request, holes, hold = cast("tuple[Request, _Holes | None, Chunk | None]", io.context)
+            connection = request.connection
+            if connection is None:
+                _release(hold)
+            elif io.error is not None:
+                _release(hold)
+                self._could_not(request, io.error)
+            elif paused or not volume.serving:
+                _release(hold)
+                volume.client_read(request)
+            else:
+                data = cast(Buffer, io.result)
+                if is_direct and connection.tells_holes:
+                    # Asking the file system for holes could make the loop wait for the disk.
+                    holes = zeroes_in(data)
+                _reply_data(request, data, holes, hold)
+                answered.add(connection)
+        for connection in answered:
+            connection.send_replies()
 
     def _reply_status(self, request: StatusRequest, statuses: dict[int, Extents]) -> None:
         connection = request.connection
@@ -223,9 +237,7 @@ class Reader:
         self._volume.forget(request)
 
 
-def _reply_data(
-    request: Request, buffer: bytearray | memoryview, holes: _Holes | None, hold: Chunk | None
-) -> None:
+def _reply_data(request: Request, buffer: Buffer, holes: _Holes | None, hold: Chunk | None) -> None:
     """Queue a read reply. The buffer returns to its pool once it is sent or discarded."""
     connection = request.connection
     assert connection is not None

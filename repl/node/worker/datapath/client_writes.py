@@ -1,24 +1,26 @@
-"""Writing client requests to the backing: coalesced, within the turn, into the page cache.
+"""Writing client requests to the backing, with adjacent writes coalesced.
 
-Large zeroing requests run in a thread. A write that finds no free space is queued and retried
-unchanged, in order, until it succeeds or the volume abandons it. While it waits, it is neither
-acknowledged nor failed. The core makes all replication decisions.
+The writes go through the `DiskQueue` and are reported in later turns, in any order. A write that
+finds no free space is queued and retried unchanged, in order, until it succeeds or the volume
+abandons it. While it waits, it is neither acknowledged nor failed. The core makes all replication
+decisions.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Protocol
+from functools import partial
+from typing import Final, Protocol, cast
 
+from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.queue import RUN_BUFFERS_MAX, RUN_BYTES_MAX, Buffer, DiskQueue, Io
+from nbdserver.disk.threads import IoThreads
 from repl.core.model.outbox import DiskJob, Op, WriteKind
-from repl.node.worker.datapath.iothreads import IoThreads
-from repl.store.backing import NO_SPACE, Backing
+from repl.store.backing import Backing, is_no_space
 
-#: A larger range is zeroed in a thread, in chunks of this size.
-ZERO_IN_TURN_BYTES = 8 << 20
-#: The most adjacent writes that are coalesced into one system call.
-BUFFERS_PER_CALL = 256
+#: A larger range is zeroed in the background, in steps of this size.
+ZERO_STEP_BYTES = 8 << 20
 
 _WRITE: Final = WriteKind.WRITE
 
@@ -34,73 +36,74 @@ class Core(Protocol):
 
 
 class Writer:
-    """An executor of `DiskJob`s. A disk error is passed to `failed` and aborts the batch."""
+    """An executor of `DiskJob`s. A disk error is passed to `failed`.
+
+    `cached` is None in direct mode. Long zeroings run in the pool `background`.
+    """
 
     def __init__(
         self,
         volume: Core,
         backing: Backing,
-        threads: IoThreads,
+        disk: DiskQueue,
+        cached: CachedWrites | None,
+        background: IoThreads,
         failed: Callable[[str], None],
-        run_again: Callable[[Callable[[], None]], None],
     ) -> None:
         self._volume = volume
         self._backing = backing
-        self._threads = threads
+        self._disk = disk
+        self._cached = cached
+        self._background = background
         self._failed = failed
-        self._run_again = run_again
-        self._closed = False
         #: Writes that are waiting for free space, oldest first.
         self._starved: deque[DiskJob] = deque()
+        #: The job from `_starved` that is being tried again.
+        self._retried: DiskJob | None = None
+        self._written: Callable[[Io], None] = self._on_written
 
     def write(self, jobs: list[DiskJob]) -> None:
-        """Carry out a turn's jobs. They must not overlap each other or any job in flight."""
-        index, count = 0, len(jobs)
-        try:
-            while index < count:
-                first = index
-                _, kind, start, length = jobs[first]
+        """Start a turn's jobs. They must not overlap each other or any job in flight."""
+        index, count, cached = 0, len(jobs), self._cached
+        while index < count:
+            first = index
+            _, kind, start, length = jobs[first]
+            index += 1
+            if kind is not _WRITE:
+                self._zero(jobs[first], start)
+                continue
+            while index < count and index - first < RUN_BUFFERS_MAX:
+                _, next_kind, next_start, next_length = jobs[index]
+                if next_start != start + length or next_kind is not _WRITE:
+                    break
+                if length + next_length > RUN_BYTES_MAX:
+                    break
+                length += next_length
                 index += 1
-                if kind is _WRITE and (index == count or jobs[index][2] != start + length):
-                    # Fast path: no adjacent write follows, as is usual under random I/O.
-                    self._write_one(jobs[first])
-                else:
-                    index = self._run_end(jobs, first)
-                    self._run(jobs[first:index])
-        except OSError as error:
-            self._failed(f"write: {error}")
-
-    def _write_one(self, job: DiskJob) -> None:
-        op, _kind, start, length = job
-        try:
-            self._backing.pwrite(op.payload, start)  # type: ignore[attr-defined]
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            self._volume.no_space(_described(error, start, length))
-            self._starved.append(job)
-        else:
-            self._volume.disk_done(op)
+            if cached is None or not cached.begin(start, length):
+                self._queue(jobs[first:index], start, length)
+                continue
+            try:
+                self._write_now(jobs, first, index, start)
+            except OSError as error:
+                self._on_error(jobs[first:index], error)
+                if not is_no_space(error):
+                    return
+            cached.end()
 
     def retry(self) -> None:
         """Retry the writes that are waiting for free space, until one finds none again."""
-        try:
-            while self._starved and not self._volume.failed:
-                job = self._starved[0]
-                if _is_long(job):
-                    self._zero_in_thread(self._starved.popleft())
-                    return
-                if not self._try(job):
-                    return
-                self._volume.disk_done(self._starved.popleft()[0])
-        except OSError as error:
-            self._failed(f"write: {error}")
+        if self._retried is not None or self._volume.failed:
             return
-        self._volume.space_back()
+        if self._starved:
+            self._retried = self._starved.popleft()
+            self._start(self._retried)
+        else:
+            self._volume.space_back()
 
     @property
     def starved(self) -> bool:
-        """Whether a write is waiting for free space."""
+        """Whether a write is waiting for free space, and is not being tried again right now."""
         return bool(self._starved)
 
     def let_go(self) -> None:
@@ -110,101 +113,79 @@ class Writer:
             self._volume.disk_done(op)
         self._volume.space_back()
 
-    def close(self) -> None:
-        """Stop zeroing in threads. Each job ends after its current chunk."""
-        self._closed = True
-
-    def _run_end(self, jobs: list[DiskJob], first: int) -> int:
-        """Return the index just past the run of adjacent writes that starts at `first`."""
-        _, kind, start, length = jobs[first]
-        last = first + 1
-        if kind != WriteKind.WRITE:
-            return last
-        end = start + length
-        while last < len(jobs) and jobs[last][2] == end and last - first < BUFFERS_PER_CALL:
-            if jobs[last][1] != WriteKind.WRITE:
-                break
-            end += jobs[last][3]
-            last += 1
-        return last
-
-    def _run(self, run: list[DiskJob]) -> None:
-        """Carry out one job, or adjacent writes in one call."""
-        op, _kind, start, _length = run[0]
-        if _is_long(run[0]):
-            self._zero_in_thread(run[0])
-        elif len(run) > 1:
-            buffers = [job[0].payload for job in run]  # type: ignore[attr-defined]
-            try:
-                self._backing.pwritev(buffers, start)
-            except OSError as error:
-                if error.errno not in NO_SPACE:
-                    raise
-                # Retry one by one: writes to allocated blocks need no free space.
-                for job in run:
-                    self._run([job])
-                return
-            for job in run:
-                self._volume.disk_done(job[0])
-        elif self._try(run[0]):
-            self._volume.disk_done(op)
+    def _write_now(self, jobs: list[DiskJob], first: int, stop: int, start: int) -> None:
+        if stop == first + 1:
+            self._backing.pwrite(_payload(jobs[first]), start)
         else:
-            self._starved.append(run[0])
+            self._backing.pwritev([_payload(job) for job in jobs[first:stop]], start)
+        for index in range(first, stop):
+            self._volume.disk_done(jobs[index][0])
 
-    def _try(self, job: DiskJob) -> bool:
-        """Carry out one job now. Return False if there is no free space for it."""
-        op, kind, start, length = job
-        try:
-            if kind == WriteKind.WRITE:
-                self._backing.pwritev([op.payload], start)  # type: ignore[attr-defined]
-            elif kind == WriteKind.TRIM:
-                self._backing.punch(start, length)
-            else:
-                self._backing.zero(start, length)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            self._volume.no_space(_described(error, start, length))
-            return False
-        return True
+    def _start(self, job: DiskJob) -> None:
+        if job[1] is _WRITE:
+            self._queue([job], job[2], job[3])
+        else:
+            self._zero(job, job[2])
 
-    def _zero_in_thread(self, job: DiskJob) -> None:
-        self._threads.run(
-            self._zero_pieces, job, done=lambda ended, error: self._zeroed(job, ended, error)
+    def _queue(self, run: list[DiskJob], start: int, length: int) -> None:
+        self._disk.write(start, length, [_payload(job) for job in run], self._written, run)
+
+    def _zero(self, job: DiskJob, position: int) -> None:
+        """Start the step of a zeroing that begins at `position`."""
+        _op, kind, start, length = job
+        count = min(ZERO_STEP_BYTES, start + length - position)
+        zero = self._backing.punch if kind is WriteKind.TRIM else self._backing.zero
+        # Zeroing can take minutes, and must not delay syncs or reads.
+        background = self._background if length > ZERO_STEP_BYTES else None
+        work = partial(zero, position, count)
+        self._disk.call(
+            position, count, work, self._on_zeroed, [job], changes=True, background=background
         )
 
-    def _zero_pieces(self, job: DiskJob) -> bool:
-        """Zero the whole range; return False if the writer was closed first. Runs in a thread."""
-        _op, kind, start, length = job
-        zero = self._backing.punch if kind == WriteKind.TRIM else self._backing.zero
-        for piece in range(start, start + length, ZERO_IN_TURN_BYTES):
-            if self._closed:
-                return False
-            zero(piece, min(ZERO_IN_TURN_BYTES, start + length - piece))
-        return True
+    def _on_zeroed(self, io: Io) -> None:
+        (job,) = cast("list[DiskJob]", io.context)
+        position = io.offset + io.length
+        if io.error is not None or position == job[2] + job[3] or self._volume.failed:
+            self._on_written(io)
+        else:
+            self._zero(job, position)
 
-    def _zeroed(self, job: DiskJob, ended: bool | None, error: Exception | None) -> None:
-        op, _kind, start, length = job
+    def _on_written(self, io: Io) -> None:
+        run = cast("list[DiskJob]", io.context)
+        if io.error is not None:
+            self._on_error(run, io.error)
+            return
+        for job in run:
+            self._volume.disk_done(job[0])
+        if self._retried is not None and self._is_retried(run[0]):
+            self._retried = None
+            self.retry()
 
-        def report() -> None:
-            if error is None:
-                assert ended, "a closed writer reports to nobody"
-                self._volume.disk_done(op)
-                if not self._starved:
-                    self._volume.space_back()
-            elif isinstance(error, OSError) and error.errno in NO_SPACE:
-                self._volume.no_space(_described(error, start, length))
-                self._starved.append(job)
+    def _is_retried(self, job: DiskJob) -> bool:
+        return self._retried is not None and self._retried[0] is job[0]
+
+    def _on_error(self, run: list[DiskJob], error: Exception) -> None:
+        if not is_no_space(error):
+            self._failed(f"write: {error}")
+        elif len(run) > 1:
+            # Retry one by one: writes to allocated blocks need no free space.
+            for job in run:
+                self._start(job)
+        else:
+            _op, _kind, start, length = run[0]
+            self._volume.no_space(describe_no_space(error, start, length))
+            if self._is_retried(run[0]):
+                self._retried = None
+                self._starved.appendleft(run[0])
             else:
-                self._failed(f"write: {error}")
-
-        self._run_again(report)
+                self._starved.append(run[0])
 
 
-def _is_long(job: DiskJob) -> bool:
-    """Return whether this is a zeroing job that is too large for one turn."""
-    return job[1] != WriteKind.WRITE and job[3] > ZERO_IN_TURN_BYTES
+def _payload(job: DiskJob) -> Buffer:
+    return job[0].payload  # type: ignore[attr-defined, no-any-return]
 
 
-def _described(error: OSError, start: int, length: int) -> str:
+def describe_no_space(error: Exception, start: int, length: int) -> str:
+    """Return the reason that the status shows for a write that found no free space."""
+    assert isinstance(error, OSError)
     return f"{error.strerror or error} ({length} bytes at {start})"

@@ -1,9 +1,9 @@
 """The data path of one volume: feed inputs to the core, then carry out its outbox.
 
 This is the hot path. Each wake-up is one turn: everything that a socket held is parsed and fed to
-the core, and the resulting outbox is carried out. That takes one sendmsg per peer, coalesced
-pwritev calls, and one batch of replies per client. A request costs no task, future, log line or
-data copy. Blocking work runs in threads: syncs, metadata commits and uncached reads.
+the core, and the resulting outbox is carried out. That takes one sendmsg per peer, one
+submission to the disk, and one batch of replies per client. A request costs no task, future or log
+line. The disk's results begin turns of their own (docs/internals/disk-io.md).
 
 `DataPath` manages the lifetime of payloads. A payload stays in the client's or peer's receive
 buffer until the local write is done and the kernel has accepted it for every peer. The core makes
@@ -19,6 +19,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
 from nbdserver.connection import Connection
+from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.direct import DirectRefused
+from nbdserver.disk.order import Claim
+from nbdserver.disk.queue import DiskQueue, Io
+from nbdserver.disk.ring import OpenRing, open_ring
+from nbdserver.disk.threads import IoThreads
 from nbdserver.limits import Limits
 from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.protocol import (
@@ -46,15 +52,12 @@ from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import Reader
 from repl.node.worker.datapath.client_writes import Writer
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.open import Store
 
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
-#: How long one turn may spend applying a peer's frames. The rest waits for the next turn.
-APPLY_SLICE_S = 0.05
 #: How often to retry after the disk has run out of space.
 SPACE_INTERVAL_S = 1.0
 #: How often the backing is checked for a truncation, and for a loop device or swap on it.
@@ -80,6 +83,8 @@ class DataPath:
         on_message: Callable[[FailoverMessage], None] = lambda _message: None,
         limits: Limits | None = None,
         spin: bool = False,
+        direct: bool = False,
+        ring_for: OpenRing = open_ring,
     ) -> None:
         self.volume = volume
         self._loop = loop
@@ -97,6 +102,8 @@ class DataPath:
         threads = (self._commit_threads, self._disk_threads, self._zero_threads)
         self.spin = BusyPoll(loop, threads, enabled=spin)
         self._peers: dict[str, PeerConnection] = {}
+        #: New connections that wait until the disk has ended the writes of earlier ones.
+        self._arrived: dict[str, PeerConnection] = {}
         #: The connected NBD clients.
         self.clients: set[Connection] = set()
         #: The reconnect barrier: a new client waits until no request of a departed client can still
@@ -107,20 +114,20 @@ class DataPath:
         self._stalled: list[Sequence[Request]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0
-        self._applier = Applier(
-            volume, store.backing, volume.disk_failed, APPLY_SLICE_S, self._in_next_turn
-        )
-        self._writer = Writer(
-            volume, store.backing, self._zero_threads, volume.disk_failed, self._run_again
-        )
-        self._reader = Reader(
-            volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
-        )
-        #: The number of the sync that is waiting for earlier frames to be applied, or 0.
+        #: Why direct I/O or io_uring is not used; empty if neither was refused.
+        self.fallback = ""
+        self.disk = self._open_disk(direct, ring_for)
+        backing, disk, failed = store.backing, self.disk, volume.disk_failed
+        cached = CachedWrites(disk.order) if backing.direct is None else None
+        self._applier = Applier(volume, backing, disk, cached, failed)
+        self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
+        self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self._run_again)
+        self._resync_reader = ResyncReader(volume, backing, disk, failed)
+        #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
-        self._resync_reader = ResyncReader(
-            volume, store.backing, self._disk_threads, volume.disk_failed, self._run_again
-        )
+        #: The changes that were on the disk at `_on_disk_since_s`, and still were at the last tick.
+        self._on_disk: set[Claim] = set()
+        self._on_disk_since_s = 0.0
         self._space_check_at_s = 0.0
         self._watch_at_s = 0.0
         self._running = False
@@ -133,9 +140,28 @@ class DataPath:
 
     # Lifecycle.
 
+    def _open_disk(self, direct: bool, ring_for: OpenRing) -> DiskQueue:
+        backing, refusals = self._backing, []
+        if direct:
+            try:
+                backing.use_direct_io()
+            except DirectRefused as refusal:
+                refusals.append(f"{backing.path} is cached, because {refusal}")
+        ring, no_ring = ring_for(backing.fileno(), backing.direct is not None)
+        self.fallback = "; ".join([*refusals, no_ring] if no_ring else refusals)
+        sector_bytes = 1 if backing.direct is None else backing.direct.sector_bytes
+        return DiskQueue(
+            self._loop, backing, sector_bytes, ring, self._disk_threads, self._run_for_disk
+        )
+
+    @property
+    def cache(self) -> str:
+        """The cache mode in effect."""
+        return "writeback" if self._backing.direct is None else "direct"
+
     def start(self) -> None:
         """Carry out the core's first commit and start the periodic tick."""
-        if not self._store.record.clean:
+        if not self._store.record.clean or self._backing.direct is not None:
             self.forget_cached()  # the volume does no I/O until its first commit, which follows
         self.run()
         self._tick()
@@ -149,6 +175,7 @@ class DataPath:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self.volume.tick_s, self._tick)
+        self._stand_still_if_disk_hangs()
         self._now()
         self.volume.set_clients(self.client_names)
         self.volume.tick()
@@ -158,6 +185,19 @@ class DataPath:
         self._check_free_space()
         self._watch_backing()
         self.run()
+
+    def _stand_still_if_disk_hangs(self) -> None:
+        """Block while the primary's disk holds a write for longer than `peer_timeout_s`.
+
+        A primary that serves nothing but answers pings could never be replaced. Silence lets the
+        peer take over, and the rules for a process pause make this node's return safe.
+        """
+        running = self.disk.running_changes() if self.volume.serving else set()
+        self._on_disk &= running
+        if not self._on_disk:
+            self._on_disk, self._on_disk_since_s = running, self.volume.now
+        elif self.volume.now - self._on_disk_since_s > self.volume.timeouts.peer_timeout_s:
+            self.disk.wait_for_any()
 
     def _watch_backing(self) -> None:
         if self.volume.now >= self._watch_at_s and not self.volume.failed:
@@ -187,9 +227,9 @@ class DataPath:
         if self._timer is not None:
             self._timer.cancel()
         self.abandon_clients()
-        for peer in list(self._peers.values()):
+        for peer in [*self._peers.values(), *self._arrived.values()]:
             peer.close()
-        self._writer.close()
+        self.disk.close()
         self._reader.close()
         self._zero_threads.close()
         self._disk_threads.close()
@@ -283,8 +323,11 @@ class DataPath:
     def add_peer(self, name: str, peer: PeerConnection) -> None:
         """Start using a new connection to a peer.
 
-        An existing connection is closed first, and its unapplied frames are discarded.
+        An existing connection is closed first, and its unapplied frames are discarded. The
+        handshake begins when none of its frames is on the disk any more.
         """
+        if (arrived := self._arrived.pop(name, None)) is not None:
+            arrived.close()
         old = self._peers.pop(name, None)
         self._now()
         if old is not None:
@@ -292,13 +335,22 @@ class DataPath:
             self._applier.discard(name)
             self.volume.peer_down(name, "replaced by a newer connection")
             self.run()
-        self._peers[name] = peer
-        self.volume.peer_up(name)
-        peer.start()
-        self.run()
+        self._arrived[name] = peer
+        self._start_arrived()
+
+    def _start_arrived(self) -> None:
+        while self._arrived and not self._applier.orphans:
+            name, peer = self._arrived.popitem()
+            self._peers[name] = peer
+            self.volume.peer_up(name)
+            peer.start()
+            self.run()
 
     def drop_peer(self, name: str, reason: str) -> None:
         """End the connection to a peer, if there is one."""
+        if (arrived := self._arrived.pop(name, None)) is not None:
+            arrived.close()
+            self._loop.call_soon(self._on_lost, name, reason)
         if name in self._peers:
             self._now()
             self.volume.drop_peer(name, reason)
@@ -318,6 +370,8 @@ class DataPath:
         backlog = volume.backlog(name) or self._applier.busy
         if backlog and not peer.closed:
             peer.keep_received()
+            if self._applier.is_full:
+                peer.pause_receiving()
         size_bytes = 0
         for frame in frames:
             size_bytes += frame[3]
@@ -390,19 +444,26 @@ class DataPath:
         self._running = True
         begun = time.monotonic()
         try:
+            self._after_outbox()  # a result of the disk may have ended either wait
             while not (box := self.volume.take()).empty:
                 self._carry_out(box)
-                self._start_sync()
-                if self._writer.starved and not self.volume.is_primary:
-                    self._writer.let_go()
+                self._after_outbox()
         finally:
             self._running = False
+        self.disk.submit()
         self._resync_reader.turn_ended()
         self.turns += 1
         if time.monotonic() - begun > SLOW_TURN_S:
             self.slow_turns += 1
         if self._stalled and not self._congested():
             self._loop.call_soon(self._resume_stalled)
+
+    def _after_outbox(self) -> None:
+        if self._sync_waiting and not self._applier.sync_waits:
+            number, self._sync_waiting = self._sync_waiting, 0
+            self._sync(number)
+        if self._writer.starved and not self.volume.is_primary:
+            self._writer.let_go()
 
     def _carry_out(self, box: Outbox) -> None:
         if box.messages is not None:
@@ -424,7 +485,7 @@ class DataPath:
             self.spin.stop()
         if box.sync:
             # The sync must cover every frame that the core has issued so far, so frames that are
-            # waiting for a later turn are applied first.
+            # waiting for a later turn are started first.
             self._sync_waiting = box.sync
             self._applier.sync_asked()
         if box.abandon_clients or box.forget:
@@ -439,8 +500,19 @@ class DataPath:
         if box.changed or box.answers or box.drop:
             self._on_change()
 
-    def _in_next_turn(self, feed: Callable[[], None]) -> None:
-        self._loop.call_soon(self._run_again, feed)
+    def _run_for_disk(self, deliver: Callable[[], None]) -> None:
+        """Run a turn for a batch of the disk's results."""
+        paused = volume_now_s() - self.volume.now > PAUSE_S
+        self._now()
+        deliver()
+        self._reader.send_ended(paused)
+        self.run()
+        if self._arrived:
+            self._start_arrived()
+        if not self._applier.is_full:
+            for peer in self._peers.values():
+                peer.resume_receiving()
+        self.spin.after_disk(self.volume.now)
 
     def _run_again(self, feed: Callable[[], None]) -> None:
         """Run a turn that starts with `feed`: a thread's result, or deferred work."""
@@ -451,7 +523,7 @@ class DataPath:
 
     def _commit(self, commit: Commit) -> None:
         closing = commit.record is not None and commit.record.clean
-        idle = closing and self.volume.is_drained and not (self._peers or self._applier.busy)
+        idle = closing and self.volume.is_drained and not (self._peers or self.disk.pending)
         self._commit_threads.run(
             self._store.commit,
             commit,
@@ -470,24 +542,15 @@ class DataPath:
         self.volume.metadata_done(number)
         self.run()
 
-    def _start_sync(self) -> None:
-        if self._sync_waiting and not self._applier.sync_waits:
-            number, self._sync_waiting = self._sync_waiting, 0
-            self._sync(number)
-
     def _sync(self, number: int) -> None:
-        self._disk_threads.run(
-            self._backing.sync, done=lambda _result, error: self._synced(number, error)
-        )
+        self.disk.sync(self._on_synced, number)
 
-    def _synced(self, number: int, error: Exception | None) -> None:
-        if self.closed:
-            return
-        self._now()
-        if error is not None:
-            self.volume.disk_failed(f"sync: {error}")
+    def _on_synced(self, io: Io) -> None:
+        if io.error is not None:
+            self.volume.disk_failed(f"sync: {io.error}")
         else:
-            self.volume.sync_done(number)
+            self.volume.sync_done(cast(int, io.context))
+        # The core may have ended a connection. Its frames must be discarded before the next result.
         self.run()
 
     def _reply_to_clients(self, box: Outbox) -> None:
@@ -505,11 +568,13 @@ class DataPath:
             assert connection is not None
             index = connection.reply_done(replies, index)
             answered.add(connection)
+        cached: set[Responder] = set()
         for request in box.reads:
-            self._reader.answer(request, answered)  # type: ignore[arg-type]
-        if box.reads and self._reader.met_old_data():
+            self._reader.answer(request, cached)  # type: ignore[arg-type]
+        if cached and self._reader.met_old_data():
             self.abandon_clients()  # this also discards their queued replies
             return
+        answered.update(cached)
         for connection in answered:
             connection.send_replies()
 

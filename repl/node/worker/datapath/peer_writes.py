@@ -1,27 +1,40 @@
-"""Applying a peer's frames to the backing, in order: writes, zeroing and digest comparisons.
+"""Applying a peer's frames to the backing: writes, zeroing and digest comparisons.
 
-All of it runs inside turns and writes straight to the page cache, so one cumulative acknowledgement
-at the end of a turn covers it. If a frame fails or finds no free space, no later frame is applied.
-The core makes all replication decisions.
+The frames go to the `DiskQueue` in their order, which keeps that order where they overlap. They
+complete in any order, but the core hears of a frame only after all earlier ones. So a cumulative
+acknowledgement never covers a frame that is still in flight. If a frame fails or finds no free
+space, no further frame is started or reported. The core makes all replication decisions.
 """
 
 from __future__ import annotations
 
 import errno
-import math
-import time
+from collections import deque
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from hashlib import blake2b
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
+from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.queue import RUN_BUFFERS_MAX, RUN_BYTES_MAX, Buffer, DiskQueue, Io
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
-from repl.store.backing import NO_SPACE, Backing, DataGone
+from repl.node.worker.datapath.client_writes import describe_no_space
+from repl.store.backing import Backing, DataGone, is_no_space
 
-_WRITES: Final = (Type.WRITE, Type.RESYNC_WRITE)
+#: The limits on what is started and not yet reported. The end of a connection waits for that much.
+#: A zeroing counts with its length, so a long one runs alone.
+STARTED_MAX = 128
+STARTED_BYTES_MAX = 16 << 20
+#: With more than this waiting behind those, the caller must stop receiving.
+WAITING_MAX = 4096
+WAITING_BYTES_MAX = 16 << 20
+
+_WRITE: Final = Type.WRITE
+_RESYNC_WRITE: Final = Type.RESYNC_WRITE
+_DIGEST: Final = Type.DIGEST
 
 
 class Core(Protocol):
@@ -39,46 +52,57 @@ class Core(Protocol):
 
 
 class Applier:
-    """An executor of `ApplyJob`s, in strict order.
+    """An executor of `ApplyJob`s. A disk error is passed to `failed` and discards all jobs.
 
-    A disk error is passed to `failed` and discards all queued jobs. After `slice_s` seconds in one
-    turn, the remaining jobs are deferred through `in_next_turn`. If `slice_s` is 0, all jobs are
-    applied at once.
+    `cached` is None in direct mode.
     """
 
     def __init__(
         self,
         volume: Core,
         backing: Backing,
+        disk: DiskQueue,
+        cached: CachedWrites | None,
         failed: Callable[[str], None],
-        slice_s: float = 0.0,
-        in_next_turn: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
         self._volume = volume
         self._backing = backing
+        self._disk = disk
+        self._cached = cached
         self._failed = failed
-        self._slice_s = slice_s
-        self._in_next_turn = in_next_turn
-        self._scheduled = False
         self._block_bytes = 1 << volume.maps.remaining.block_shift
-        self._jobs: list[ApplyJob] = []
-        #: How many jobs at the front of `_jobs` the requested sync must cover.
+        self._waiting: deque[ApplyJob] = deque()
+        self._waiting_bytes = 0
+        #: The operations that are started and not reported, in the order of their frames. The
+        #: context of each is the list of its jobs.
+        self._started: deque[Io] = deque()
+        self._started_bytes = 0
+        #: The number of operations in flight whose connection has ended. Their context is None.
+        self.orphans = 0
+        #: How many jobs at the front of `_waiting` the requested sync must cover.
         self._before_sync = 0
         #: The (offset, length) of the frame that found no free space. `probe` retries it.
         self._wanted: tuple[int, int] | None = None
+        self._probing = False
         self._logged_unreadable = False
         #: The blocks that a comparison could not read, or None if there were none. Writes to them
         #: are read back at the next sync.
         self._unreadable: Bitmap | None = None
+        self._ended: Callable[[Io], None] = self._on_ended
 
     @property
     def busy(self) -> bool:
-        """Whether frames are waiting for a later turn. If so, their payloads are still needed."""
-        return bool(self._jobs)
+        """Whether frames are not reported yet. If so, their payloads are still needed."""
+        return bool(self._waiting) or bool(self._started)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so much waits for the disk that no more frames should be received."""
+        return self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_MAX
 
     @property
     def sync_waits(self) -> bool:
-        """Whether the requested sync is still waiting for frames to be applied."""
+        """Whether the requested sync must not be queued yet, because an earlier frame is not."""
         return self._before_sync > 0
 
     @property
@@ -88,112 +112,167 @@ class Applier:
 
     def apply(self, jobs: list[ApplyJob]) -> None:
         """Apply a turn's jobs in order, after those that are already queued."""
-        self._jobs += jobs
-        if not self._scheduled:
-            self._work()
+        for job in jobs:
+            self._waiting.append(job)
+            self._waiting_bytes += _payload_bytes(job)
+        self._start_waiting()
 
     def sync_asked(self) -> None:
         """Record that the core has requested a sync, which must cover all jobs queued so far.
 
         The sync does not wait for later jobs, because under load the queue is never empty.
         """
-        self._before_sync = len(self._jobs)
+        self._before_sync = len(self._waiting)
 
     def discard(self, peer: str) -> None:
-        """Drop the unapplied jobs of a peer whose connection has ended."""
-        self._before_sync = sum(job[0] != peer for job in self._jobs[: self._before_sync])
-        self._jobs = [job for job in self._jobs if job[0] != peer]
+        """Drop the jobs of a peer whose connection has ended. Those in flight become orphans."""
+        jobs = list(self._waiting)
+        self._before_sync = sum(job[0] != peer for job in jobs[: self._before_sync])
+        self._waiting = deque(job for job in jobs if job[0] != peer)
+        self._waiting_bytes = sum(_payload_bytes(job) for job in self._waiting)
+        started, self._started = self._started, deque()
+        for io in started:
+            if _jobs_of(io)[0][0] == peer:
+                self._orphan(io)
+            else:
+                self._started.append(io)
         self._logged_unreadable = False
 
     def probe(self) -> None:
         """Try to allocate the range that found no free space, and notify the core on success."""
         assert self._wanted is not None
-        try:
-            self._backing.reserve(*self._wanted)
-        except OSError as error:
-            if error.errno in NO_SPACE:
+        if not self._probing:
+            self._probing = True
+            offset, length = self._wanted
+            work = partial(self._backing.reserve, offset, length)
+            self._disk.call(offset, length, work, self._on_probed, None, changes=False)
+
+    def _on_probed(self, io: Io) -> None:
+        self._probing = False
+        if io.error is not None:
+            if is_no_space(io.error):
                 return
-            self._failed(f"write: {error}")
+            self._failed(f"write: {io.error}")
         self._wanted = None
         self._volume.space_back()
 
-    def _continue(self) -> None:
-        self._scheduled = False
-        self._work()
+    # Starting.
 
-    def _work(self) -> None:
-        until_s = time.monotonic() + self._slice_s if self._slice_s else math.inf
-        jobs, index = self._jobs, 0
-        try:
-            while index < len(jobs):
-                first, index = index, self._apply_run(jobs, index)
-                if self._unreadable is not None:
-                    self._read_back(jobs[first:index], self._unreadable)
-                if index < len(jobs) and time.monotonic() > until_s:
-                    break
-        except OSError as error:
-            self._jobs, self._before_sync = [], 0
-            peer, kind, _seq, offset, length, *_ = jobs[index]
-            if error.errno in NO_SPACE:
-                self._wanted = (offset, length)
-                self._volume.no_space(f"{error.strerror or error} ({length} bytes at {offset})")
+    def _start_waiting(self) -> None:
+        while self._waiting and len(self._started) < STARTED_MAX:
+            if self._started_bytes >= STARTED_BYTES_MAX:
+                return
+            job = self._next()
+            _peer, kind, _seq, offset, length, flags, _payload = job
+            if kind is _WRITE or kind is _RESYNC_WRITE:
+                self._start_writes(job)
+            elif kind is _DIGEST:
+                into = bytearray(length)
+                self._note(self._disk.read(offset, length, into, self._ended, [job], True))
             else:
-                what = "read" if kind == Type.DIGEST else "write"
-                self._failed(f"{what} for {peer}: {error}")
+                zero = self._backing.punch if flags & FLAG_PUNCH else self._backing.zero
+                work = partial(zero, offset, length)
+                self._note(self._disk.call(offset, length, work, self._ended, [job], changes=True))
+
+    def _next(self) -> ApplyJob:
+        job = self._waiting.popleft()
+        self._waiting_bytes -= _payload_bytes(job)
+        if self._before_sync:
+            self._before_sync -= 1
+        return job
+
+    def _start_writes(self, first: ApplyJob) -> None:
+        """Start a write together with the adjacent ones behind it."""
+        run, offset, length = [first], first[3], first[4]
+        buffers = [cast(Buffer, first[6])]
+        while self._waiting and len(run) < RUN_BUFFERS_MAX:
+            peer, kind, _, next_offset, next_length, _, payload = self._waiting[0]
+            if next_offset != offset + length or not (kind is _WRITE or kind is _RESYNC_WRITE):
+                break
+            if length + next_length > RUN_BYTES_MAX or peer != first[0]:
+                break
+            run.append(self._next())
+            buffers.append(cast(Buffer, payload))
+            length += next_length
+        cached = self._cached
+        if cached is None or self._started or not cached.begin(offset, length):
+            self._note(self._disk.write(offset, length, buffers, self._ended, run))
             return
-        self._jobs = jobs[index:]
-        self._before_sync = max(0, self._before_sync - index)
-        if self._jobs:
-            assert self._in_next_turn is not None
-            self._scheduled = True
-            self._in_next_turn(self._continue)
-
-    def _apply_run(self, jobs: list[ApplyJob], index: int) -> int:
-        """Apply one job, or several adjacent writes at once. Return the index of the next job."""
-        peer, kind, seq, offset, length, flags, payload = jobs[index]
-        volume = self._volume
-        if kind in _WRITES:
-            end = offset + length
-            last = index + 1
-            if last == len(jobs) or jobs[last][3] != end:
-                # Fast path: no adjacent write follows, as is usual under random I/O.
-                self._backing.pwrite(payload, offset)  # type: ignore[arg-type]
-                volume.applied(peer, seq)
-                return last
-            buffers = [payload]
-            while last < len(jobs) and len(buffers) < 256:
-                _, next_kind, _, next_offset, next_length, _, next_payload = jobs[last]
-                if next_offset != end or next_kind not in _WRITES:
-                    break
-                buffers.append(next_payload)
-                end += next_length
-                last += 1
-            self._backing.pwritev(buffers, offset)  # type: ignore[arg-type]
-            for job in jobs[index:last]:
-                volume.applied(job[0], job[2])
-            return last
-        if kind == Type.DIGEST:
-            different = self._compare(offset, length, payload)
-            volume.compared(peer, seq, offset, length, different)
-            return index + 1
-        if flags & FLAG_PUNCH:
-            self._backing.punch(offset, length)
+        try:
+            if len(run) == 1:
+                self._backing.pwrite(buffers[0], offset)
+            else:
+                self._backing.pwritev(buffers, offset)
+        except OSError as error:
+            self._on_error(first, length, error)
         else:
-            self._backing.zero(offset, length)
-        volume.applied(peer, seq)
-        return index + 1
+            self._report_applied(run)
+        cached.end()
 
-    def _read_back(self, applied: list[ApplyJob], unreadable: Bitmap) -> None:
-        """Make the next sync verify that the blocks repaired by these jobs are readable."""
-        for _peer, kind, _seq, offset, length, _flags, _payload in applied:
-            if kind != Type.DIGEST and unreadable.any_in(offset, length):
+    def _note(self, io: Io) -> None:
+        self._started.append(io)
+        self._started_bytes += io.length
+
+    # Ending.
+
+    def _on_ended(self, io: Io) -> None:
+        error = io.error
+        if io.context is None:
+            self.orphans -= 1
+            if error is not None and io.changes and not is_no_space(error):
+                self._failed(f"write: {error}")
+            return
+        if error is not None and (io.changes or not self._is_mendable(error)):
+            self._on_error(_jobs_of(io)[0], io.length, error)
+            return
+        while self._started and self._started[0].ended:
+            oldest = self._started.popleft()
+            self._started_bytes -= oldest.length
+            if oldest.changes:
+                self._report_applied(_jobs_of(oldest))
+            else:
+                self._report_compared(oldest)
+        if self._waiting:
+            self._start_waiting()
+
+    def _on_error(self, job: ApplyJob, length: int, error: Exception) -> None:
+        self._waiting.clear()
+        self._waiting_bytes = self._before_sync = 0
+        while self._started:
+            self._orphan(self._started.popleft())
+        peer, kind, _seq, offset, *_ = job
+        if is_no_space(error):
+            self._wanted = (offset, length)
+            self._volume.no_space(describe_no_space(error, offset, length))
+        else:
+            what = "read" if kind is _DIGEST else "write"
+            self._failed(f"{what} for {peer}: {error}")
+
+    def _orphan(self, io: Io) -> None:
+        self._started_bytes -= io.length
+        io.context = None
+        if not io.ended:
+            self.orphans += 1
+
+    def _report_applied(self, run: list[ApplyJob]) -> None:
+        unreadable = self._unreadable
+        for peer, _kind, seq, offset, length, _flags, _payload in run:
+            if unreadable is not None and unreadable.any_in(offset, length):
+                # The next sync verifies that the repaired blocks are readable.
                 self._backing.read_back_at_sync(offset, length)
                 unreadable.clear(offset, length)
+            self._volume.applied(peer, seq)
 
-    def _compare(self, offset: int, length: int, digests: object) -> bytes:
+    def _report_compared(self, io: Io) -> None:
+        peer, _kind, seq, offset, length, _flags, digests = _jobs_of(io)[0]
+        if io.error is not None:
+            self._mark_unreadable(offset, length, io.error)
+        data = None if io.error is not None else cast(bytearray, io.result)
+        self._volume.compared(peer, seq, offset, length, self._compare(data, digests))
+
+    def _compare(self, data: bytearray | None, digests: object) -> bytes:
         """Return one bit per block, set where the local digest differs from the source's."""
-        buffer = bytearray(length)
-        mine = digests_of(buffer, self._block_bytes) if self._read(buffer, offset) else b""
+        mine = b"" if data is None else digests_of(data, self._block_bytes)
         theirs = bytes(digests)  # type: ignore[call-overload]
         blocks = len(theirs) // DIGEST_BYTES
         number = 0
@@ -204,34 +283,37 @@ class Applier:
                     number |= 1 << block
         return number.to_bytes((blocks + 7) >> 3, "little")
 
-    def _read(self, buffer: bytearray, offset: int) -> bool:
-        """Fill the buffer. Return False for a read error (EIO) on an inconsistent replica.
+    def _is_mendable(self, error: Exception) -> bool:
+        """Return whether a comparison's read error (EIO) hit an inconsistent replica.
 
-        The caller then reports the range as different, so the resync rewrites it. Only a write
-        repairs a bad sector or a page whose writeback failed. If the read error failed the replica
-        again, it could never rejoin. If the disk loses the new write or cannot read it back, the
-        sync before the join fails.
-
-        Raises OSError for all other errors, including `DataGone`.
+        The range is then reported as different, so the resync rewrites it. Only a write repairs a
+        bad sector or a page whose writeback failed. If the read error failed the replica again, it
+        could never rejoin. If the disk loses the new write or cannot read it back, the sync before
+        the join fails.
         """
-        try:
-            self._backing.preadv([buffer], offset)
-        except OSError as error:
-            mendable = error.errno == errno.EIO and not isinstance(error, DataGone)
-            if not mendable or not self._volume.record.inconsistent:
-                raise
-            if self._unreadable is None:
-                remaining = self._volume.maps.remaining
-                self._unreadable = Bitmap(
-                    remaining.size_bytes, remaining.block_shift, remaining.page_bytes
-                )
-            self._unreadable.mark(offset, len(buffer))
-            if not self._logged_unreadable:
-                self._logged_unreadable = True
-                text = f"the local replica cannot be read at {offset}: {error}"
-                self._volume.note("warning", f"{text}; all such places are resynced")
+        if not isinstance(error, OSError) or isinstance(error, DataGone):
             return False
-        return True
+        return error.errno == errno.EIO and self._volume.record.inconsistent
+
+    def _mark_unreadable(self, offset: int, length: int, error: Exception) -> None:
+        if self._unreadable is None:
+            remaining = self._volume.maps.remaining
+            self._unreadable = Bitmap(
+                remaining.size_bytes, remaining.block_shift, remaining.page_bytes
+            )
+        self._unreadable.mark(offset, length)
+        if not self._logged_unreadable:
+            self._logged_unreadable = True
+            text = f"the local replica cannot be read at {offset}: {error}"
+            self._volume.note("warning", f"{text}; all such places are resynced")
+
+
+def _jobs_of(io: Io) -> list[ApplyJob]:
+    return cast("list[ApplyJob]", io.context)
+
+
+def _payload_bytes(job: ApplyJob) -> int:
+    return job[4] if job[1] is _WRITE or job[1] is _RESYNC_WRITE else 0
 
 
 def digests_of(data: bytearray, block_bytes: int) -> bytes:

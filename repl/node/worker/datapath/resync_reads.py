@@ -1,4 +1,4 @@
-"""Reading resync chunks on the source: within the turn if cached, otherwise in a thread.
+"""Reading resync chunks on the source: within the turn if cached, otherwise by the `DiskQueue`.
 
 A turn never waits for the disk. `ResyncReader` owns a chunk's buffer from the read until the
 send. After the read, the core decides whether the chunk should still be sent.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from functools import partial
+from typing import Final, Protocol, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
+from nbdserver.disk.queue import DiskQueue, Io
 from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
 from repl.link.connection import Owner
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.peer_writes import digests_of
 from repl.store.backing import Backing
 
@@ -51,18 +52,12 @@ class ResyncReader:
     """An executor of `CopyJob`s, which reads chunks and reports them to the core."""
 
     def __init__(
-        self,
-        volume: Core,
-        backing: Backing,
-        threads: IoThreads,
-        failed: Callable[[str], None],
-        in_turn: Callable[[Callable[[], None]], None],
+        self, volume: Core, backing: Backing, disk: DiskQueue, failed: Callable[[str], None]
     ) -> None:
         self._volume = volume
         self._backing = backing
-        self._threads = threads
+        self._disk = disk
         self._failed = failed
-        self._in_turn = in_turn
         self._block_bytes = 1 << volume.maps.remaining.block_shift
         #: The chunks read in this turn, by number: (data, its pool buffer or None if not pooled).
         self._ready: dict[object, tuple[bytearray | memoryview, Chunk | None]] = {}
@@ -71,10 +66,16 @@ class ResyncReader:
         self._data = (0, 0)
 
     def read(self, jobs: list[CopyJob]) -> None:
-        """Read cached chunks now, and the others in threads that report in later turns."""
-        for job in jobs:
-            if not self._read_now(*job):
-                self._start(*job)
+        """Read cached chunks now. The others are reported in later turns."""
+        for number, offset, length, digest, peer in jobs:
+            start, end = self._data
+            if digest or not start <= offset < end or (owner := self._pool.take(length)) is None:
+                # Looking for holes and computing digests are left to a thread.
+                work = partial(self._read_chunk, offset, length, digest)
+                self._disk.call(offset, length, work, self._on_found, (peer, number), changes=False)
+            elif not self._read_cached(peer, number, offset, length, owner):
+                data = owner.view[:length]
+                self._disk.read(offset, length, data, self._on_read, (peer, number, owner))
 
     def turn_ended(self) -> None:
         """Release the chunks read in this turn.
@@ -92,39 +93,40 @@ class ResyncReader:
         """Forget the cached data range, because it may contain holes by now."""
         self._data = (0, 0)
 
-    def _read_now(self, number: int, offset: int, length: int, digest: bool, peer: str) -> bool:
-        """Try to read the chunk without blocking. Return False if a thread must read it.
+    def _read_cached(self, peer: str, number: int, offset: int, length: int, owner: Chunk) -> bool:
+        """Try to read the chunk without blocking. Return False if the disk must be asked.
 
         A read error is passed to `failed`, and the result is then True.
         """
-        start, end = self._data
-        if digest or not start <= offset < end or (owner := self._pool.take(length)) is None:
+        if self._backing.direct is not None:
             return False
-        data = owner.view[:length]
-        self._ready[number] = data, owner
         try:
-            if not self._backing.preadv_cached(data, offset):
+            is_clear = self._disk.order.is_clear(offset, offset + length, False)
+            if not (is_clear and self._backing.preadv_cached(owner.view[:length], offset)):
                 return False
-            self._backing.refuse_if_cut_short()
+            self._backing.end_reads()
         except OSError as error:
-            self._failed(f"read for a resync: {error}")
-            return True
-        if self._backing.lost.look():
-            # The cached pages may have been read ahead from the disk, which is stale after a
-            # writeback error.
-            self._failed("read for a resync: something could not be written before")
-            return True
-        self._volume.chunk_read(peer, number, 0, None)
+            self._report(peer, number, length, owner, error)
+        else:
+            self._report(peer, number, length, owner, None)
         return True
 
-    def _start(self, number: int, offset: int, length: int, digest: bool, peer: str) -> None:
-        self._threads.run(
-            self._read_chunk,
-            offset,
-            length,
-            digest,
-            done=lambda result, error: self._done(peer, number, result, error),
-        )
+    def _on_read(self, io: Io) -> None:
+        peer, number, owner = cast("tuple[str, int, Chunk]", io.context)
+        self._report(peer, number, io.length, owner, io.error)
+
+    def _report(
+        self, peer: str, number: int, length: int, owner: Chunk, error: Exception | None
+    ) -> None:
+        self._ready[number] = owner.view[:length], owner
+        try:
+            self._backing.refuse_if_cut_short(blocking=False)
+        except OSError as failure:
+            error = failure
+        if error is None:
+            self._volume.chunk_read(peer, number, 0, None)
+        else:
+            self._failed(f"read for a resync: {error}")
 
     def take(self, number: object, owners: list[Owner]) -> bytearray | memoryview:
         """Return the data of a chunk that is being sent in this turn.
@@ -151,14 +153,13 @@ class ResyncReader:
             return _Found(0, digests=digests_of(buffer, self._block_bytes))
         return _Found(0, buffer, data=data)
 
-    def _done(self, peer: str, number: int, chunk: _Found | None, error: Exception | None) -> None:
-        def feed() -> None:
-            if chunk is None:
-                self._failed(f"read for a resync: {error}")
-                return
-            if chunk.buffer is not None:
-                self._ready[number] = chunk.buffer, None
-                self._data = chunk.data
-            self._volume.chunk_read(peer, number, chunk.hole_end, chunk.digests)
-
-        self._in_turn(feed)
+    def _on_found(self, io: Io) -> None:
+        peer, number = cast("tuple[str, int]", io.context)
+        if io.error is not None:
+            self._failed(f"read for a resync: {io.error}")
+            return
+        chunk = cast(_Found, io.result)
+        if chunk.buffer is not None:
+            self._ready[number] = chunk.buffer, None
+            self._data = chunk.data
+        self._volume.chunk_read(peer, number, chunk.hole_end, chunk.digests)

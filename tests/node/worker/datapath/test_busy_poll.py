@@ -9,6 +9,7 @@ from typing import cast
 
 import pytest
 
+from nbdserver.disk.threads import IoThreads
 from nbdserver.terms import Terms
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import (
@@ -21,7 +22,6 @@ from repl.node.worker.datapath.busy_poll import (
     WINDOW_S,
     BusyPoll,
 )
-from repl.node.worker.datapath.iothreads import IoThreads
 from tests.nbdserver.raw_client import read
 from tests.node.served_engine import ServedEngine
 

@@ -126,7 +126,7 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         preadv(*arguments)
 
     async def scenario() -> None:
-        served = await ServedEngine.primary(tmp_path)
+        served = await ServedEngine.primary(tmp_path, ring=False)
         client, volume = served.client(Terms()), served.engine.volume
         # Whoever has answered alone goes on alone; this one has answered nobody yet.
         volume.state.record = replace(
@@ -141,7 +141,7 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         await eventually(lambda: volume.is_revalidating, "the peer may be primary")
         await eventually(lambda: bool(volume.parts.writes._held), "it waits")
         assert served.connection.requests_in_flight == 1
-        served.engine._in_next_turn(volume.parts.process_pause.end_revalidation)
+        served.engine._run_again(volume.parts.process_pause.end_revalidation)
         assert await client.receive(24) == simple_reply(0) + bytes(8)
         await served.close()
 
@@ -217,7 +217,7 @@ def test_buffer_of_a_read_that_nobody_gets_goes_back(
         raise OSError(errno.EIO, "the disk")
 
     async def scenario() -> None:
-        served = await ServedEngine.primary(tmp_path)
+        served = await ServedEngine.primary(tmp_path, ring=False)
         client, pool = served.client(Terms()), served.engine._reader._pool
         await done(client, write(0, b"d" * MIB))
         monkeypatch.setattr(Backing, "preadv_cached", lambda *_: False)
@@ -417,10 +417,10 @@ def test_long_zeroings_keep_no_flush_and_no_cold_read_waiting(
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path)
         client, other = served.client(Terms()), served.client(Terms())
-        monkeypatch.setattr(client_writes, "ZERO_IN_TURN_BYTES", MIB)
+        monkeypatch.setattr(client_writes, "ZERO_STEP_BYTES", MIB)
         monkeypatch.setattr(Backing, "zero", slow)
         no_hole = nbd.NBD_CMD_FLAG_NO_HOLE
-        zeroings = (request(ZEROES, 2 * at * MIB, 2 * MIB, flags=no_hole) for at in range(8))
+        zeroings = (request(ZEROES, 2 * at * MIB, 2 * MIB, flags=no_hole) for at in range(1, 8))
         try:
             await client.send(b"".join(zeroings))
             await eventually(lambda: len(begun) == 4, "they have begun")

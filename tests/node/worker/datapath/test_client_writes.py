@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
+from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.threads import IoThreads
 from repl.core.model.outbox import DiskJob, WriteKind
-from repl.node.worker.datapath.client_writes import ZERO_IN_TURN_BYTES, Writer
-from repl.node.worker.datapath.iothreads import IoThreads
+from repl.node.worker.datapath.client_writes import ZERO_STEP_BYTES, Writer
 from repl.store.backing import Backing
+from tests.support.held_disk import HeldThreads, held_queue
 
 NO_SPACE = OSError(errno.ENOSPC, "No space left on device")
 
@@ -62,24 +63,6 @@ class Core:
         self.full = ""
 
 
-class Threads:
-    """Calls are carried out when the test says so."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[Callable[..., Any], tuple[Any, ...], Callable[..., None]]] = []
-
-    def run(self, call: Callable[..., Any], *args: Any, done: Callable[..., None]) -> None:
-        self.calls.append((call, args, done))
-
-    def work(self) -> None:
-        calls, self.calls = self.calls, []
-        for call, args, done in calls:
-            try:
-                done(call(*args), None)
-            except OSError as error:
-                done(None, error)
-
-
 class Op:
     """A client's request with its payload."""
 
@@ -90,21 +73,31 @@ class Op:
 class Bench:
     """A writer and everything around it."""
 
-    def __init__(self) -> None:
-        self.disk, self.core, self.threads = Disk(), Core(), Threads()
+    def __init__(self, *, cached: bool) -> None:
+        self.disk, self.core, self.threads = Disk(), Core(), HeldThreads()
         self.failures: list[str] = []
+        self.queue = held_queue(self.disk, self.threads)
         self.writer = Writer(
             self.core,
             cast(Backing, self.disk),
+            self.queue,
+            CachedWrites(self.queue.order, lambda: 1.0) if cached else None,
             cast(IoThreads, self.threads),
             self.failures.append,
-            lambda feed: feed(),
         )
 
+    def write(self, jobs: list[DiskJob]) -> None:
+        self.writer.write(jobs)
+        self.threads.work()
 
-@pytest.fixture
-def bench() -> Bench:
-    return Bench()
+    def retry(self) -> None:
+        self.writer.retry()
+        self.threads.work()
+
+
+@pytest.fixture(params=["direct", "writeback"])
+def bench(request: pytest.FixtureRequest) -> Bench:
+    return Bench(cached=request.param == "writeback")
 
 
 def write(offset: int, length: int = 4096) -> DiskJob:
@@ -117,7 +110,7 @@ def zero(offset: int, length: int) -> DiskJob:
 
 def test_adjacent_writes_go_down_in_one_call(bench: Bench) -> None:
     jobs = [write(0), write(4096), write(16384)]
-    bench.writer.write(jobs)
+    bench.write(jobs)
     assert bench.disk.written == [(0, 8192), (16384, 20480)]
     assert bench.core.done == [job[0] for job in jobs]
 
@@ -125,13 +118,13 @@ def test_adjacent_writes_go_down_in_one_call(bench: Bench) -> None:
 def test_write_without_space_waits_and_its_neighbours_do_not(bench: Bench) -> None:
     bench.disk.room_until = 8192
     jobs = [write(0), write(4096), write(8192)]
-    bench.writer.write(jobs)
+    bench.write(jobs)
     assert bench.core.done == [job[0] for job in jobs[:2]]
     assert bench.writer.starved and bench.core.full
-    bench.writer.retry()
+    bench.retry()
     assert bench.core.done == [job[0] for job in jobs[:2]], "there is still no room"
     bench.disk.room_until = 1 << 20
-    bench.writer.retry()
+    bench.retry()
     assert bench.core.done == [job[0] for job in jobs]
     assert not bench.writer.starved and not bench.core.full and not bench.failures
 
@@ -139,32 +132,32 @@ def test_write_without_space_waits_and_its_neighbours_do_not(bench: Bench) -> No
 def test_write_that_was_let_go_is_never_carried_out(bench: Bench) -> None:
     bench.disk.room_until = 0
     job = write(0)
-    bench.writer.write([job])
+    bench.write([job])
     bench.writer.let_go()
     bench.disk.room_until = 1 << 20
-    bench.writer.retry()
+    bench.retry()
     assert bench.disk.written == []
     assert bench.core.done == [job[0]], "its buffer is given back"
 
 
 def test_other_errors_fail_the_replica(bench: Bench) -> None:
     bench.disk.room_until, bench.disk.error = 0, OSError(errno.EIO, "Input/output error")
-    bench.writer.write([write(0), write(4096)])
+    bench.write([write(0), write(4096)])
     assert len(bench.failures) == 1 and not bench.core.done and not bench.writer.starved
 
 
 def test_long_zeroing_leaves_the_turn_and_is_done_at_its_end(bench: Bench) -> None:
-    job = zero(0, 3 * ZERO_IN_TURN_BYTES + 512)
+    job = zero(0, 3 * ZERO_STEP_BYTES + 512)
     bench.writer.write([job])
     assert not bench.disk.zeroed and not bench.core.done
     bench.threads.work()
-    assert [length for _, length in bench.disk.zeroed] == [ZERO_IN_TURN_BYTES] * 3 + [512]
+    assert [length for _, length in bench.disk.zeroed] == [ZERO_STEP_BYTES] * 3 + [512]
     assert bench.core.done == [job[0]]
 
 
 def test_long_zeroing_without_space_is_tried_again_in_a_thread(bench: Bench) -> None:
-    bench.disk.room_until = ZERO_IN_TURN_BYTES
-    job = zero(0, 2 * ZERO_IN_TURN_BYTES)
+    bench.disk.room_until = ZERO_STEP_BYTES
+    job = zero(0, 2 * ZERO_STEP_BYTES)
     bench.writer.write([job])
     bench.threads.work()
     assert bench.writer.starved and not bench.core.done
@@ -174,9 +167,31 @@ def test_long_zeroing_without_space_is_tried_again_in_a_thread(bench: Bench) -> 
     assert bench.core.done == [job[0]] and not bench.core.full
 
 
-def test_closed_writer_ends_a_long_zeroing_early(bench: Bench) -> None:
-    bench.writer.write([zero(0, 4 * ZERO_IN_TURN_BYTES)])
-    bench.writer.close()
-    ((call, args, _done),) = bench.threads.calls
-    assert call(*args) is False
-    assert bench.disk.zeroed == []
+def test_writes_are_reported_as_they_end_and_not_before() -> None:
+    bench, jobs = Bench(cached=False), [write(0), write(16384)]
+    bench.writer.write(jobs)
+    assert not bench.core.done
+    bench.threads.end(1)
+    assert bench.core.done == [jobs[1][0]]
+
+
+@pytest.mark.parametrize(
+    ("job", "at_once"),
+    [(write(0), True), (write(512), False), (write(0, 1 << 20), False), (zero(0, 4096), False)],
+)
+def test_only_small_writes_of_whole_pages_are_done_in_the_turn(job: DiskJob, at_once: bool) -> None:
+    bench = Bench(cached=True)
+    bench.writer.write([job])
+    assert bool(bench.core.done) == at_once
+
+
+def test_a_write_is_not_tried_again_while_its_last_attempt_runs(bench: Bench) -> None:
+    bench.disk.room_until = 0
+    jobs = [write(0), write(16384)]
+    bench.write(jobs)
+    bench.disk.room_until = 1 << 20
+    bench.writer.retry()
+    bench.writer.retry()
+    assert len(bench.threads.calls) == 1 and bench.core.full
+    bench.threads.work()
+    assert bench.core.done == [job[0] for job in jobs] and not bench.core.full

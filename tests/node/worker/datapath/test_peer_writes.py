@@ -1,24 +1,26 @@
-"""Digests are what the protocol says; frames are applied in their order, or not at all."""
+"""Digests are what the protocol says; frames are reported in their order, or not at all."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import time
-from collections.abc import Callable
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
-from typing import cast
+from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nbdserver.disk.cached_writes import CachedWrites
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, Type
+from repl.node.worker.datapath import peer_writes
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
+from tests.support.held_disk import HeldThreads, held_queue
 
 BLOCK = 512
 
@@ -61,19 +63,27 @@ class Core:
 
 
 class Disk:
-    """Takes writes up to a limit, slowly if told so; cannot be read."""
+    """Takes writes up to a limit; cannot be read."""
 
     def __init__(self) -> None:
         self.room_until = 1 << 20
-        self.pause_s = 0.0
+        self.error = errno.ENOSPC
+        #: The offset of each write, and "sync", in the order of their effect.
+        self.log: list[int | str] = []
 
     def pwrite(self, buffer: bytes, offset: int) -> None:
         self.pwritev([buffer], offset)
 
     def pwritev(self, buffers: list[bytes], offset: int) -> None:
-        time.sleep(self.pause_s)
         if offset + sum(map(len, buffers)) > self.room_until:
-            raise OSError(errno.ENOSPC, "No space left on device")
+            raise OSError(self.error, "the disk")
+        self.log.append(offset)
+
+    def read_back_at_sync(self, offset: int, length: int) -> None:
+        pass
+
+    def sync(self) -> None:
+        self.log.append("sync")
 
     def preadv(self, _buffers: list[bytearray], _offset: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
@@ -83,83 +93,117 @@ class Disk:
         return True
 
 
-def write_frame(seq: int, offset: int) -> ApplyJob:
-    return ("beta", Type.WRITE, seq, offset, 512, 0, bytes(512))
+def write_frame(seq: int, offset: int, length: int = 4096) -> ApplyJob:
+    return ("beta", Type.WRITE, seq, offset, length, 0, bytes(length))
 
 
-def make_applier(
-    core: Core, disk: Disk, later: list[Callable[[], None]], slice_s: float = 0.0
-) -> Applier:
-    def failed(reason: str) -> None:
-        raise AssertionError(reason)
-
-    return Applier(core, cast(Backing, disk), failed, slice_s, later.append)
+def scattered(count: int) -> list[ApplyJob]:
+    return [write_frame(seq, seq * 8192) for seq in range(1, count + 1)]
 
 
-def test_nothing_behind_a_frame_without_space_is_applied() -> None:
-    core, disk = Core(), Disk()
-    disk.room_until = 4096
-    applier = make_applier(core, disk, [])
-    applier.apply([write_frame(1, 0), write_frame(2, 8192), write_frame(3, 1024)])
+class Bench:
+    """An applier and everything around it."""
+
+    def __init__(self, disk: Any = None, *, cached: bool = False, inconsistent: bool = False):
+        self.core, self.disk, self.threads = Core(), disk or Disk(), HeldThreads()
+        self.core.record = replace(self.core.record, inconsistent=inconsistent)
+        self.failures: list[str] = []
+        self.queue = held_queue(self.disk, self.threads)
+        at_once = CachedWrites(self.queue.order, lambda: 1.0) if cached else None
+        self.applier = Applier(self.core, self.disk, self.queue, at_once, self.failures.append)
+
+    def apply(self, jobs: list[ApplyJob]) -> None:
+        self.applier.apply(jobs)
+        self.threads.work()
+
+
+@pytest.mark.parametrize("cached", [False, True])
+def test_nothing_behind_a_frame_without_space_is_reported(cached: bool) -> None:
+    bench = Bench(cached=cached)
+    core, applier = bench.core, bench.applier
+    bench.disk.room_until = 16384
+    bench.apply([write_frame(1, 0), write_frame(2, 32768), write_frame(3, 8192)])
     assert core.applied_seqs == [1] and core.full
-    assert not applier.busy and applier.starved
+    assert not applier.busy and not applier.orphans and applier.starved
     applier.probe()
+    bench.threads.work()
     assert core.full, "still no room"
-    disk.room_until = 1 << 20
+    bench.disk.room_until = 1 << 20
     applier.probe()
-    assert not core.full and not applier.starved
+    bench.threads.work()
+    assert not core.full and not applier.starved and not bench.failures
     assert core.applied_seqs == [1], "the connection is gone; the frame never comes back"
 
 
-def test_long_batch_goes_on_in_later_turns_in_order() -> None:
-    core, disk = Core(), Disk()
-    disk.pause_s = 0.002
-    later: list[Callable[[], None]] = []
-    applier = make_applier(core, disk, later, slice_s=0.001)
-    applier.apply([write_frame(seq, seq * 4096) for seq in range(1, 5)])
-    assert core.applied_seqs == [1] and applier.busy
-    applier.apply([write_frame(5, 40960)])
-    assert core.applied_seqs == [1], "what comes later waits behind"
-    while later:
-        later.pop(0)()
-    assert core.applied_seqs == [1, 2, 3, 4, 5] and not applier.busy
+def test_a_frame_is_reported_only_after_all_earlier_ones() -> None:
+    bench = Bench()
+    bench.applier.apply(scattered(3))
+    bench.threads.end(2)
+    bench.threads.end(1)
+    assert not bench.core.applied_seqs and bench.applier.busy
+    bench.threads.end()
+    assert bench.core.applied_seqs == [1, 2, 3] and not bench.applier.busy
 
 
-def test_ended_connection_takes_its_waiting_frames_along() -> None:
-    core, disk = Core(), Disk()
-    disk.pause_s = 0.002
-    later: list[Callable[[], None]] = []
-    applier = make_applier(core, disk, later, slice_s=0.001)
-    applier.apply([write_frame(seq, seq * 4096) for seq in range(1, 4)])
-    applier.discard("beta")
-    assert not applier.busy
-    later.pop(0)()
-    assert core.applied_seqs == [1] and not later
+def test_a_cached_write_is_not_reported_before_a_frame_in_flight() -> None:
+    bench = Bench(cached=True)
+    bench.applier.apply([write_frame(1, 512, 512), write_frame(2, 8192)])
+    assert not bench.core.applied_seqs
+    bench.threads.work()
+    assert bench.core.applied_seqs == [1, 2]
 
 
-def test_sync_waits_for_what_was_given_before_it_and_no_more() -> None:
-    core, disk = Core(), Disk()
-    disk.pause_s = 0.002
-    later: list[Callable[[], None]] = []
-    applier = make_applier(core, disk, later, slice_s=0.001)
-    applier.apply([write_frame(seq, seq * 4096) for seq in range(1, 4)])
-    applier.sync_asked()
-    while applier.sync_waits:
-        # There is always something behind it.
-        applier.apply([write_frame(seq := 4 + len(core.applied_seqs), seq * 4096)])
-        later.pop(0)()
-    assert core.applied_seqs == [1, 2, 3] and applier.busy
+def test_overlapping_frames_reach_the_disk_one_after_the_other() -> None:
+    bench = Bench(inconsistent=True)
+    bench.applier.apply([write_frame(1, 0), digest_frame(2, 1), write_frame(3, 2048)])
+    while bench.threads.calls:
+        assert len(bench.threads.calls) == 1
+        bench.threads.end()
+    assert bench.disk.log == [0, 2048]
 
 
-def test_sync_waits_for_no_frame_of_a_connection_that_ended() -> None:
-    core, disk = Core(), Disk()
-    disk.pause_s = 0.002
-    applier = make_applier(core, disk, [], slice_s=0.001)
-    applier.apply([write_frame(seq, seq * 4096) for seq in range(1, 4)])
-    applier.sync_asked()
-    assert applier.sync_waits
-    applier.discard("beta")
-    assert not applier.sync_waits
+@pytest.mark.parametrize("error", [None, errno.ENOSPC, errno.EIO])
+def test_frames_of_an_ended_connection_are_not_reported(
+    monkeypatch: pytest.MonkeyPatch, error: int | None
+) -> None:
+    monkeypatch.setattr(peer_writes, "STARTED_MAX", 2)
+    bench = Bench()
+    if error is not None:
+        bench.disk.room_until, bench.disk.error = 0, error
+    bench.applier.apply(scattered(4))
+    bench.applier.sync_asked()
+    bench.applier.discard("beta")
+    assert bench.applier.orphans == 2 and not bench.applier.sync_waits
+    assert bench.threads.work() == 2, "those that had not begun never do"
+    assert not bench.applier.orphans and not bench.core.applied_seqs and not bench.core.full
+    assert bool(bench.failures) == (error == errno.EIO)
+
+
+def test_sync_waits_for_what_was_given_before_it_and_no_more(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(peer_writes, "STARTED_MAX", 1)
+    bench, frames = Bench(), scattered(9)
+    bench.applier.apply(frames[:3])
+    bench.applier.sync_asked()
+    bench.applier.apply(frames[3:])
+    while bench.applier.sync_waits:
+        bench.threads.end()
+    reported: list[list[int]] = []
+    bench.queue.sync(lambda _io: reported.append(list(bench.core.applied_seqs)), None)
+    while not reported:
+        bench.threads.end(-1)
+    assert reported == [[1, 2, 3]] and bench.applier.busy
+
+
+def test_a_slow_disk_makes_the_applier_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_writes, "STARTED_BYTES_MAX", 8192)
+    monkeypatch.setattr(peer_writes, "WAITING_BYTES_MAX", 8192)
+    bench = Bench()
+    bench.applier.apply(scattered(5))
+    assert len(bench.threads.calls) == 2 and bench.applier.is_full
+    bench.threads.end()
+    assert not bench.applier.is_full
 
 
 def digest_frame(seq: int, blocks: int) -> ApplyJob:
@@ -167,40 +211,35 @@ def digest_frame(seq: int, blocks: int) -> ApplyJob:
 
 
 def test_inconsistent_replica_asks_for_what_it_cannot_read_and_reports_it_once() -> None:
-    core = Core()
-    core.record = replace(core.record, inconsistent=True)
-    make_applier(core, Disk(), []).apply([digest_frame(1, 10), digest_frame(2, 1)])
-    assert core.different == [b"\xff\x03", b"\x01"]
-    (note,) = core.notes
+    bench = Bench(inconsistent=True)
+    bench.apply([digest_frame(1, 10), digest_frame(2, 1)])
+    assert bench.core.different == [b"\xff\x03", b"\x01"]
+    (note,) = bench.core.notes
     assert "cannot be read" in note
 
 
 def test_inconsistent_replica_that_was_truncated_is_failed(tmp_path: Path) -> None:
     """What was found equal before is gone too, and would not be asked for again."""
-    core, image = Core(), tmp_path / "r0.img"
-    core.record = replace(core.record, inconsistent=True)
+    image = tmp_path / "r0.img"
     image.write_bytes(bytes(1 << 20))
-    failures: list[str] = []
     with contextlib.closing(Backing.open(str(image), "r0")) as backing:
         image.write_bytes(b"")
-        Applier(core, backing, failures.append).apply([digest_frame(1, 10)])
-    assert not core.different
-    assert "cut short" in failures[0]
+        bench = Bench(backing, inconsistent=True)
+        bench.apply([digest_frame(1, 10)])
+    assert not bench.core.different
+    assert "cut short" in bench.failures[0]
 
 
 def test_up_to_date_replica_that_cannot_be_read_is_failed() -> None:
-    core = Core()
-    failures: list[str] = []
-    Applier(core, cast(Backing, Disk()), failures.append).apply([digest_frame(1, 10)])
-    assert failures == ["read for beta: [Errno 5] Input/output error"]
-    assert not core.different
+    bench = Bench()
+    bench.apply([digest_frame(1, 10)])
+    assert bench.failures == ["read for beta: [Errno 5] Input/output error"]
+    assert not bench.core.different
 
 
 def test_what_is_still_unreadable_is_told_again_on_the_next_connection() -> None:
-    core = Core()
-    core.record = replace(core.record, inconsistent=True)
-    applier = make_applier(core, Disk(), [])
-    applier.apply([digest_frame(1, 1)])
-    applier.discard("beta")
-    applier.apply([digest_frame(1, 1)])
-    assert len(core.notes) == 2
+    bench = Bench(inconsistent=True)
+    bench.apply([digest_frame(1, 1)])
+    bench.applier.discard("beta")
+    bench.apply([digest_frame(1, 1)])
+    assert len(bench.core.notes) == 2

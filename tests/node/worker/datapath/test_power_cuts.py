@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product, takewhile
+from pathlib import Path
 
 import pytest
 
+from nbdserver.disk.order import Order
 from repl.core.replication import checkpoint
+from tests.node import recorded_pair
 from tests.node.power_cuts import BLOCK_BYTES, Asked, Begun, Judge, Recording, Replied, Written
 from tests.node.recorded_pair import NODES, SIZE_BYTES, RecordedPair, Tape
 from tests.sim.violation import Violation
@@ -83,19 +85,49 @@ async def at_rest(pair: RecordedPair) -> None:
         await pair.at_rest(name)
 
 
-@pytest.fixture(scope="module")
-def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
+def record(folder: Path, *, direct: bool, shuffled: bool) -> Recording:
     loop = asyncio.new_event_loop()
     tape = Tape()
     with contextlib.ExitStack() as stack:
         stack.callback(loop.close)
         monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
         monkeypatch.setattr(checkpoint, "CHECKPOINT_INTERVAL_S", CHECKPOINT_INTERVAL_S)
-        pair = RecordedPair(tmp_path_factory.mktemp("recorded"), loop, tape)
+        pair = RecordedPair(folder, loop, tape, direct=direct, shuffled=shuffled)
         stack.callback(pair.close)
         tape.install(monkeypatch)
         loop.run_until_complete(run_pair(pair))
-        yield replace(pair.recording, events=list(tape.events))
+        assert all(ring.overtakings for ring in pair.rings.values() if direct)
+        return replace(pair.recording, events=list(tape.events))
+
+
+@pytest.fixture(scope="module")
+def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
+    return record(tmp_path_factory.mktemp("recorded"), direct=False, shuffled=False)
+
+
+@pytest.mark.parametrize(
+    ("direct", "shuffled"),
+    [
+        pytest.param(True, True, id="direct-ring"),
+        pytest.param(True, False, id="direct-threads", marks=pytest.mark.slow),
+        pytest.param(False, True, id="writeback-ring", marks=pytest.mark.slow),
+    ],
+)
+def test_a_power_cut_loses_nothing_when_the_disk_completes_out_of_order(
+    tmp_path: Path, direct: bool, shuffled: bool
+) -> None:
+    Judge(record(tmp_path, direct=direct, shuffled=shuffled)).judge()
+
+
+@pytest.mark.slow
+def test_a_sync_that_does_not_wait_for_earlier_frames_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Either the core's own checks end the run, or the judge finds the loss."""
+    monkeypatch.setattr(Order, "add_sync", lambda *_: True)
+    monkeypatch.setattr(recorded_pair, "DEADLINE_S", 10.0)
+    with pytest.raises((Violation, AssertionError)):
+        Judge(record(tmp_path, direct=True, shuffled=True)).judge()
 
 
 @pytest.mark.covers("field/activity-log-off")

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
 from nbdserver.linux.writeback import LostWrites
 from repl.core.model.record import Bitmaps
 from repl.link.connection import Owner
-from repl.node.worker.datapath.iothreads import IoThreads
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.backing import Backing
+from tests.support.held_disk import HeldThreads, held_queue
 
 KIB = 1 << 10
 SIZE_BYTES = 1 << 20
@@ -44,31 +43,6 @@ class Core:
             self.sent[number] = bytes(self.payloads[-1])
 
 
-class Threads:
-    """Does what a thread is given when the test says so."""
-
-    def __init__(self) -> None:
-        self._calls: list[Callable[[], None]] = []
-
-    def run(self, call: Callable[..., Any], *args: Any, done: Callable[..., None]) -> None:
-        def work() -> None:
-            try:
-                result = call(*args)
-            except OSError as error:
-                done(None, error)
-            else:
-                done(result, None)
-
-        self._calls.append(work)
-
-    def work(self) -> int:
-        """Return how many calls there were."""
-        calls, self._calls = self._calls, []
-        for call in calls:
-            call()
-        return len(calls)
-
-
 class Bench:
     """A copier of a file whose first half is data, and all around it."""
 
@@ -77,15 +51,11 @@ class Bench:
         path.write_bytes(self.data)
         os.truncate(path, SIZE_BYTES)
         self.backing = Backing.open(str(path), "r0")
-        self.core, self.threads = Core(), Threads()
+        self.core, self.threads = Core(), HeldThreads()
         self.failures: list[str] = []
-        self.copier = self.core.copier = ResyncReader(
-            self.core,
-            self.backing,
-            cast(IoThreads, self.threads),
-            self.failures.append,
-            self.turn,
-        )
+        self.queue = held_queue(self.backing, self.threads, in_turn=self.turn)
+        self.copier = ResyncReader(self.core, self.backing, self.queue, self.failures.append)
+        self.core.copier = self.copier
 
     def turn(self, feed: Callable[[], None]) -> None:
         feed()
@@ -120,6 +90,16 @@ def test_chunk_that_is_not_cached_is_left_to_a_thread(
     bench.read(2, 64 * KIB)
     assert 2 not in bench.core.sent and bench.threads.work() == 1
     assert bench.core.sent[2] == bench.data[64 * KIB : 128 * KIB]
+
+
+def test_chunk_waits_for_a_write_that_was_queued_before_it(bench: Bench) -> None:
+    bench.read(1, 0)
+    bench.threads.work()
+    bench.queue.write(64 * KIB, 3, [b"new"], lambda _io: None, None)
+    bench.read(2, 64 * KIB)
+    assert 2 not in bench.core.sent and len(bench.threads.calls) == 1
+    bench.threads.work()
+    assert bench.core.sent[2].startswith(b"new")
 
 
 def test_chunk_behind_the_known_data_is_looked_for_holes(bench: Bench) -> None:

@@ -1,42 +1,49 @@
-"""A secondary whose disk takes less than clients could write still makes durable what it owes."""
+"""A secondary whose disk takes less than clients could write still does what it owes, in order."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from repl.node.worker.datapath import loop as engine
+from repl.node.worker.datapath import peer_writes
 from tests.node.recorded_pair import RecordedPair, Tape
 
 #: The recorder stands between an engine and its connections as a class of its own.
 pytestmark = pytest.mark.interpreted
 
-#: So many writes are in flight at any time, of which a turn applies one: there is always a rest.
+#: So many writes are in flight at any time, of which the disk takes one: there is always a rest.
 DEPTH = 24
-WRITE_S = 0.01
 FLUSH_S_MAX = 5.0
 
 
-def test_a_flush_ends_although_the_writes_beside_it_never_do(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(engine, "APPLY_SLICE_S", WRITE_S / 2)
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[RecordedPair]:
+    """alpha is primary, and beta in sync."""
     loop = asyncio.new_event_loop()
-    pair = RecordedPair(tmp_path, loop, Tape())
-    disk = pair.stores["beta"].backing
-    pwrite = disk.pwrite
-    # Never two adjacent ones in a row, which would be written at once.
-    blocks = itertools.cycle(range(0, 2048, 2))
-    flushed = False
+    pair = RecordedPair(tmp_path, loop, Tape(), direct=True, shuffled=True)
+    try:
+        pair.start()
+        pair.connect()
+        loop.run_until_complete(pair.established())
+        loop.run_until_complete(pair.promote("alpha"))
+        yield pair
+    finally:
+        pair.close()
+        loop.close()
 
-    def slowly(*arguments: Any) -> None:
-        time.sleep(WRITE_S)
-        pwrite(*arguments)
+
+def test_a_flush_ends_although_the_writes_beside_it_never_do(
+    pair: RecordedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peer_writes, "STARTED_MAX", 1)
+    pair.rings["beta"].delay_s = 0.02
+    # Never two adjacent ones in a row, which would be written at once.
+    blocks = itertools.cycle(range(0, 2046, 2))
+    flushed = False
 
     async def write_on() -> None:
         while not flushed:
@@ -44,21 +51,56 @@ def test_a_flush_ends_although_the_writes_beside_it_never_do(
 
     async def scenario() -> None:
         nonlocal flushed
-        pair.start()
-        pair.connect()
-        await pair.established()
-        await pair.promote("alpha")
-        monkeypatch.setattr(disk, "pwrite", slowly)
-        writers = [loop.create_task(write_on()) for _ in range(DEPTH)]
-        await asyncio.sleep(0.5)
+        writers = [asyncio.create_task(write_on()) for _ in range(DEPTH)]
+        await pair.until(lambda: len(pair.versions) > 2 * DEPTH, "the writers to run")
         try:
             await asyncio.wait_for(pair.flush(), FLUSH_S_MAX)
         finally:
             flushed = True
             await asyncio.gather(*writers)
 
-    try:
-        loop.run_until_complete(scenario())
-    finally:
-        pair.close()
-        loop.close()
+    pair._loop.run_until_complete(scenario())
+
+
+def test_a_handshake_waits_for_the_writes_of_the_last_connection(pair: RecordedPair) -> None:
+    disk, beta = pair.rings["beta"], pair.engines["beta"]
+
+    async def scenario() -> None:
+        await pair.write(1)
+        disk.holds_writes = True
+        written = asyncio.create_task(pair.write(1))
+        await pair.until(lambda: beta.disk.running_changes(), "the frame to be on the disk")
+        pair.cut()
+        pair.connect()
+        turns = beta.turns
+        await pair.until(lambda: beta.turns > turns + 1, "some turns")
+        assert not beta.volume.is_connected
+        disk.holds_writes = False
+        await pair.established()
+        await written
+
+    pair._loop.run_until_complete(scenario())
+
+
+def test_a_secondary_stops_receiving_while_too_much_waits_for_its_disk(
+    pair: RecordedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peer_writes, "STARTED_MAX", 1)
+    monkeypatch.setattr(peer_writes, "WAITING_MAX", 1)
+    disk, beta = pair.rings["beta"], pair.engines["beta"]
+    sender, receiver = pair.engines["alpha"]._peers["beta"], beta._peers["alpha"]
+
+    async def scenario() -> None:
+        await pair.write(1)
+        disk.holds_writes = True
+        first = asyncio.create_task(pair.write(2, 4, 6))
+        await pair.until(lambda: beta._applier.is_full, "frames to wait")
+        received, turns = receiver.received_bytes, beta.turns
+        second = asyncio.create_task(pair.write(8))
+        await pair.until(lambda: sender.sent_bytes > received + 4096, "another to be sent")
+        await pair.until(lambda: beta.turns > turns + 1, "some turns")
+        assert receiver.received_bytes == received
+        disk.holds_writes = False
+        await asyncio.gather(first, second)
+
+    pair._loop.run_until_complete(scenario())

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from repl.node.worker.datapath.iothreads import IoThreads
+from nbdserver.disk.threads import IoThreads
 
 DEADLINE_S = 20.0
 

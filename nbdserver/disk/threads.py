@@ -1,4 +1,4 @@
-"""A fixed-size thread pool for the blocking calls of a worker's event loop.
+"""A fixed-size thread pool for the blocking calls of an event loop.
 
 It creates no futures or tasks. Each call costs one queue entry, and each batch of completions one
 wake-up of the loop. Callbacks run only on the loop's thread. No call is lost: `close` waits for all
@@ -52,6 +52,11 @@ class IoThreads:
         assert not self._closed, "the pool is closed"
         self.pending += 1
         self._calls.put((call, args, done))
+
+    @property
+    def has_results(self) -> bool:
+        """Whether a call has ended whose `done` has not been called yet."""
+        return bool(self._finished)
 
     def close(self) -> None:
         """Block until every call has ended, then run the outstanding callbacks.

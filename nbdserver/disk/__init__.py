@@ -1,0 +1,1 @@
+"""Asynchronous reads, writes and syncs of one file. See docs/internals/disk-io.md."""

@@ -1,0 +1,51 @@
+"""Small writes into the page cache, done at once while the kernel takes them without waiting.
+
+Such a write is a copy of two microseconds, and passing it to another thread costs several times
+that. But the kernel puts a writer to sleep when too many pages are dirty, and ext4 has no way to
+ask beforehand. So the first write that waits sends the following ones through `DiskQueue`.
+"""
+
+from __future__ import annotations
+
+import mmap
+import time
+from collections.abc import Callable
+from typing import Final
+
+from nbdserver.disk.order import Order
+
+#: A longer write keeps other requests waiting, even if it is only copied.
+LENGTH_BYTES_MAX: Final = 64 << 10
+#: A write that took longer has waited for the disk.
+SLOW_S: Final = 5e-3
+#: No write is done at once for this multiple of that time, which bounds the loop's loss.
+REST_FACTOR: Final = 100
+REST_S_MAX: Final = 60.0
+
+_PAGE_BYTES: Final[int] = mmap.PAGESIZE
+
+
+class CachedWrites:
+    """The decision whether a write may be done on the event loop."""
+
+    def __init__(self, order: Order, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._order = order
+        self._now_s = now_s
+        self._begun_s = 0.0
+        self._rest_until_s = 0.0
+
+    def begin(self, offset: int, length: int) -> bool:
+        """Return whether to do this write now. If so, call `end` after it."""
+        # For a partial page, the kernel may read the rest from the disk.
+        if length > LENGTH_BYTES_MAX or (offset | length) & (_PAGE_BYTES - 1):
+            return False
+        self._begun_s = self._now_s()
+        if self._begun_s < self._rest_until_s:
+            return False
+        return self._order.is_clear(offset, offset + length, True)
+
+    def end(self) -> None:
+        """Record that the write has returned."""
+        now_s = self._now_s()
+        if now_s - self._begun_s > SLOW_S:
+            self._rest_until_s = now_s + min(REST_FACTOR * (now_s - self._begun_s), REST_S_MAX)

@@ -1,0 +1,128 @@
+"""The order of disk operations that are in flight together. Pure code without I/O.
+
+A disk completes operations in any order. `Order` holds an operation back until the result is the
+same as if all had run one after the other:
+
+- An operation waits for every earlier one that it overlaps, unless both only read.
+- A sync waits for every earlier operation with `holds_sync`. The kernel's sync covers only the
+  writes that were complete when it began. Nothing waits for a sync.
+
+Operations are kept in buckets by offset, so that each is compared only with its neighbours.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+_BUCKET_SHIFT: Final = 18
+#: The bucket of all operations that cross the border between two others.
+_WIDE: Final = -1
+
+
+class Claim:
+    """An operation's use of the bytes from `start` to `end`. `changes` is false for a read."""
+
+    def __init__(self, start: int, end: int, changes: bool, holds_sync: bool) -> None:
+        self.start = start
+        self.end = end
+        self.changes = changes
+        self.holds_sync = holds_sync
+        #: The number of earlier operations that must end before this one begins.
+        self.waits = 0
+        #: The later operations that count this one in their `waits`, oldest first.
+        self.followers: list[Claim] | None = None
+
+    def follow(self, earlier: Claim) -> None:
+        """Wait for `earlier`."""
+        self.waits += 1
+        if earlier.followers is None:
+            earlier.followers = [self]
+        else:
+            earlier.followers.append(self)
+
+
+class Order:
+    """The operations of one file that are running or waiting, syncs excepted."""
+
+    def __init__(self) -> None:
+        #: No bucket is empty.
+        self._buckets: dict[int, list[Claim]] = {}
+        #: The number of claims with `changes`.
+        self.changing = 0
+
+    def claims(self) -> list[Claim]:
+        """Return all claims, in no particular order."""
+        return [claim for bucket in self._buckets.values() for claim in bucket]
+
+    def is_clear(self, start: int, end: int, changes: bool) -> bool:
+        """Return whether such an operation may run at once. It must end before the next `add`."""
+        if not self._buckets or not (changes or self.changing):
+            return True
+        return not self._conflicts(start, end, changes)
+
+    def add(self, claim: Claim) -> bool:
+        """Queue an operation, and return whether it may begin. If not, `remove` releases it."""
+        assert claim.start < claim.end
+        if claim.changes or self.changing:
+            for earlier in self._conflicts(claim.start, claim.end, claim.changes):
+                claim.follow(earlier)
+        key = _key(claim.start, claim.end)
+        bucket = self._buckets.get(key)
+        if bucket is None:
+            self._buckets[key] = [claim]
+        else:
+            bucket.append(claim)
+        if claim.changes:
+            self.changing += 1
+        return not claim.waits
+
+    def add_sync(self, sync: Claim) -> bool:
+        """Queue a sync, and return whether it may begin. It needs no `remove`."""
+        for bucket in self._buckets.values():
+            for earlier in bucket:
+                if earlier.holds_sync:
+                    sync.follow(earlier)
+        return not sync.waits
+
+    def remove(self, claim: Claim) -> list[Claim] | None:
+        """Record that an operation has ended. Return those that may begin now, oldest first."""
+        assert not claim.waits, "an operation ended before it could begin"
+        key = _key(claim.start, claim.end)
+        bucket = self._buckets[key]
+        if len(bucket) == 1:
+            assert bucket[0] is claim
+            del self._buckets[key]
+        else:
+            bucket.remove(claim)
+        if claim.changes:
+            self.changing -= 1
+        if claim.followers is None:
+            return None
+        for follower in claim.followers:
+            follower.waits -= 1
+        return [follower for follower in claim.followers if not follower.waits]
+
+    def _conflicts(self, start: int, end: int, changes: bool) -> list[Claim]:
+        found: list[Claim] = []
+        key = _key(start, end)
+        if key == _WIDE:
+            for bucket in self._buckets.values():
+                _collect(bucket, start, end, changes, found)
+        else:
+            _collect(self._buckets.get(key), start, end, changes, found)
+            _collect(self._buckets.get(_WIDE), start, end, changes, found)
+        return found
+
+
+def _key(start: int, end: int) -> int:
+    first = start >> _BUCKET_SHIFT
+    return first if first == (end - 1) >> _BUCKET_SHIFT else _WIDE
+
+
+def _collect(
+    bucket: list[Claim] | None, start: int, end: int, changes: bool, found: list[Claim]
+) -> None:
+    if bucket is not None:
+        for other in bucket:
+            if other.start < end and start < other.end and (changes or other.changes):
+                found.append(other)

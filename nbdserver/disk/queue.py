@@ -1,0 +1,441 @@
+"""The reads, writes and syncs of one file, carried out while the event loop goes on.
+
+`DiskQueue` behaves as if its operations ran in the order in which they were queued (`Order`). Each
+takes one of two ways:
+
+- Whole sectors go through the ring, with one system call for all operations of a turn.
+- Everything else is a blocking call of the `DiskFile` in a thread: a partial sector, a zeroing, a
+  transfer that the ring ended short or refused, and all operations if there is no ring.
+
+Use it only on the event loop thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import select
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+from nbdserver.disk.order import Claim, Order
+from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, Ring, address_of
+from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
+from nbdserver.disk.threads import IoThreads
+
+Buffer = bytes | bytearray | memoryview
+
+#: The limits for adjacent writes that are queued as one.
+RUN_BYTES_MAX: Final = SLOT_BYTES_MAX
+RUN_BUFFERS_MAX: Final = 256
+#: A smaller buffer is copied without a look at its address.
+IN_PLACE_BYTES_MIN: Final = 32 << 10
+#: How long to wait when the kernel has no memory for a submission, and between two polls.
+RETRY_S: Final = 0.01
+
+_CALL: Final = 3
+#: The ring did not carry the operation out, but a blocking call may.
+_TRY_BLOCKING: Final = frozenset(
+    (errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOMEM)
+)
+
+
+class DiskFile(Protocol):
+    """A file as the queue uses it. The first three methods block. Errors are OSErrors."""
+
+    def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
+        """Fill the buffers."""
+
+    def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
+        """Write the buffers completely."""
+
+    def sync(self) -> None:
+        """Make all completed writes durable."""
+
+    def begin_write(self, offset: int, length: int) -> bool:
+        """Return whether the ring may do this write. If not, `pwritev` is called."""
+
+    def begin_sync(self) -> bool:
+        """Return whether the ring may do a sync. If not, `sync` is called."""
+
+    def end_sync(self, error: OSError | None) -> None:
+        """Judge a sync that the ring has done, and raise if it does not count."""
+
+    def end_reads(self) -> None:
+        """Raise if the data that the ring has just read must not be used."""
+
+
+class Io(Claim):
+    """One operation. When it has ended, `done` gets it with `error` or `result` set.
+
+    The result of a read is its data. `context` belongs to the caller.
+    """
+
+    def __init__(
+        self,
+        kind: int,
+        offset: int,
+        length: int,
+        sector_bytes: int,
+        done: Callable[[Io], None],
+        context: object,
+    ) -> None:
+        # The claim covers whole sectors, because changing a part of one rewrites all of it.
+        end = offset + length
+        writes = kind == WRITE
+        super().__init__(offset - offset % sector_bytes, end + -end % sector_bytes, writes, writes)
+        self.kind = kind
+        self.offset = offset
+        self.length = length
+        self.done = done
+        self.context = context
+        self.ended = False
+        self.error: Exception | None = None
+        self.result: object = None
+        #: What a write takes its data from, or the one buffer that a read fills.
+        self.buffers: list[Buffer] | None = None
+        self.blocking: Callable[[], None] | None = None
+        self.slot: Slot | None = None
+        #: The bytes that earlier steps have moved, and those of the step in the ring.
+        self.moved_bytes = 0
+        self.step_bytes = 0
+
+
+class DiskQueue:
+    """The queue of one file. It owns `ring`.
+
+    `sector_bytes` is 1 unless the file is in direct mode. Each batch of completions is delivered
+    inside one call of `in_turn`, which must call its argument and then `submit`.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        file: DiskFile,
+        sector_bytes: int,
+        ring: Ring | None,
+        threads: IoThreads,
+        in_turn: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._loop = loop
+        self._file = file
+        self._sector_bytes = sector_bytes
+        self._ring = ring
+        self._threads = threads
+        self._in_turn = in_turn
+        self.order = Order()
+        self._staging = None if ring is None else Staging()
+        #: The operations that wait for `submit`, a tag or a slot, oldest first.
+        self._ready: deque[Io] = deque()
+        #: The operations in the ring, by tag.
+        self._running: list[Io | None] = [None] * DEPTH
+        self._free_tags = list(range(DEPTH))
+        self._unsubmitted = False
+        self._retry: asyncio.TimerHandle | None = None
+        self._closed = False
+        #: The number of operations whose `done` has not been called.
+        self.pending = 0
+        self._reap_all = self._reap
+        if ring is not None:
+            loop.add_reader(ring.fileno(), self._on_readable)
+
+    @property
+    def engine(self) -> str:
+        """The name of what carries out the transfers."""
+        return "threads" if self._ring is None else self._ring.name
+
+    # Operations. Buffers must stay unchanged and alive until `done` is called.
+
+    def read(
+        self,
+        offset: int,
+        length: int,
+        into: bytearray | memoryview | None,
+        done: Callable[[Io], None],
+        context: object,
+        holds_sync: bool = False,
+    ) -> Io:
+        """Queue a read, into a new buffer if `into` is None."""
+        io = Io(READ, offset, length, self._sector_bytes, done, context)
+        io.holds_sync = holds_sync
+        if into is None and length > IN_PLACE_BYTES_MIN:
+            into = bytearray(length)
+        if into is not None:
+            io.buffers = [into]
+        self._add(io)
+        return io
+
+    def write(
+        self,
+        offset: int,
+        length: int,
+        buffers: list[Buffer],
+        done: Callable[[Io], None],
+        context: object,
+    ) -> Io:
+        """Queue a write of one buffer, or of several with at most `RUN_BYTES_MAX` in all."""
+        assert length <= RUN_BYTES_MAX or len(buffers) == 1
+        io = Io(WRITE, offset, length, self._sector_bytes, done, context)
+        io.buffers = buffers
+        self._add(io)
+        return io
+
+    def call(
+        self,
+        offset: int,
+        length: int,
+        work: Callable[[], object],
+        done: Callable[[Io], None],
+        context: object,
+        *,
+        changes: bool,
+        background: IoThreads | None = None,
+    ) -> Io:
+        """Queue blocking work that reads or changes this range. Its value becomes the result.
+
+        With `background`, it runs in that pool, and syncs do not wait for it.
+        """
+        io = Io(_CALL, offset, length, self._sector_bytes, done, context)
+        io.changes = changes
+        io.holds_sync = changes and background is None
+        io.blocking = partial(self._run, background or self._threads, io, work)
+        self._add(io)
+        return io
+
+    def sync(self, done: Callable[[Io], None], context: object) -> None:
+        """Queue a sync. It begins when the changes queued before it have been reported."""
+        io = Io(SYNC, 0, 0, 1, done, context)
+        self.pending += 1
+        if self.order.add_sync(io):
+            self._begin(io)
+
+    def submit(self) -> None:
+        """Hand the queued operations to the kernel. Call it once at the end of each turn."""
+        ring, ready = self._ring, self._ready
+        if ring is None or self._closed:
+            return
+        while ready and self._free_tags and self._push(ring, ready[0]):
+            ready.popleft()
+            self._unsubmitted = True
+        if self._unsubmitted:
+            self._unsubmitted = not ring.submit()
+            if self._unsubmitted and self._retry is None:
+                self._retry = self._loop.call_later(RETRY_S, self._submit_again)
+
+    def running_changes(self) -> set[Claim]:
+        """Return the changes that wait for nothing but the disk, background work excepted."""
+        return {
+            claim
+            for claim in self.order.claims()
+            if claim.changes and claim.holds_sync and not claim.waits
+        }
+
+    def wait_for_any(self) -> None:
+        """Block until an operation has ended. The event loop then delivers it as usual."""
+        while not self._threads.has_results and not self._poll():
+            pass
+
+    def close(self) -> None:
+        """Wait until the kernel is done with all buffers, and close the ring.
+
+        Nothing begins or is reported afterwards. The caller then closes the thread pools.
+        """
+        ring, was_closed, self._closed = self._ring, self._closed, True
+        if ring is None or was_closed:
+            return
+        if self._retry is not None:
+            self._retry.cancel()
+        self._loop.remove_reader(ring.fileno())
+        while len(self._free_tags) < DEPTH:
+            if self._poll():
+                self._free_tags += [tag for tag, _result in ring.reap()]
+        ring.close()
+
+    # Beginning.
+
+    def _add(self, io: Io) -> None:
+        self.pending += 1
+        if self.order.add(io):
+            self._begin(io)
+
+    def _begin(self, io: Io) -> None:
+        if io.blocking is not None:
+            blocking, io.blocking = io.blocking, None
+            blocking()
+        elif self._ring is not None and self._suits_ring(io):
+            self._ready.append(io)
+        else:
+            self._begin_blocking(io)
+
+    def _suits_ring(self, io: Io) -> bool:
+        if io.kind == SYNC:
+            return self._file.begin_sync()
+        if io.end - io.start != io.length:
+            return False
+        return io.kind == READ or self._file.begin_write(io.offset, io.length)
+
+    def _begin_blocking(self, io: Io) -> None:
+        """Carry out the whole operation in a thread. Repeating a part of it is harmless."""
+        if io.kind == SYNC:
+            self._run(self._threads, io, self._file.sync)
+        elif io.kind == WRITE:
+            assert io.buffers is not None
+            self._run(self._threads, io, partial(self._file.pwritev, io.buffers, io.offset))
+        else:
+            self._run(self._threads, io, partial(self._read_blocking, io))
+
+    def _read_blocking(self, io: Io) -> Buffer:
+        buffer = bytearray(io.length) if io.buffers is None else io.buffers[0]
+        assert not isinstance(buffer, bytes)
+        self._file.preadv([buffer], io.offset)
+        return buffer
+
+    def _run(self, threads: IoThreads, io: Io, work: Callable[[], object]) -> None:
+        threads.run(work, done=partial(self._on_thread_done, io))
+
+    def _push(self, ring: Ring, io: Io) -> bool:
+        """Put the next step of an operation into the ring. Return False if no slot is free."""
+        address = length = 0
+        if io.kind != SYNC:
+            length = io.length - io.moved_bytes
+            address = self._address_in_place(io)
+            if not address:
+                length = min(length, SLOT_BYTES_MAX)
+                assert self._staging is not None
+                slot = io.slot = self._staging.take(length)
+                if slot is None:
+                    return False
+                address = slot.address
+                if io.kind == WRITE:
+                    _copy_in(io, slot.view, length)
+        tag = self._free_tags.pop()
+        self._running[tag] = io
+        io.step_bytes = length
+        ring.push(io.kind, io.offset + io.moved_bytes, address, length, tag)
+        return True
+
+    def _address_in_place(self, io: Io) -> int:
+        """Return the address of the operation's own buffer if the kernel can use that, else 0."""
+        buffers = io.buffers
+        if io.length < IN_PLACE_BYTES_MIN or io.moved_bytes or buffers is None or len(buffers) > 1:
+            return 0
+        view = memoryview(buffers[0])
+        assert view.nbytes == io.length
+        address = 0 if view.readonly else address_of(view)
+        return 0 if address % self._sector_bytes else address
+
+    def _submit_again(self) -> None:
+        self._retry = None
+        self.submit()
+
+    def _poll(self) -> bool:
+        """Wait a moment, and return whether the ring has a result."""
+        if self._ring is None:
+            time.sleep(RETRY_S)
+            return False
+        self._unsubmitted = self._unsubmitted and not self._ring.submit()
+        poll = select.poll()
+        poll.register(self._ring.fileno(), select.POLLIN)
+        return bool(poll.poll(RETRY_S * 1000))
+
+    # Ending.
+
+    def _on_readable(self) -> None:
+        self._in_turn(self._reap_all)
+
+    def _reap(self) -> None:
+        assert self._ring is not None
+        ended: list[Io] = []
+        has_reads = False
+        for tag, result in self._ring.reap():
+            io = self._running[tag]
+            assert io is not None
+            self._running[tag] = None
+            self._free_tags.append(tag)
+            if self._end_step(io, result):
+                ended.append(io)
+                has_reads = has_reads or io.kind == READ
+        if has_reads:
+            self._judge_reads(ended)
+        for io in ended:
+            self._end(io)
+
+    def _end_step(self, io: Io, result: int) -> bool:
+        """Take the ring's result. Return True if the operation has ended, else continue it."""
+        slot, io.slot = io.slot, None
+        complete = result == io.step_bytes
+        if complete and io.kind == READ:
+            _copy_out(io, slot)
+        if slot is not None:
+            slot.release()
+        error: OSError | None = None
+        if complete:
+            io.moved_bytes += result
+            if io.moved_bytes < io.length:
+                self._ready.appendleft(io)
+                return False
+        elif result >= 0 or -result in _TRY_BLOCKING:
+            self._begin_blocking(io)
+            return False
+        else:
+            io.error = error = OSError(-result, os.strerror(-result))
+        if io.kind == SYNC:
+            try:
+                self._file.end_sync(error)
+            except OSError as failure:
+                io.error = failure
+        return True
+
+    def _judge_reads(self, ended: list[Io]) -> None:
+        try:
+            self._file.end_reads()
+        except OSError as error:
+            for io in ended:
+                if io.kind == READ:
+                    io.error = error
+
+    def _on_thread_done(self, io: Io, result: object, error: Exception | None) -> None:
+        if not self._closed:
+            io.result, io.error = result, error
+            self._in_turn(partial(self._end, io))
+
+    def _end(self, io: Io) -> None:
+        io.ended = True
+        io.buffers = None
+        self.pending -= 1
+        released = None if io.kind == SYNC else self.order.remove(io)
+        io.done(io)
+        if released is not None:
+            for claim in released:
+                assert isinstance(claim, Io)
+                self._begin(claim)
+
+
+def _copy_in(io: Io, view: memoryview, length: int) -> None:
+    """Copy the data of a write's next step into a slot."""
+    assert io.buffers is not None
+    if length < io.length:
+        view[:length] = memoryview(io.buffers[0])[io.moved_bytes : io.moved_bytes + length]
+        return
+    position = 0
+    for buffer in io.buffers:
+        end = position + len(buffer)
+        view[position:end] = buffer
+        position = end
+    assert position == length
+
+
+def _copy_out(io: Io, slot: Slot | None) -> None:
+    """Set a read's result, and copy the data of its last step there if it went into a slot."""
+    if io.buffers is None:
+        assert slot is not None
+        io.result = slot.view[: io.length].tobytes()
+        return
+    io.result = io.buffers[0]
+    if slot is not None:
+        target = memoryview(io.buffers[0])[io.moved_bytes : io.moved_bytes + io.step_bytes]
+        target[:] = slot.view[: io.step_bytes]

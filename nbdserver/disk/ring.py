@@ -1,0 +1,304 @@
+"""The kernel's two interfaces for asynchronous I/O, io_uring and Linux AIO, behind one class.
+
+A ring knows addresses and tags, and nothing of order or ownership. Its caller keeps at most `DEPTH`
+operations in flight, and keeps their memory alive until they are reaped.
+
+Spec: io_uring_setup(2), io_uring_enter(2), io_submit(2), <linux/io_uring.h>, <linux/aio_abi.h>.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import mmap
+import os
+import struct
+import sys
+import threading
+from collections.abc import Callable
+from typing import Final
+
+READ: Final = 0
+WRITE: Final = 1
+SYNC: Final = 2
+#: A power of two.
+DEPTH: Final = 128
+
+_syscall: Final = ctypes.CDLL(None, use_errno=True).syscall
+_syscall.restype = ctypes.c_long
+_long: Final = ctypes.c_long
+_ZERO: Final = ctypes.c_long(0)
+_COUNTS: Final = [ctypes.c_long(count) for count in range(DEPTH + 1)]
+#: The kernel lacks memory or was interrupted. The same call may succeed later.
+_TRANSIENT: Final = frozenset((errno.EAGAIN, errno.EBUSY, errno.EINTR, errno.ENOMEM))
+#: io_setup, io_destroy, io_submit and io_getevents. io_uring has the same numbers on both machines.
+_AIO_CALLS: Final = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4)}
+
+
+class Ring:
+    """A queue of operations on one descriptor, which the kernel carries out in any order."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while `reap` has a result."""
+        raise NotImplementedError
+
+    def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
+        """Prepare a `READ`, a `WRITE` or a `SYNC` (fdatasync) for the next `submit`."""
+        raise NotImplementedError
+
+    def submit(self) -> bool:
+        """Start the prepared operations. If the result is False, call it again a little later."""
+        raise NotImplementedError
+
+    def reap(self) -> list[tuple[int, int]]:
+        """Return (tag, result) of the ended operations. A result is a byte count or -errno."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Release the ring. No operation may be in flight."""
+        raise NotImplementedError
+
+
+OpenRing = Callable[[int, bool], tuple[Ring | None, str]]
+
+
+def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
+    """Return the best ring that this process may use, and why that is not io_uring.
+
+    Linux AIO is asynchronous only for direct I/O.
+    """
+    if os.uname().machine not in _AIO_CALLS or sys.maxsize < 1 << 32:
+        return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
+    try:
+        return IoUring(descriptor), ""
+    except OSError as error:
+        refusal = f"io_uring is not available: {error.strerror}"
+    if direct:
+        try:
+            return LinuxAio(descriptor), refusal
+        except OSError as error:
+            refusal += f"; nor is Linux AIO: {error.strerror}"
+    return None, refusal
+
+
+def address_of(buffer: bytearray | memoryview | mmap.mmap) -> int:
+    """Return the address of a writable buffer that is not empty."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+
+
+def _last_error() -> OSError:
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))
+
+
+_URING_SETUP: Final = ctypes.c_long(425)
+_URING_ENTER: Final = ctypes.c_long(426)
+#: Since Linux 5.19: post completions at the next system call, without interrupting the process.
+_SETUP_COOP_TASKRUN: Final = 1 << 8
+#: SINGLE_MMAP, and RW_CUR_POS, which came with the plain read and write operations in Linux 5.6.
+_FEATURES_NEEDED: Final = 1 << 0 | 1 << 3
+_OFF_SQES: Final = 0x10000000
+#: For `READ`, `WRITE` and `SYNC`.
+_URING_OPCODES: Final = (22, 23, 3)
+_FSYNC_DATASYNC: Final = 1
+_SQE_BYTES: Final = 64
+_CQE_BYTES: Final = 16
+_U32_MASK: Final = 0xFFFFFFFF
+#: opcode, fd, off, addr, len, the operation's flags, user_data. The rest stays zero.
+_pack_sqe: Final = struct.Struct("=B3xiQQIIQ").pack_into
+_unpack_cqe: Final[Callable[[mmap.mmap, int], tuple[int, int]]] = struct.Struct("=Qi").unpack_from
+
+
+class IoUring(Ring):
+    """io_uring. The kernel moves an operation that would block to a thread of its own."""
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__("io_uring")
+        self._descriptor = descriptor
+        self._fd, params = _set_up_uring()
+        self._fd_argument = _long(self._fd)
+        # struct io_uring_params in 32-bit words: sq_off begins at 10, cq_off at 20.
+        self._sq_tail_word: int = params[11] // 4
+        self._cq_head_word: int = params[20] // 4
+        self._cq_tail_word: int = params[21] // 4
+        self._cq_mask: int = params[1] - 1
+        self._cqes_offset: int = params[25]
+        array_offset: int = params[16]
+        size_bytes = max(array_offset + 4 * DEPTH, self._cqes_offset + _CQE_BYTES * params[1])
+        try:
+            if params[5] & _FEATURES_NEEDED != _FEATURES_NEEDED:
+                raise OSError(errno.ENOSYS, "it needs Linux 5.6")
+            if _syscall(_URING_ENTER, self._fd_argument, _ZERO, _ZERO, _ZERO, _ZERO, _ZERO) < 0:
+                raise _last_error()
+            self._rings = mmap.mmap(self._fd, size_bytes)
+            self._sqes = mmap.mmap(self._fd, DEPTH * _SQE_BYTES, offset=_OFF_SQES)
+        except OSError:
+            os.close(self._fd)
+            raise
+        self._words = memoryview(self._rings).cast("I")
+        for index in range(DEPTH):
+            self._words[array_offset // 4 + index] = index
+        self._sq_tail = 0
+        self._cq_head = 0
+        self._unsubmitted = 0
+        self._fence = threading.Lock()
+        self._fence.acquire()
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
+        position = (self._sq_tail & (DEPTH - 1)) * _SQE_BYTES
+        flags = _FSYNC_DATASYNC if kind == SYNC else 0
+        opcode = _URING_OPCODES[kind]
+        _pack_sqe(
+            self._sqes, position, opcode, self._descriptor, offset, address, length, flags, tag
+        )
+        self._sq_tail = (self._sq_tail + 1) & _U32_MASK
+        self._unsubmitted += 1
+
+    def submit(self) -> bool:
+        # The kernel reads the entries only inside this thread's system call, so no fence is needed.
+        self._words[self._sq_tail_word] = self._sq_tail
+        while self._unsubmitted:
+            count = _COUNTS[self._unsubmitted]
+            taken: int = _syscall(
+                _URING_ENTER, self._fd_argument, count, _ZERO, _ZERO, _ZERO, _ZERO
+            )
+            if taken < 0 and ctypes.get_errno() not in _TRANSIENT:
+                raise _last_error()
+            if taken <= 0:
+                return False
+            self._unsubmitted -= taken
+        return True
+
+    def reap(self) -> list[tuple[int, int]]:
+        head = self._cq_head
+        tail: int = self._words[self._cq_tail_word]
+        # Another processor may have posted the entries, and arm64 reorders loads. A release that
+        # is followed by an acquire keeps the loads below behind that of the tail.
+        self._fence.release()
+        self._fence.acquire()
+        ended: list[tuple[int, int]] = []
+        while head != tail:
+            position = self._cqes_offset + (head & self._cq_mask) * _CQE_BYTES
+            ended.append(_unpack_cqe(self._rings, position))
+            head = (head + 1) & _U32_MASK
+        self._cq_head = head
+        self._words[self._cq_head_word] = head
+        return ended
+
+    def close(self) -> None:
+        self._words.release()
+        self._rings.close()
+        self._sqes.close()
+        os.close(self._fd)
+
+
+def _set_up_uring() -> tuple[int, list[int]]:
+    """Return a new ring's descriptor and its parameters. Raises OSError."""
+    for flags in (_SETUP_COOP_TASKRUN, 0):
+        params = (ctypes.c_uint32 * 30)(0, 0, flags)
+        fd: int = _syscall(_URING_SETUP, _long(DEPTH), params)
+        if fd >= 0:
+            return fd, list(params)
+        if ctypes.get_errno() != errno.EINVAL:
+            break
+    raise _last_error()
+
+
+#: For `READ`, `WRITE` and `SYNC`.
+_AIO_OPCODES: Final = (0, 1, 3)
+_RWF_NOWAIT: Final = 8
+_IOCB_FLAG_RESFD: Final = 1
+_IOCB_BYTES: Final = 64
+_EVENT_BYTES: Final = 32
+#: struct iocb, little-endian: data, rw_flags, opcode, fd, buf, nbytes, offset, flags, resfd.
+_pack_iocb: Final = struct.Struct("<Q4xIH2xIQQq8xII").pack_into
+_unpack_event: Final[Callable[[object, int], tuple[int, int]]] = struct.Struct(  # type: ignore[assignment]
+    "<Q8xq"
+).unpack_from
+
+
+class LinuxAio(Ring):
+    """Linux AIO, which containers allow. An operation that would block ends with EAGAIN."""
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__("aio")
+        self._descriptor = descriptor
+        numbers = [_long(number) for number in _AIO_CALLS[os.uname().machine]]
+        self._destroy_call, self._submit_call, self._events_call = numbers[1:]
+        self._iocbs = ctypes.create_string_buffer(DEPTH * _IOCB_BYTES)
+        first = ctypes.addressof(self._iocbs)
+        self._pointers = (ctypes.c_uint64 * DEPTH)(
+            *range(first, first + DEPTH * _IOCB_BYTES, _IOCB_BYTES)
+        )
+        self._events = ctypes.create_string_buffer(DEPTH * _EVENT_BYTES)
+        self._no_wait = (ctypes.c_long * 2)()
+        self._tags: list[int] = []
+        #: The results of operations that io_submit refused.
+        self._refused: list[tuple[int, int]] = []
+        self._context = ctypes.c_ulong(0)
+        self._eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        if _syscall(numbers[0], _long(DEPTH), ctypes.byref(self._context)) < 0:
+            error = _last_error()
+            os.close(self._eventfd)
+            raise error
+
+    def fileno(self) -> int:
+        return self._eventfd
+
+    def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
+        _pack_iocb(
+            self._iocbs,
+            len(self._tags) * _IOCB_BYTES,
+            tag,
+            0 if kind == SYNC else _RWF_NOWAIT,
+            _AIO_OPCODES[kind],
+            self._descriptor,
+            address,
+            length,
+            offset,
+            _IOCB_FLAG_RESFD,
+            self._eventfd,
+        )
+        self._tags.append(tag)
+
+    def submit(self) -> bool:
+        tags, first = self._tags, 0
+        while first < len(tags):
+            rest = ctypes.byref(self._pointers, 8 * first)
+            taken: int = _syscall(
+                self._submit_call, self._context, _COUNTS[len(tags) - first], rest
+            )
+            if taken <= 0:
+                # The first of them has not begun, so its caller can repeat it in a thread.
+                self._refused.append((tags[first], -errno.EAGAIN))
+                os.eventfd_write(self._eventfd, 1)
+                taken = 1
+            first += taken
+        tags.clear()
+        return True
+
+    def reap(self) -> list[tuple[int, int]]:
+        with contextlib.suppress(BlockingIOError):
+            os.eventfd_read(self._eventfd)
+        count: int = _syscall(
+            self._events_call, self._context, _ZERO, _COUNTS[DEPTH], self._events, self._no_wait
+        )
+        if count < 0:
+            if ctypes.get_errno() != errno.EINTR:
+                raise _last_error()
+            os.eventfd_write(self._eventfd, 1)
+        ended, self._refused = self._refused, []
+        for index in range(count):
+            ended.append(_unpack_event(self._events, index * _EVENT_BYTES))
+        return ended
+
+    def close(self) -> None:
+        _syscall(self._destroy_call, self._context)
+        os.close(self._eventfd)
