@@ -167,6 +167,7 @@ class ServedVolume:
             on_message=self._failover_link.for_new_core(),
             limits=self._clients.limits,
             spin=self._settings.volume.spin,
+            direct=self._settings.volume.cache == "direct",
         )
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
@@ -574,6 +575,11 @@ class ServedVolume:
             "problem": None,
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
+            "disk_io": {
+                "cache": self._engine.cache,
+                "engine": self._engine.disk.engine,
+                "fallback": self._engine.fallback,
+            },
             "slow_turns": self._engine.slow_turns,
             "spun_s": self._engine.spin.spun_s,
             "nbd": self._clients.totals(self._connections()),
