@@ -214,6 +214,7 @@ def forwarding(name: str = "r0", **changed: Any) -> dict[str, Any]:
         "accepts": True,
         "refusal": None,
         "waiting_s": None,
+        "waits_for": None,
         "clients": [{"name": each, "route": route, "primary_only": False} for each in names],
         "primary_only_clients": 0,
         "peer_clients": 0,

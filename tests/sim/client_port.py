@@ -72,6 +72,9 @@ class ClientPort:
     def tick(self) -> None:
         """The core's timers have run."""
 
+    def on_stopping(self) -> None:
+        """A clean stop begins."""
+
     def poll(self) -> None:
         """The core's outbox is about to be taken."""
 

@@ -310,6 +310,7 @@ class Node:
 
         def leave(number: int) -> None:
             self.core.set_clients(["client"] * self.client_port.client_count)
+            self.client_port.on_stopping()
             self.core.leave(number)
 
         self.admin(leave, left)

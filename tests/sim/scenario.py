@@ -242,6 +242,7 @@ class Scenario:
             self.run(1.0)
         # From here on nothing happens that was not ordered; what was aimed strikes no more.
         world.on_seen.clear()
+        world.on_message.clear()
         world.sheltered = True
         self.operators.repair()
 

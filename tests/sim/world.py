@@ -88,6 +88,8 @@ class World:
         self.on_record: list[Callable[[], None]] = []
         #: Called with the node that has just acknowledged a request.
         self.on_answer: list[Callable[[Node], None]] = []
+        #: Called with the node whose gateway has just received a message, and the message.
+        self.on_message: list[Callable[[Node, object], None]] = []
         #: A node was frozen, and nothing comes between it and its peer until they have met again.
         self.sheltered = False
         #: Why a person may be needed; empty while the system must get well by itself.

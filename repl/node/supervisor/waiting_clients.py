@@ -135,7 +135,7 @@ def _not_forwarded(volume: VolumeStatus, primary: str) -> tuple[str, str]:
     if not volume["serving"] and (refusal := forwarding["refusal"]) is not None:
         return refusal["why"], refusal["next"]
     step = volume["next"] or f"on both nodes:  replctl events {volume['name']}"
-    return f"{primary} is primary, but takes no requests from these clients yet", step
+    return f"{primary} is primary, but {forwarding['waits_for'] or 'not ready'}", step
 
 
 def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:

@@ -5,16 +5,18 @@ import io
 import pytest
 
 from repl.api.health import Level, judge_volume
+from repl.api.placeholders import unanswered_volume
 from repl.api.schema import VolumeStatus, conform
 from repl.api.status import clients_that_hold, read_node, read_volume
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
+from repl.errors import ReplError
 from repl.node.supervisor.waiting_clients import with_waiting_clients
 from tests.cli import recorded
 
 TOO_OLD = {"code": "PEER_TOO_OLD", "why": "beta runs 0.1.0", "next": "upgrade beta"}
 CLOSED = {"reason": "data-lost", "why": "promoted with --lose-data", "clients": 2, "at_s": 9}
-WAITS = {"route": "waiting", "to": None, "waiting_s": 4.0}
+WAITS = {"route": "waiting", "to": None, "waiting_s": 4.0, "waits_for": "there is no link"}
 DEVICE = {"name": "unix pid 71", "route": "here", "primary_only": True}
 MACHINE = {"name": "unix pid 7", "route": "here", "primary_only": False}
 
@@ -32,7 +34,7 @@ def shown(volume):
         ({"refusal": TOO_OLD}, "beta", 0, Level.DEGRADED, "upgrade beta"),
         (WAITS | {"waiting_s": 0.2}, None, 0, Level.OK, "waiting: unix pid 7"),
         (WAITS, None, 0, Level.CRITICAL, "no node is known to be primary"),
-        (WAITS, "beta", 0, Level.DEGRADED, "replctl events r0"),
+        (WAITS, "beta", 0, Level.DEGRADED, "beta is primary, but there is no link"),
         (WAITS | {"refusal": TOO_OLD}, "beta", 0, Level.DEGRADED, "beta runs 0.1.0"),
     ],
 )
@@ -46,6 +48,13 @@ def test_status_says_where_requests_go_and_why_they_wait(
     volume = with_waiting_clients(volume, tmp_path, held=0, is_retrying=False)
     assert judge_volume(read_volume(volume)).level is level
     assert words in shown(volume)
+
+
+def test_silent_worker_forwards_nothing():
+    volume = recorded.forwarding() | {"export": {}}
+    assert " forwarding " in shown(volume)
+    silent = unanswered_volume(volume, ReplError("silent", "", "", code="WORKER_SILENT"))
+    assert "forward" not in shown(silent)
 
 
 def test_only_block_devices_hold_a_volume_that_either_node_serves():

@@ -80,6 +80,8 @@ class Dialer:
         beta: GatewayPort | None = world.beta.gateway_port
         if alpha is None or beta is None or alpha.link is not None or world.alpha.backlog.frozen:
             return
+        if world.alpha.stopping or world.beta.stopping:
+            return
         ours, theirs = world.network.connect("alpha", "beta")
         there, back = deque(), deque()
         beta.ends.append(LinkEnd(beta, theirs, there, back))

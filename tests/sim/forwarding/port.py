@@ -15,6 +15,7 @@ from repl.core.forwarding.effects import Effects, Job, Reason
 from repl.core.forwarding.gateway import Gateway, Route
 from repl.core.forwarding.messages import Forward, Heard, Ping, Reply
 from repl.core.wire import PeerError
+from repl.node.worker.forwarding import control
 from tests.sim.client_port import ClientPort
 from tests.sim.forwarding.history import Request, Session
 from tests.sim.forwarding.link import PREAMBLE, LinkEnd
@@ -205,6 +206,15 @@ class GatewayPort(ClientPort):
     def abandon(self) -> None:
         """The gateway decides which clients a demotion closes."""
 
+    def on_stopping(self) -> None:
+        """The worker closes its clients and its link before it hands over."""
+        for client in list(self.clients):
+            self.gateway.disconnect(self._end_session(client))
+            client.detached()
+        self._lose_link()
+        for end in list(self.ends):
+            self.on_link_lost(end)
+
     def end(self, *, silent: bool) -> None:
         for session in self._sessions.values():
             self._history.on_ended(session)
@@ -237,9 +247,13 @@ class GatewayPort(ClientPort):
         if node.world.verbose and not isinstance(message, Ping):
             node.say(f"  ⇐ {_shown(message)}")
         try:
+            if not isinstance(message, (Forward, Reply, Heard, Ping)):
+                message = control.decode(memoryview(control.encode(message)), node.core.size_bytes)
             self.gateway.receive(message)
         except PeerError as error:
             self._world.peer_error(node, str(error))
+        for listener in list(self._world.on_message):
+            listener(node, message)
 
     def on_link_lost(self, end: LinkEnd) -> None:
         if end is self.link:

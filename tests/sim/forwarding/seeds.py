@@ -34,6 +34,7 @@ def with_forwarding(plan: Plan) -> Plan:
     """Return the plan with clients on both nodes, and with steps for them among its own."""
     choice = random.Random(f"forwarding {plan.seed}")
     own = actions.drawn(lie=False, forwarding=True)
+    own += [drawn for drawn in own if drawn[0] == "aim-message"]
     if not plan.has_engine or plan.attention:
         own.append(("switch", ACTIONS["switch"].draw))
     likely = [drawn for drawn in own for _ in range(choice.choice((0, 1, 1, 3)))] or own
@@ -57,6 +58,10 @@ def with_forwarding(plan: Plan) -> Plan:
         rides=choice.choice((1.0, 1.0, 0.7)),
         roams=True,
     )
+    if plan.has_engine:
+        # A primary gives a silent link this long, and the engine's drills allow for the lease only.
+        grace_s = min(plan.timeouts.reconnect_grace_s, 1.0)
+        plan = replace(plan, timeouts=replace(plan.timeouts, reconnect_grace_s=grace_s))
     return replace(plan, rounds=tuple(rounds), load=load, clients=choice.choice((1, 2, 3)))
 
 
@@ -112,6 +117,37 @@ def cut_replication(scenario: Scenario, _node: Node, values) -> None:
     world.network.reset(spare=sockets_of(world))
     world.may_replicate = False
     world.clock.after(values[0], lambda: setattr(world, "may_replicate", True))
+
+
+#: The steps of a session's life, and what may strike when a gateway has just taken one.
+_MESSAGES = ("Offer", "Join", "Welcome", "Ready", "End", "Generations", "NewWriter", "Settled")
+_STRIKES = ("crash", "power", "demote", "cut", "pause", "move", "cut-link", "delay-link")
+
+
+def _draw_aim(choice: random.Random):
+    name = choice.choice(_STRIKES)
+    return (choice.choice(_MESSAGES), choice.random() < 0.5, name, *ACTIONS[name].draw(choice))
+
+
+@action("aim-message", _draw_aim, aimed=False, forwarding=True)
+def aim_message(scenario: Scenario, _node: Node, values) -> None:
+    """Do something to the receiver or the sender of the next message of a kind."""
+    kind, at_sender, name, *parameters = values
+    world = scenario.world
+
+    def on_message(receiver: Node, message) -> None:
+        if type(message).__name__ == kind:
+            world.on_message.remove(on_message)
+            node = world.other(receiver) if at_sender else receiver
+            world.clock.after(0.0, lambda: strike(node))
+
+    def strike(node: Node) -> None:
+        scenario.struck_s = world.clock.now_s
+        if not world.sheltered:
+            world.say("aim", f"after {kind}: {name} on {node.name}")
+            ACTIONS[name].do(scenario, node, tuple(parameters))
+
+    world.on_message.append(on_message)
 
 
 # Drills: one fault in a healthy pair. The clients of each surviving node must ride through it.

@@ -768,7 +768,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False and",
         Rule.UNSEEN_LOSS,
         script="forward-lone-primary-loses-power",
-        quick=True,
     ),
     _mutant(
         "ride-through-lose-data",
