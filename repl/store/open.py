@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
 from repl.config import backing_checks
+from repl.config.backing_content import read_content
 from repl.core.model.outbox import Commit
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.errors import ReplError
@@ -138,7 +139,7 @@ def adopt_store(
     Without `discard`, the volume must have no metadata or no generation yet. The caller creates the
     first generation.
 
-    The volume must not be open. Raises like `open_store`, and Refused (ADOPT_NOT_NEEDED).
+    The volume must not be open. Raises like `open_store`, and Refused (ADOPT_*).
     """
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
     _check_peer_count(name, request.peer_names)
@@ -158,7 +159,7 @@ def adopt_store(
                 raise _missing(request)
             stamp = _creating_stamp(request)
         else:
-            stamp = _adopt_backing(request)
+            stamp = _adopt_backing(request, discard=discard)
         if file is not None:
             # Keep the old file open until the end: its lock keeps other processes out until the new
             # file exists.
@@ -169,7 +170,7 @@ def adopt_store(
             store = _open_with(request, file, undo_new)
             undo_new.pop_all()
         found_bytes = backing_checks.size_of(backing_path) or 0
-        if not discard and found_bytes > size_bytes:
+        if not discard and found_bytes > size_bytes and "BACKING_DRBD" not in dict(store.warnings):
             text = (
                 f"{backing_path} has {found_bytes} bytes, and only the first {size_bytes} belong "
                 "to the volume: a filesystem that fills the whole backing will not mount"
@@ -205,7 +206,7 @@ def _missing(request: _Request) -> ReplError:
     return errors.missing_backing(request.name, request.backing_path, problem)
 
 
-def _adopt_backing(request: _Request) -> Stamp:
+def _adopt_backing(request: _Request, *, discard: bool) -> Stamp:
     """Check and tag an existing backing, and return its stamp."""
     _check_path(request)
     backing = Backing.open(request.backing_path, request.name)
@@ -216,6 +217,10 @@ def _adopt_backing(request: _Request) -> Stamp:
             )
         backing.limit_to(request.size_bytes)
         backing.forget_cached()
+        if not discard:
+            objection = read_content(backing.path).objection(request.name, request.size_bytes)
+            if objection is not None:
+                raise errors.not_adoptable(request.name, objection)
         backing.write_tag(f"{request.random_id():016x}")
         return backing.stamp()
     finally:
@@ -294,8 +299,19 @@ def _risks(request: _Request) -> list[tuple[str, str]]:
         ("STORAGE_IN_RAM", backing_checks.ram_warning("the backing", request.backing_path)),
         ("STORAGE_IN_RAM", backing_checks.ram_warning("state_dir", request.state_dir)),
         ("BACKING_EXPOSED", backing_checks.udev_warning(request.backing_path)),
+        ("BACKING_DRBD", _drbd_warning(request)),
     )
     return [(code, text) for code, text in found if text]
+
+
+def _drbd_warning(request: _Request) -> str:
+    """Return a warning if DRBD's metadata follows the volume on its backing; else ""."""
+    if (backing_checks.size_of(request.backing_path) or 0) <= request.size_bytes:
+        return ""
+    try:
+        return read_content(request.backing_path).drbd_warning(request.size_bytes)
+    except OSError:
+        return ""  # a bad sector outside the volume must not keep it closed
 
 
 def _check_content(
