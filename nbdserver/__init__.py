@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from nbdserver.buffers import ByteBudget, Chunk
     from nbdserver.connection import Connection
     from nbdserver.counters import HandshakeCounters, TransmissionCounters
+    from nbdserver.direct_backend import DirectFileBackend
+    from nbdserver.disk.direct import DirectRefused
     from nbdserver.errors import ClientError, ListenError, LocalError
     from nbdserver.export import Backend, ExportInfo, Refusal
     from nbdserver.file_backend import FileBackend
@@ -38,6 +40,8 @@ __all__ = [
     "ClientError",
     "Connection",
     "Credentials",
+    "DirectFileBackend",
+    "DirectRefused",
     "ExportInfo",
     "FileBackend",
     "FileService",
@@ -75,6 +79,8 @@ _MODULES = {
     "ClientError": "errors",
     "Connection": "connection",
     "Credentials": "admission",
+    "DirectFileBackend": "direct_backend",
+    "DirectRefused": "disk.direct",
     "ExportInfo": "export",
     "FileBackend": "file_backend",
     "FileService": "file_service",

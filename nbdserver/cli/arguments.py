@@ -156,6 +156,7 @@ class Settings:
     encryption: Encryption
     verbose: bool
     writers: Writers = "many"
+    cache: str = "writeback"
 
 
 def parse_address(text: str) -> tuple[str, int]:
@@ -254,6 +255,11 @@ def _parser() -> argparse.ArgumentParser:
         "--writers", choices=WRITERS, default="many",
         help="one: the newest connection that writes to an export evicts the previous writer, and "
         "multi-conn is not offered; default many",
+    )  # fmt: skip
+    what.add_argument(
+        "--cache", choices=("direct", "writeback"), default="writeback",
+        help="direct: read and write past the page cache, which is faster for files that are "
+        "larger than memory; default writeback",
     )  # fmt: skip
     where = parser.add_argument_group("listeners")
     where.add_argument(
@@ -393,4 +399,5 @@ def parse_arguments(
         _encryption(parser, parsed, names),
         parsed.verbose,
         parsed.writers,
+        parsed.cache,
     )

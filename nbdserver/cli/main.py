@@ -27,12 +27,15 @@ from urllib.parse import quote
 
 from nbdserver.admission import TlsMode
 from nbdserver.cli.arguments import Served, Settings, parse_arguments
+from nbdserver.direct_backend import DirectFileBackend
+from nbdserver.disk.direct import DirectRefused
 from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import FileBackend
 from nbdserver.file_service import FileService
 from nbdserver.linux import signals
 from nbdserver.linux.process import raise_descriptor_limit
+from nbdserver.logs import log
 from nbdserver.net.activation import INHERITED, inherited_sockets
 from nbdserver.net.event_loop import new_event_loop
 from nbdserver.net.listeners import waits_for_address
@@ -51,7 +54,12 @@ class CannotServe(Exception):
 
 
 def open_backend(
-    loop: asyncio.AbstractEventLoop, path: Path, *, read_only: bool, block_bytes: int = 1
+    loop: asyncio.AbstractEventLoop,
+    path: Path,
+    *,
+    read_only: bool,
+    block_bytes: int = 1,
+    direct: bool = False,
 ) -> FileBackend:
     """Open a file or block device as a backend. Raises CannotServe."""
     what, other = f"cannot serve {path}", "specify a file or a block device"
@@ -64,6 +72,15 @@ def open_backend(
             raise CannotServe(
                 what, "it is neither a regular file nor a block device", other, EXIT_CANNOT_SERVE
             )
+        if direct:
+            try:
+                found = DirectFileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
+            except DirectRefused as refusal:
+                log.warning("%s is cached, because %s", path, refusal)
+            else:
+                if found.fallback:
+                    log.warning("%s: %s", path, found.fallback)
+                return found
         return FileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
     except FileNotFoundError as error:
         create = f"create it: {_truncate_command(path)}"
@@ -241,7 +258,11 @@ async def serve(settings: Settings) -> None:
         for served in settings.files:
             block_bytes = settings.block_sizes.minimum_bytes
             backend = open_backend(
-                loop, served.path, read_only=served.read_only, block_bytes=block_bytes
+                loop,
+                served.path,
+                read_only=served.read_only,
+                block_bytes=block_bytes,
+                direct=settings.cache == "direct",
             )
             undo.callback(backend.close)
             exports.append((export_of(served, settings, backend.size_bytes), backend))

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Final
 
 from nbdserver.buffers import Chunk
+from nbdserver.disk.direct import DirectIo
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData, cut
 from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites
@@ -175,6 +176,8 @@ class FileWork:
         self.allocation = Allocation(self._checked_lookup(next_data_now, size_bytes), block_bytes)
         self._allocation = Allocation(self._checked_lookup(next_data, size_bytes), block_bytes)
         self.sync_failed = False
+        #: Set if the descriptor is in direct mode. Only `zeroing` and `status` work then.
+        self.direct: DirectIo | None = None
 
     def close(self) -> None:
         """Close the writeback error watch, `lost`. The caller's descriptor stays open."""
@@ -212,7 +215,7 @@ class FileWork:
         data, offset = request.payload, request.offset
         self.lost.look_before_write(offset, request.length)  # an error found here fails later reads
         try:
-            self._check_no_failed_sync()
+            self.check_no_failed_sync()
             while data:
                 written = os.pwrite(self._descriptor, data, offset)
                 data = data[written:]
@@ -276,12 +279,13 @@ class FileWork:
             mode,
             may_punch=trims or may_punch,
             device=self._device,
+            direct=self.direct,
         )
 
         def step() -> Outcome | None:
             self.lost.look_before_write(request.offset, request.length)
             try:
-                self._check_no_failed_sync()
+                self.check_no_failed_sync()
                 return Outcome() if zeroing.step() else None
             except OSError as error:
                 if error.errno == errno.ENOTSUP and fast:
@@ -315,7 +319,7 @@ class FileWork:
     def sync(self) -> Outcome:
         """Make all completed writes durable."""
         try:
-            self._check_no_failed_sync()
+            self.check_no_failed_sync()
             os.fdatasync(self._descriptor)
             # The kernel reports a writeback error once per open file. Another call on this
             # descriptor may have consumed it, so that fdatasync succeeded.
@@ -325,6 +329,7 @@ class FileWork:
             return self.failed("fdatasync", error)
         return Outcome()
 
-    def _check_no_failed_sync(self) -> None:
+    def check_no_failed_sync(self) -> None:
+        """Raise OSError if a sync has failed."""
         if self.sync_failed:
             raise OSError(errno.EIO, "an earlier fdatasync failed, so written data may be lost")

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from nbdserver.disk.direct import DirectIo
 from nbdserver.linux.fallocate import (
     FALLOC_FL_KEEP_SIZE,
     FALLOC_FL_PUNCH_HOLE,
@@ -80,8 +81,8 @@ class Zeroing:
 
     Without `may_punch` the range stays allocated.
 
-    On a block device, fallocate is used only for whole multiples of `DEVICE_GRANULARITY_BYTES`. The
-    unaligned edges are written, or left alone for a trim.
+    On a block device and with `direct`, fallocate is used only for whole multiples of
+    `DEVICE_GRANULARITY_BYTES`. The unaligned edges are written, or left alone for a trim.
 
     `ZeroMode.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux
     drops the range's dirty pages before it finds out that the device has no fast method.
@@ -96,8 +97,10 @@ class Zeroing:
         *,
         may_punch: bool,
         device: bool,
+        direct: DirectIo | None = None,
     ) -> None:
-        unit = DEVICE_GRANULARITY_BYTES if device else 1
+        unit = DEVICE_GRANULARITY_BYTES if device or direct else 1
+        self._direct = direct
         end = offset + length
         self._descriptor = descriptor
         self._device = device
@@ -140,7 +143,7 @@ class Zeroing:
     def _write_edges(self) -> None:
         edges, self._edges = self._edges, []
         for start, end in edges:
-            write_zeroes(self._descriptor, start, end - start)
+            self._write(start, end - start)
 
     def _next_part(self) -> None:
         while self._modes:
@@ -175,8 +178,14 @@ class Zeroing:
             self.position = self._end
             return
         length = min(self._end - self.position, WRITE_STEP_BYTES)
-        write_zeroes(self._descriptor, self.position, length)
+        self._write(self.position, length)
         self.position += length
+
+    def _write(self, offset: int, length: int) -> None:
+        if self._direct is None:
+            write_zeroes(self._descriptor, offset, length)
+        else:
+            self._direct.write([bytes(length)], offset)
 
 
 def write_zeroes(descriptor: int, offset: int, length: int) -> None:

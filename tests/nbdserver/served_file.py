@@ -31,9 +31,10 @@ class ServedFile:
         terms: Terms | None = None,
         block_bytes: int = 1,
         limits: Limits | None = None,
+        backend: type[FileBackend] = FileBackend,
     ) -> None:
         self.loop = asyncio.get_running_loop()
-        self.backend = FileBackend(self.loop, path, block_bytes=block_bytes)
+        self.backend = backend(self.loop, path, block_bytes=block_bytes)
         self.terms = terms
         self.limits = limits
         self.block_bytes = block_bytes
