@@ -53,6 +53,10 @@ LARGE_REQUEST_BYTES: Final = 64 << 10
 # At a request boundary, the next request is assumed to be as large as the last one, up to this
 # size.
 EXPECTED_REQUEST_BYTES_MAX: Final = 4 << 20
+# A request of at least this size has a chunk to itself. It is placed so that its payload begins on
+# a page, where a disk can take it without a copy.
+ALIGNED_REQUEST_BYTES_MIN: Final = 512 << 10
+_PAGE_BYTES: Final = 4096
 
 
 class ReceiveWindow:
@@ -160,7 +164,7 @@ class ReceiveWindow:
     def _fits(self, chunk: Chunk, wanted: int) -> bool:
         if self._start == self._end and chunk.holders == 1:
             # All received requests are parsed and replied to, so reuse the chunk from its start.
-            self._start = self._end = 0
+            self._start = self._end = self._first_position(wanted, chunk.capacity)
         capacity = chunk.capacity
         if self._start + wanted > capacity:
             return False
@@ -178,26 +182,34 @@ class ReceiveWindow:
         if chunk is not None:
             if chunk.holders == 1 and wanted <= chunk.capacity:
                 # No request refers to this chunk, so reuse it. The two slices may overlap.
-                chunk.view[:pending] = chunk.view[start:end]
-                self._start, self._end = 0, pending
+                first = self._first_position(max(wanted, pending), chunk.capacity)
+                chunk.view[first : first + pending] = chunk.view[start:end]
+                self._start, self._end = first, first + pending
                 return chunk
             if not pending:
                 # Release the chunk first: it may be the only one that the pool can hand out.
                 self._release_chunk()
                 chunk = None
-        fresh = self._pool.take(wanted)
+        padding = _PAGE_BYTES - self._header_bytes if wanted > CHUNK_BYTES else 0
+        fresh = self._pool.take(wanted + padding)
         if fresh is None and not pending:
             # `wanted` is only a prediction here. The next request may fit into a smaller chunk.
             fresh = self._pool.take(self._header_bytes)
         if fresh is None:
             return None
         chunk = self._chunk  # `take` may have exchanged it through `_release_unused`
+        first = self._first_position(max(wanted, pending), fresh.capacity)
         if chunk is not None:
-            fresh.view[:pending] = chunk.view[self._start : self._end]
+            fresh.view[first : first + pending] = chunk.view[self._start : self._end]
             chunk.release()
         self._chunk = fresh
-        self._start, self._end = 0, pending
+        self._start, self._end = first, first + pending
         return fresh
+
+    def _first_position(self, wanted: int, capacity: int) -> int:
+        """Return where a request of `wanted` bytes begins in an otherwise empty chunk."""
+        position = _PAGE_BYTES - self._header_bytes
+        return position if ALIGNED_REQUEST_BYTES_MIN <= wanted <= capacity - position else 0
 
     def _stop_at(self, position: int, wanted: int) -> None:
         """Record that parsing stopped at `position`.

@@ -16,6 +16,7 @@ import asyncio
 import errno
 import os
 import select
+import struct
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -23,7 +24,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from nbdserver.disk.order import Claim, Order
-from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, Ring, address_of
+from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, address_of
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
 
@@ -37,7 +38,10 @@ IN_PLACE_BYTES_MIN: Final = 32 << 10
 #: How long to wait when the kernel has no memory for a submission, and between two polls.
 RETRY_S: Final = 0.01
 
-_CALL: Final = 3
+_CALL: Final = -1
+_IOVEC_BYTES: Final = 16
+_VECTOR_BYTES: Final = RUN_BYTES_MAX // IN_PLACE_BYTES_MIN * _IOVEC_BYTES
+_pack_iovec: Final = struct.Struct("=QQ").pack_into
 #: The ring did not carry the operation out, but a blocking call may.
 _TRY_BLOCKING: Final = frozenset(
     (errno.EAGAIN, errno.EINTR, errno.ECANCELED, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOMEM)
@@ -134,6 +138,9 @@ class DiskQueue:
         #: The operations in the ring, by tag.
         self._running: list[Io | None] = [None] * DEPTH
         self._free_tags = list(range(DEPTH))
+        #: One array of `struct iovec` for each tag.
+        self._vectors = bytearray(0 if ring is None else DEPTH * _VECTOR_BYTES)
+        self._vectors_address = 0 if ring is None else address_of(self._vectors)
         self._unsubmitted = False
         self._retry: asyncio.TimerHandle | None = None
         self._closed = False
@@ -299,34 +306,45 @@ class DiskQueue:
 
     def _push(self, ring: Ring, io: Io) -> bool:
         """Put the next step of an operation into the ring. Return False if no slot is free."""
-        address = length = 0
-        if io.kind != SYNC:
-            length = io.length - io.moved_bytes
-            address = self._address_in_place(io)
-            if not address:
-                length = min(length, SLOT_BYTES_MAX)
-                assert self._staging is not None
-                slot = io.slot = self._staging.take(length)
-                if slot is None:
-                    return False
-                address = slot.address
-                if io.kind == WRITE:
-                    _copy_in(io, slot.view, length)
-        tag = self._free_tags.pop()
+        tag, length = self._free_tags[-1], io.length - io.moved_bytes
+        if io.kind == SYNC:
+            ring.push(SYNC, 0, 0, 0, tag)
+        elif length < IN_PLACE_BYTES_MIN or not self._push_in_place(ring, io, tag):
+            length = min(length, SLOT_BYTES_MAX)
+            assert self._staging is not None
+            slot = io.slot = self._staging.take(length)
+            if slot is None:
+                return False
+            if io.kind == WRITE:
+                _copy_in(io, slot.view, length)
+            ring.push(io.kind, io.offset + io.moved_bytes, slot.address, length, tag)
+        self._free_tags.pop()
         self._running[tag] = io
         io.step_bytes = length
-        ring.push(io.kind, io.offset + io.moved_bytes, address, length, tag)
         return True
 
-    def _address_in_place(self, io: Io) -> int:
-        """Return the address of the operation's own buffer if the kernel can use that, else 0."""
-        buffers = io.buffers
-        if io.length < IN_PLACE_BYTES_MIN or io.moved_bytes or buffers is None or len(buffers) > 1:
-            return 0
-        view = memoryview(buffers[0])
-        assert view.nbytes == io.length
-        address = 0 if view.readonly else address_of(view)
-        return 0 if address % self._sector_bytes else address
+    def _push_in_place(self, ring: Ring, io: Io, tag: int) -> bool:
+        """Put an operation into the ring with its own buffers, if all are large and aligned."""
+        if io.moved_bytes or io.buffers is None:
+            return False
+        first = position = tag * _VECTOR_BYTES
+        address = total = 0
+        for buffer in io.buffers:
+            length = len(buffer)
+            if length < IN_PLACE_BYTES_MIN or memoryview(buffer).readonly:
+                return False
+            address = address_of(memoryview(buffer))
+            if address % self._sector_bytes or length % self._sector_bytes:
+                return False
+            _pack_iovec(self._vectors, position, address, length)
+            position += _IOVEC_BYTES
+            total += length
+        assert total == io.length
+        if len(io.buffers) == 1:
+            ring.push(io.kind, io.offset, address, total, tag)
+        else:
+            ring.push(WRITE_VECTOR, io.offset, self._vectors_address + first, len(io.buffers), tag)
+        return True
 
     def _submit_again(self) -> None:
         self._retry = None

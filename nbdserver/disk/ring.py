@@ -22,6 +22,8 @@ from typing import Final
 READ: Final = 0
 WRITE: Final = 1
 SYNC: Final = 2
+#: A write whose address and length are those of an array of `struct iovec`, in entries.
+WRITE_VECTOR: Final = 3
 #: A power of two.
 DEPTH: Final = 128
 
@@ -47,7 +49,7 @@ class Ring:
         raise NotImplementedError
 
     def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
-        """Prepare a `READ`, a `WRITE` or a `SYNC` (fdatasync) for the next `submit`."""
+        """Prepare an operation for the next `submit`. A `SYNC` is an fdatasync."""
         raise NotImplementedError
 
     def submit(self) -> bool:
@@ -102,8 +104,8 @@ _SETUP_COOP_TASKRUN: Final = 1 << 8
 #: SINGLE_MMAP, and RW_CUR_POS, which came with the plain read and write operations in Linux 5.6.
 _FEATURES_NEEDED: Final = 1 << 0 | 1 << 3
 _OFF_SQES: Final = 0x10000000
-#: For `READ`, `WRITE` and `SYNC`.
-_URING_OPCODES: Final = (22, 23, 3)
+#: For `READ`, `WRITE`, `SYNC` and `WRITE_VECTOR`.
+_URING_OPCODES: Final = (22, 23, 3, 2)
 _FSYNC_DATASYNC: Final = 1
 _SQE_BYTES: Final = 64
 _CQE_BYTES: Final = 16
@@ -211,8 +213,8 @@ def _set_up_uring() -> tuple[int, list[int]]:
     raise _last_error()
 
 
-#: For `READ`, `WRITE` and `SYNC`.
-_AIO_OPCODES: Final = (0, 1, 3)
+#: For `READ`, `WRITE`, `SYNC` and `WRITE_VECTOR`.
+_AIO_OPCODES: Final = (0, 1, 3, 8)
 _RWF_NOWAIT: Final = 8
 _IOCB_FLAG_RESFD: Final = 1
 _IOCB_BYTES: Final = 64

@@ -4,8 +4,11 @@ A received payload is a slice of a large receive buffer. If the caller still nee
 (`keep_received`), the buffer is filled to its end and then replaced instead of being overwritten.
 An outgoing payload stays in its owner's buffer until the kernel has accepted it.
 
-A wake-up costs one receive and one send, however many frames they carry. After an invalid frame or
-a socket error, `on_lost` is called once with the reason. This module does not interpret frames.
+A wake-up costs one receive and one send, however many small frames they carry. A large frame gets a
+receive of its own, so that its payload begins on a page and the disk can take it from there.
+
+After an invalid frame or a socket error, `on_lost` is called once with the reason. This module does
+not interpret frames.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from repl.core import wire
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
@@ -29,6 +32,9 @@ RECEIVE_BUFFER_BYTES = 2 << 20
 RETIRED_BUFFERS_MAX = 8
 #: The receive buffer always has this much space from the start of the next frame.
 _FRAME_BYTES_MAX = HEADER_BYTES + PAYLOAD_BYTES_MAX
+#: For a smaller payload, a receive of its own costs more than a copy.
+ALIGNED_PAYLOAD_BYTES_MIN: Final = 128 << 10
+_PAGE_BYTES: Final = 4096
 SOCKET_BUFFER_BYTES = 4 << 20
 # Linux socket options that the socket module does not export.
 SO_SNDBUFFORCE = 32
@@ -71,6 +77,8 @@ class PeerConnection:
         self._paused = False
         self._start = 0
         self._end = 0
+        #: The size of the last large payload. It is 0 once a receive has brought small ones only.
+        self._large_bytes = 0
         self._outgoing: list[Piece] = []
         #: Pairs of (byte count, owners). The owners are released when `sent_bytes` reaches the
         #: count.
@@ -158,27 +166,33 @@ class PeerConnection:
     # Receiving.
 
     def _readable(self) -> None:
-        room = self._buffer[self._end :]
-        try:
-            count = self._sock.recv_into(room)
-        except (BlockingIOError, InterruptedError):
-            return
-        except OSError as error:
-            # A corrupt TLS record is the equivalent of a corrupt frame on a plaintext connection.
-            self.broken = isinstance(error, ssl.SSLError)
-            self._lost(f"receiving failed: {error.strerror}")
-            return
-        if not count:
-            self._lost("the peer closed the connection")
-            return
-        self._end += count
-        self.received_bytes += count
-        try:
-            frames, self._start = wire.decode_frames(self._buffer, self._start, self._end)
-        except PeerError as error:
-            self.broken = True
-            self._lost(f"a broken frame: {error}")
-            return
+        frames: list[Frame] = []
+        while True:
+            limit = self._place_large_frame() if self._large_bytes else RECEIVE_BUFFER_BYTES
+            try:
+                count = self._sock.recv_into(self._buffer[self._end : limit])
+            except (BlockingIOError, InterruptedError):
+                break
+            except OSError as error:
+                # A corrupt TLS record is the equivalent of a corrupt frame on a plain connection.
+                broken = isinstance(error, ssl.SSLError)
+                self._end_after(frames, f"receiving failed: {error.strerror}", broken)
+                return
+            if not count:
+                self._end_after(frames, "the peer closed the connection", False)
+                return
+            self._end += count
+            self.received_bytes += count
+            try:
+                found, self._start = wire.decode_frames(self._buffer, self._start, self._end)
+            except PeerError as error:
+                self._end_after(frames, f"a broken frame: {error}", True)
+                return
+            if found:
+                self._large_bytes = _last_large_bytes(found)
+                frames += found
+            if self._end < limit or RECEIVE_BUFFER_BYTES - self._start < _FRAME_BYTES_MAX:
+                break
         if frames:
             self._kept = False
             self._on_frames(self, frames)
@@ -186,6 +200,28 @@ class PeerConnection:
             self._make_room()
             if self._tls is not None and self._tls.pending:
                 self._loop.call_soon(self._readable_still)
+
+    def _place_large_frame(self) -> int:
+        """Align the next payload if none of it has arrived yet. Return where to stop receiving.
+
+        That is behind the following header, if the frame is as large as the last large one.
+        """
+        start, end = self._start, self._end
+        shift = -(start + HEADER_BYTES) % _PAGE_BYTES
+        has_room = RECEIVE_BUFFER_BYTES - start - shift >= _FRAME_BYTES_MAX
+        if shift and end - start <= HEADER_BYTES and has_room:
+            self._buffer[start + shift : end + shift] = self._buffer[start:end]
+            self._start, self._end = start + shift, end + shift
+        limit = self._start + self._large_bytes + 2 * HEADER_BYTES
+        return limit if self._end < limit < RECEIVE_BUFFER_BYTES else RECEIVE_BUFFER_BYTES
+
+    def _end_after(self, frames: list[Frame], reason: str, broken: bool) -> None:
+        """Deliver the valid frames that preceded the end of the connection, then report it."""
+        if frames:
+            self._on_frames(self, frames)
+        if not self.closed:
+            self.broken = broken
+            self._lost(reason)
 
     def _readable_still(self) -> None:
         if not (self.closed or self._paused):
@@ -206,7 +242,11 @@ class PeerConnection:
     def _replace_buffer(self) -> None:
         """Switch to other memory. New memory would cost a page fault for every 4 KiB received."""
         retired = self._retired
-        memory = retired.popleft() if retired and _is_unused(retired[0]) else _new_memory()
+        memory = next((each for each in retired if _is_unused(each)), None)
+        if memory is None:
+            memory = _new_memory()
+        else:
+            retired.remove(memory)
         retired.append(self._memory)
         self._memory, self._buffer = memory, memoryview(memory)
 
@@ -265,6 +305,15 @@ class PeerConnection:
         if not self.closed:
             self.close()
             self._on_lost(self, reason)
+
+
+def _last_large_bytes(frames: list[Frame]) -> int:
+    """Return the size of the last large payload among the last few frames, or 0."""
+    for index in range(len(frames) - 1, max(len(frames) - 4, -1), -1):
+        size_bytes = len(cast(memoryview, frames[index][6]))
+        if size_bytes >= ALIGNED_PAYLOAD_BYTES_MIN:
+            return size_bytes
+    return 0
 
 
 def _new_memory() -> mmap.mmap:

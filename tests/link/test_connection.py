@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nbdserver.disk.ring import address_of
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, Type, encode_header
 from repl.link.connection import (
     RECEIVE_BUFFER_BYTES,
@@ -114,6 +115,27 @@ async def send_all(sock: socket.socket, data: bytes) -> None:
 
 
 # Receiving.
+
+
+def test_a_stream_of_large_payloads_is_aligned_and_kept_intact_in_reused_buffers() -> None:
+    count = 5 * RECEIVE_BUFFER_BYTES // PAYLOAD_BYTES_MAX
+    payloads = [bytes([seq]) * PAYLOAD_BYTES_MAX for seq in range(count)]
+    aligned: list[bool] = []
+
+    async def script(end: End, theirs: socket.socket) -> None:
+        end.keep = True
+        held: list[tuple[int, Any]] = []
+        for seq, payload in enumerate(payloads):
+            await send_all(theirs, frame(seq, payload))
+            await until(lambda: end.batches)
+            held.append((seq, end.batches.pop()[0][6]))
+            aligned.append(address_of(held[-1][1]) % 4096 == 0)
+            # The first is held throughout, and the others for a while.
+            del held[1:-9]
+            assert all(view == payloads[number] for number, view in held)
+
+    play(script)
+    assert all(aligned[1:])
 
 
 @settings(max_examples=20, deadline=None)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from nbdserver import protocol as nbd
 from nbdserver.buffers import CHUNK_BYTES, ByteBudget, ChunkPool
+from nbdserver.disk.ring import address_of
 from nbdserver.errors import TransmissionViolation
 from nbdserver.export import ExportInfo
 from nbdserver.requests import Request
@@ -291,10 +292,17 @@ def test_very_large_buffer_is_given_back_after_its_request() -> None:
     assert reading.pool.budget.used_bytes == 0
 
 
+@pytest.mark.parametrize("length", [512 << 10, MIB, 2 * MIB])
+def test_the_payloads_of_a_stream_of_large_writes_begin_on_a_page(length: int) -> None:
+    reading = Reading(release=False).feed(write(0, bytes(length)) * 4)
+    places = [address_of(each.payload) % 4096 for each in reading.held]
+    assert places[2:] == [0, 0]
+
+
 def test_announced_payload_takes_no_memory_of_another_size() -> None:
     reading = Reading().feed(write(0, bytes(32 * MIB))[: 2 * MIB])
     assert reading.reader.waits_for_large_payload
-    assert reading.pool.out_bytes == 32 * MIB + 28
+    assert reading.pool.out_bytes == 32 * MIB + 4096
 
 
 def test_refused_payload_is_skipped_without_being_staged() -> None:

@@ -209,6 +209,7 @@ class ShuffledRing(ring.Ring):
         return self._eventfd
 
     def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
+        assert kind != ring.WRITE_VECTOR, "only large payloads are gathered"
         tape, node = self._tape, self._node
         memory = (ctypes.c_char * length).from_address(address)
         if kind == ring.SYNC:

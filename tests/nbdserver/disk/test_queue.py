@@ -79,8 +79,14 @@ def ranges(choice: random.Random) -> Iterator[tuple[int, int]]:
     """Yield neighbours in one sector, single blocks, and transfers that take several steps."""
     while True:
         unit, length_max, reach = choice.choices(
-            [(1, 700, 8 * KIB), (512, 64 * KIB, MIB), (4096, 4096, 0), (4096, 3 * MIB, 0)],
-            [10, 6, 30, 1],
+            [
+                (1, 700, 8 * KIB),
+                (512, 64 * KIB, MIB),
+                (4096, 4096, 0),
+                (65536, 512 * KIB, 0),
+                (4096, 3 * MIB, 0),
+            ],
+            [10, 6, 30, 5, 1],
         )[0]
         length = choice.randint(1, length_max // unit) * unit
         yield choice.randrange(0, (reach or SIZE_BYTES) - length + 1, unit), length
@@ -100,7 +106,7 @@ def test_operations_act_in_the_order_in_which_they_were_queued(
                 match choice.choices(["write", "read", "zero", "sync"], [20, 20, 2, 0.2])[0]:
                     case "write":
                         model[offset:end] = data = choice.randbytes(length)
-                        cut = choice.randrange(length) if length < MIB else 0
+                        cut = choice.randrange(0, length, choice.choice((1, 4096))) * (length < MIB)
                         parts = [part for part in (data[:cut], data[cut:]) if part]
                         buffers = [buffer_of(part, choice) for part in parts]
                         queue.write(offset, length, list(buffers), done, None)
