@@ -70,7 +70,7 @@ class DiskFile(Protocol):
         """Judge a sync that the ring has done, and raise if it does not count."""
 
     def end_reads(self) -> None:
-        """Raise if the data that the ring has just read must not be used."""
+        """Raise if the data that was just read must not be used. Any thread may call it."""
 
 
 class Io(Claim):
@@ -299,6 +299,7 @@ class DiskQueue:
         buffer = bytearray(io.length) if io.buffers is None else io.buffers[0]
         assert not isinstance(buffer, bytes)
         self._file.preadv([buffer], io.offset)
+        self._file.end_reads()
         return buffer
 
     def _run(self, threads: IoThreads, io: Io, work: Callable[[], object]) -> None:

@@ -7,6 +7,7 @@ take over. The secondary's copy fails: it leaves the set, and the primary's clie
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
 from tests.support import libnbd
+from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger
@@ -34,6 +36,7 @@ def faulty(small_pair: Pair) -> Iterator[Faulty]:
         pair.alpha.write_config()
         try:
             pair.start_in_sync()
+            assert pair.alpha.volume()["disk_io"]["cache"] == os.environ["REPL_TEST_CACHE"]
             yield pair, disk
         finally:
             # Before the disk goes, so that no process waits for it.

@@ -11,6 +11,7 @@ import pytest
 
 from tests.e2e.conftest import BLOCK_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd

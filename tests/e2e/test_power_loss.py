@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
 from tests.support.daemon import Json, Node, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger

@@ -55,6 +55,9 @@ class _Backing:
         (buffer,) = buffers
         buffer[:] = self._node.data.pread(offset, len(buffer))
 
+    def end_reads(self) -> None:
+        """Nothing truncates a simulated disk."""
+
     def sync(self) -> SyncMark:
         """Begin a sync, which covers what has landed by now. `DiskWork` ends it."""
         return self._node.data.begin_sync()
