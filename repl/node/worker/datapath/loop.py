@@ -106,6 +106,8 @@ class DataPath:
         self._arrived: dict[str, PeerConnection] = {}
         #: The connected NBD clients.
         self.clients: set[Connection] = set()
+        #: The names of the clients that reach the volume through `execute` only.
+        self.other_client_names: list[str] = []
         #: The reconnect barrier: a new client waits until no request of a departed client can still
         #: take effect.
         self._reconnect_barrier = ReconnectBarrier(
@@ -177,7 +179,7 @@ class DataPath:
         self._timer = self._loop.call_later(self.volume.tick_s, self._tick)
         self._stand_still_if_disk_hangs()
         self._now()
-        self.volume.set_clients(self.client_names)
+        self.volume.set_clients(self.client_names + self.other_client_names)
         self.volume.tick()
         for peer in self._peers.values():
             peer.tick(self.volume.now)
