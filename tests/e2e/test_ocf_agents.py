@@ -13,10 +13,10 @@ from typing import NamedTuple
 import pytest
 
 from tests.pacemaker.captures import FOLDER
-from tests.support.attached import attaching_pair, mount_point, refusal, traces_of
+from tests.support.attached import attaching_pair, frozen, mount_point, refusal, traces_of
 from tests.support.daemon import ROOT, wait_for
 from tests.support.lab_packages import with_packages
-from tests.support.probes import no_network_namespaces
+from tests.support.probes import no_immutable_attribute, no_network_namespaces
 
 AGENTS = ROOT / "deploy/pacemaker"
 PACEMAKER = ('engine = "pacemaker"',)
@@ -240,6 +240,7 @@ def test_mount_reports_what_it_finds_and_its_stop_succeeds_whatever_holds_the_de
             assert mount(alpha, "stop", **here).status == 0
             assert mount(alpha, "monitor", **here).status == NOT_RUNNING
         wait_for(lambda: not traces.left())
+        assert no_immutable_attribute() or not os.access(mount_point(alpha), os.W_OK)
 
         # Without a directory there is only the device, under a stable name.
         assert [mount(alpha, action).status for action in ("start", "monitor")] == [0, 0]
@@ -247,6 +248,13 @@ def test_mount_reports_what_it_finds_and_its_stop_succeeds_whatever_holds_the_de
         assert mount(alpha, "monitor", **here).status == ERROR
         assert mount(alpha, "start", mkfs="ext4", **here).status == 0
         assert file.read_text() == "kept"
+
+        file.write_text("never synced")
+        alpha.ctl_ok("demote", "r0", "--drop-clients")
+        wait_for(lambda: frozen(alpha))
+        assert [mount(alpha, action, **here).status for action in ("monitor", "stop")] == [0, 0]
+        alpha.promote()
+        assert mount(alpha, "start", **here).status == 0
 
         alpha.freeze()
         assert mount(alpha, "monitor", **here).status == 0

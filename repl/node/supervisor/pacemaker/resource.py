@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import time
 from collections.abc import Callable
 from typing import Final
 
-from repl.api.commands import caller_gone
+from repl.api.commands import VERBS, caller_gone
+from repl.background import spawn
 from repl.config.settings import Config
-from repl.errors import Refused, TimedOut, UsageError
+from repl.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.ipc import Message
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.score import Score
@@ -54,6 +56,7 @@ class Resource:
         self._last_score: int | None = None
         #: Since when the worker has been restarting, or waiting to resume its role.
         self._unsettled_since_s: float | None = None
+        self._promotion: asyncio.Task[None] | None = None
         worker.watchers.append(self._on_status)
 
     @property
@@ -63,6 +66,8 @@ class Resource:
 
     async def close(self) -> None:
         self._worker.watchers.remove(self._on_status)
+        if self._promotion is not None:
+            await asyncio.wait([self._promotion])  # it ends with the worker
         if self._score is not None:
             await self._score.close()
 
@@ -86,10 +91,29 @@ class Resource:
         score = self._score_of(resource)
         if action == "start":
             await self._lifecycle.start(BY, timeout_s, is_wanted)
+        self._promote_if_unable_to_resume()
         score.repair()
         if args.get("probe"):
             await score.wait_written(SCORE_WAIT_S)
         return self._state()
+
+    def _promote_if_unable_to_resume(self) -> None:
+        """Promote a primary whose restarted worker finds no peer to agree to its role.
+
+        Pacemaker still holds it for promoted, and so sends no promotion. The core grants this one
+        only if the peer was fenced or stopped.
+        """
+
+        async def promote() -> None:
+            with contextlib.suppress(ReplError):  # the next monitor tries again
+                await self._worker.request("promote", {"by": BY}, VERBS["promote"].timeout_s)
+
+        volume = self._worker.last_volume()
+        is_waiting = self._worker.is_responsive and volume.get("resume_pending", False)
+        has_peer = any(peer["connection_state"] == "connected" for peer in volume["peers"])
+        if is_waiting and not has_peer and (self._promotion is None or self._promotion.done()):
+            name = f"promote {self._worker.name}"
+            self._promotion = spawn(asyncio.get_running_loop(), promote(), name)
 
     def _check_node(self, node: str | None) -> None:
         if node is not None and node != self._node:

@@ -23,7 +23,7 @@ MERGED = captured("history-fenced", (" 09:29:", " 09:31:"))
 class Worker:
     """The part of a `WorkerProcess` that the link uses."""
 
-    pid, why_stopped = 1, None
+    pid, why_stopped, is_responsive = 1, None, False
 
     def __init__(self, name):
         self.name, self.watchers = name, []
