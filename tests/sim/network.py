@@ -46,6 +46,10 @@ class Loop:
         self._writers: dict[int, Callable[[], None]] = {}
         self._alive = True
 
+    def move_to(self, backlog: Backlog) -> None:
+        """The process has a new backlog."""
+        self._backlog = backlog
+
     def own(self, socket: Socket) -> None:
         """This process uses the socket from now on."""
         socket.loop = self

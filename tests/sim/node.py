@@ -175,8 +175,8 @@ class Node:
             arming=self._arming,
         )
 
-    def start(self) -> bool:
-        """Start the process; false if its disks do not let it."""
+    def start(self, gateway_port: GatewayPort | None = None) -> bool:
+        """Start the process; false if its disks do not let it. See `discard` for the argument."""
         assert not self.running
         try:
             loaded = Metadata.load(self.meta, VOLUME)
@@ -205,7 +205,11 @@ class Node:
         self.port = PeerPort(self)
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id)
-        self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
+        if gateway_port is not None:
+            self.client_port = gateway_port
+            gateway_port.on_reopened()
+        else:
+            self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata)
         self.turn(lambda: None)
@@ -253,6 +257,17 @@ class Node:
         if self.running:
             self.note(Event.CRASH)
         self._end(silent=False, died=True)
+
+    def discard(self) -> None:
+        """`volume adopt --discard`: the core ends. A gateway and its clients outlive that."""
+        port = None if self.backlog.frozen or self.meta.failing else self.gateway_port
+        if port is not None:
+            self.client_port = ClientPort(self)
+        self.crash()
+        self.discarded_id = self.node_id
+        self.world.replace_disk(self, blank=False)
+        if port is not None:
+            self.start(port)
 
     def lose_power(self, loss: Loss, choice: random.Random) -> None:
         """The machine goes off, with what was not synced."""

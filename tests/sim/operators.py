@@ -164,9 +164,7 @@ class Operators:
             self._world.compare_all(node)
         else:
             node.say("its copy is discarded by an operator")
-            node.crash()
-            node.discarded_id = node.node_id
-            self._world.replace_disk(node, blank=False)
+            node.discard()
 
 
 def _awaits_confirmation(node: Node) -> bool:

@@ -16,7 +16,7 @@
     NODE read OFFSET LENGTH rN              answered only with what was promised
     NODE promote [--peer-dead NODE] [--lose-data] [--accept-half-copied]
     NODE demote | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
-    NODE continue | NODE compare
+    NODE continue | NODE compare | NODE discard
     ask                         alone = "ask" for processes that start from now on
     engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
@@ -303,6 +303,8 @@ class Script:
         elif verb in ("pause", "resume"):
             self.verdicts.clear()
             node.pause_failover(verb == "pause", self.verdicts.append)
+        elif verb == "discard":
+            node.discard()
         elif verb == "compare":
             self.world.compare_all(node)
         elif verb == "vanish-client":

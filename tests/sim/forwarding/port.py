@@ -150,6 +150,14 @@ class GatewayPort(ClientPort):
 
     # The volume.
 
+    def on_reopened(self) -> None:
+        """The process has a new core, for a replica that was discarded."""
+        view.enable(self._node.core)
+        self.loop.move_to(self._node.backlog)
+        self._stalled.clear()
+        for op in list(self._in_flight):
+            self.forget(op)
+
     def tick(self) -> None:
         self.gateway.tick(self._node.core.now)
 

@@ -119,6 +119,18 @@ def cut_replication(scenario: Scenario, _node: Node, values) -> None:
     world.clock.after(values[0], lambda: setattr(world, "may_replicate", True))
 
 
+@action("discard", aimed=False, forwarding=True)
+def discard(scenario: Scenario, node: Node, _values) -> None:
+    """`adopt --discard` on a secondary in sync, whose clients stay connected."""
+    world = scenario.world
+    other = world.other(node)
+    if not world.established() or not other.serving or not world.complete(other):
+        return
+    if not (node.stopping or other.data.failing or other.meta.failing or other.fuse):
+        world.fault(node.name, "has its replica discarded")
+        node.discard()
+
+
 #: The steps of a session's life, and what may strike when a gateway has just taken one.
 _MESSAGES = ("Offer", "Join", "Welcome", "Ready", "End", "Generations", "NewWriter", "Settled")
 _STRIKES = ("crash", "power", "demote", "cut", "pause", "move", "cut-link", "delay-link")
