@@ -17,6 +17,7 @@ from tests.support.services import scripted_pair, wait_services
 SIZE_BYTES = 4 << 20
 
 
+@pytest.mark.slow
 def test_stopped_primary_hands_over_refuses_everything_and_returns_as_secondary(small_pair):
     alpha, beta = small_pair.nodes
     ledger = Ledger(alpha.volumes[0].size_bytes // 4096, seed=3)
@@ -61,7 +62,6 @@ def test_stop_ends_a_worker_that_hangs_and_leaves_other_volumes_alone():
         assert alpha.stop() == 0
 
 
-@pytest.mark.slow
 def test_volume_that_cannot_be_opened_stays_started_for_its_repair(small_pair):
     alpha = small_pair.alpha
     small_pair.start_in_sync()
