@@ -242,6 +242,10 @@ class Volume:
         """Record that the write of `op` has reached the local backing."""
         self._writes.disk_done(op)
 
+    def disk_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
+        """Report a `WriteKind.SURVEY`: the ascending parts (offset, length) that may hold data."""
+        self._writes.on_surveyed(op, parts)
+
     # Results of this node's own disk.
 
     def sync_done(self, number: int) -> None:

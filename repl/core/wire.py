@@ -24,6 +24,8 @@ PAYLOAD_BYTES_MAX = 256 << 10
 ZERO_BYTES_MAX = 64 << 20
 #: On ZERO and RESYNC_ZERO frames: the receiver may deallocate the range (punch a hole).
 FLAG_PUNCH = 1
+#: On ZERO frames: the range was a hole on the sender, so a replica in sync does not change.
+FLAG_HOLE = 2
 HEADER: Final = struct.Struct(">2sBBIQQQQII")
 HEADER_BYTES: Final = 48
 assert HEADER.size == HEADER_BYTES

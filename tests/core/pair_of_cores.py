@@ -341,11 +341,20 @@ class Node:
 
     def _write(self, jobs: list[DiskJob]) -> None:
         for op, kind, offset, length in jobs:
+            if kind is WriteKind.SURVEY:
+                self.begin_turn().disk_surveyed(op, self._data_in(offset, offset + length))
+                continue
             zeroes = bytes(length)
             data = self._payloads[op][1] if kind is WriteKind.WRITE else zeroes
             self.disk[offset : offset + length] = data
             self.events.append(("disk", op))
             self.begin_turn().disk_done(op)
+
+    def _data_in(self, start: int, end: int) -> list[tuple[int, int]]:
+        """The parts of a range that are no holes, block by block."""
+        places = range(start, end, BLOCK)
+        pieces = [(offset, min(BLOCK, end - offset)) for offset in places]
+        return [(at, size) for at, size in pieces if not self.disk.startswith(bytes(size), at)]
 
     def _apply(self, jobs: list[ApplyJob]) -> None:
         for peer, kind, seq, offset, length, _flags, payload in jobs:

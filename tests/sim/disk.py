@@ -178,6 +178,14 @@ class DataDisk(SectorDisk):
         first, last = offset // BLOCK_BYTES, (offset + length - 1) // BLOCK_BYTES + 1
         return 0 not in self.allocated[first:last]
 
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        """Return the first range (start, end) from `offset` on that is no hole, if there is one."""
+        start = self.hole_end(offset)
+        if start == self.size_bytes:
+            return None
+        block = self.allocated.find(0, start // BLOCK_BYTES)
+        return start, self.size_bytes if block < 0 else block * BLOCK_BYTES
+
     def hole_end(self, offset: int) -> int:
         """Return where the hole at `offset` ends; `offset` itself if there is none."""
         block = self.allocated.find(1, offset // BLOCK_BYTES)

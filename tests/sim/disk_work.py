@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from tests.sim.node import Node
 
+_ZEROES = bytes(SECTOR_BYTES)
+
 
 class _Recorder:
     """Takes the steps of a commit, so that they can be carried out one by one."""
@@ -57,6 +59,9 @@ class _Backing:
 
     def end_reads(self) -> None:
         """Nothing truncates a simulated disk."""
+
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        return self._node.data.next_data(offset)
 
     def sync(self) -> SyncMark:
         """Begin a sync, which covers what has landed by now. `DiskWork` ends it."""
@@ -98,7 +103,9 @@ class _Backing:
         if not punch:
             self._take_room(offset, length)
         self._node.effect()
-        self._node.laws.data_written(offset, length)
+        for place in range(offset, offset + length, SECTOR_BYTES):
+            if not punch or self._node.data.image[place : place + SECTOR_BYTES] != _ZEROES:
+                self._node.laws.data_written(place, SECTOR_BYTES)
         self._node.data.zero(offset, length, punch=punch)
 
 

@@ -107,6 +107,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (client_writes, "ZERO_STEP_BYTES", geometry.zero_in_turn_bytes),
         (intents, "HOT_REGIONS_MAX", geometry.hot_extents_max),
         (intents, "SCATTER_COMMITS", geometry.scatter_commits),
+        (intents, "SCATTER_REGIONS", 0),
         (intents, "DOUBLINGS_MAX", 4),
         (checkpoint, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
         (checkpoint, "WIDE_CHECKPOINT_ONE_IN", 3),

@@ -10,6 +10,7 @@ only the blocks wholly inside the range.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 
 #: Bitmap bytes in one page of a dirty bitmap. With its 64-byte header, a page is 4 KiB on disk.
@@ -24,6 +25,7 @@ class Bitmap:
     __slots__ = (
         "_changed",
         "_in_page",
+        "_order",
         "_pages",
         "bits",
         "block_shift",
@@ -45,6 +47,8 @@ class Bitmap:
         #: Number of set bits in each page. Pages without a set bit are not kept.
         self._in_page: dict[int, int] = {}
         self._changed: set[int] = set()
+        #: The page numbers in ascending order, or None if a page has come or gone since the sort.
+        self._order: list[int] | None = None
 
     @property
     def page_count(self) -> int:
@@ -92,6 +96,7 @@ class Bitmap:
             page = self._pages.get(page_no)
             if page is None:
                 page = self._pages[page_no] = bytearray(self.page_bytes)
+                self._order = None
             if stop - start == 1:
                 mask = 1 << (start & 7)
                 if page[start >> 3] & mask:
@@ -121,6 +126,7 @@ class Bitmap:
                 self._in_page[page_no] -= gone
                 if not self._in_page[page_no]:
                     del self._pages[page_no], self._in_page[page_no]
+                    self._order = None
         self.count -= removed
         return removed
 
@@ -136,6 +142,7 @@ class Bitmap:
         self._changed.update(self._pages)
         self._pages.clear()
         self._in_page.clear()
+        self._order = None
         self.count = 0
 
     def any_in(self, offset: int, length: int) -> bool:
@@ -272,6 +279,7 @@ class Bitmap:
         self.count += after.bit_count() - before.bit_count()
         self._pages[page_no] = bytearray(after.to_bytes(self.page_bytes, "little"))
         self._in_page[page_no] = after.bit_count()
+        self._order = None
         if after != before:
             self._changed.add(page_no)
 
@@ -301,7 +309,10 @@ class Bitmap:
     def _next_page(self, page_no: int) -> int | None:
         if page_no + 1 in self._pages:
             return page_no + 1
-        return min((number for number in self._pages if number > page_no), default=None)
+        if self._order is None:
+            self._order = sorted(self._pages)
+        index = bisect_right(self._order, page_no)
+        return self._order[index] if index < len(self._order) else None
 
 
 def runs_of(bits: bytes, count: int) -> Iterator[tuple[bool, int, int]]:

@@ -29,6 +29,8 @@ AHEAD_EXTENTS_MAX = 255
 #: Regions double after this many commits for writes that continue no stream. `age` halves the
 #: count every 2 s, so fewer than 8 such commits a second never widen the regions.
 SCATTER_COMMITS = 32
+#: Up to this many hot regions are no scatter: all of them soon stay hot as they are.
+SCATTER_REGIONS = 64
 #: A region has at most 2 to the power of this many extents.
 DOUBLINGS_MAX = 10
 #: Regions are halved again only while at most this part of the slots is in use.
@@ -156,7 +158,7 @@ class Intents:
         if self._scatters:
             self._scatters = False
             self._scatter_commits += 1
-            if self._scatter_commits >= SCATTER_COMMITS:
+            if self._scatter_commits >= SCATTER_COMMITS and len(self.hot) > SCATTER_REGIONS:
                 self._widen()
         self._storing = set(self.coming)
 

@@ -87,6 +87,8 @@ class WriteKind(enum.IntEnum):
     WRITE = 0
     ZERO = 1
     TRIM = 2
+    #: Only in a `DiskJob`: change nothing, and tell `disk_surveyed` where the range has data.
+    SURVEY = 3
 
 
 class Outbox:

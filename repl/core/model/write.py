@@ -12,10 +12,16 @@ class Write:
     peer which may have applied it has disconnected, so the write is synced locally before it is
     acknowledged (see `ClientWrites.lost`). `syncs_early` means that both nodes start to sync as
     soon as they have applied it, because a flush is certain or likely to follow.
+
+    `changes` is None unless the write is a trim of a range with holes. It then lists the parts
+    (offset, length) that hold data. Intents must cover `intent_bytes` from `intent_offset`.
     """
 
     __slots__ = (
+        "changes",
         "fua",
+        "intent_bytes",
+        "intent_offset",
         "kind",
         "launched",
         "length",
@@ -38,3 +44,12 @@ class Write:
         self.waiting = 0
         self.launched = False
         self.needs_local_sync = False
+        self.changes: list[tuple[int, int]] | None = None
+        self.intent_offset = offset
+        self.intent_bytes = length
+
+    def limit_changes(self, parts: list[tuple[int, int]]) -> None:
+        """Record that only these ascending parts (offset, length) of the range can change."""
+        self.changes = None if parts == [(self.offset, self.length)] else parts
+        self.intent_offset = parts[0][0] if parts else self.offset
+        self.intent_bytes = parts[-1][0] + parts[-1][1] - self.intent_offset if parts else 0

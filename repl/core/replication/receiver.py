@@ -20,7 +20,7 @@ from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.state.durability import Unsynced
 from repl.core.state.volume_state import Peer
-from repl.core.wire import DIGEST_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError, Type
+from repl.core.wire import DIGEST_BYTES, FLAG_HOLE, PAYLOAD_BYTES_MAX, Frame, PeerError, Type
 
 #: Start a background sync after this many unsynced frames, whatever their size. The sender
 #: remembers each frame until it is durable here, and this many take 20 MiB of its memory.
@@ -263,7 +263,7 @@ class Receiver:
         self._check_range(frame)
         self._last_seq = seq
         job = (peer.name, kind, seq, offset, length, flags, payload)
-        if kind is Type.DIGEST:
+        if self._changes_nothing(kind, flags):
             self._queue(job)
             return
         if kind in _RESYNC:
@@ -274,6 +274,11 @@ class Receiver:
             self._queue(job)
             return
         self._hold_for_intents(job)
+
+    def _changes_nothing(self, kind: Type, flags: int) -> bool:
+        """Return whether a numbered frame leaves the data as it is, and so needs no intent."""
+        is_hole = kind is Type.ZERO and bool(flags & FLAG_HOLE) and self._peer.is_established
+        return is_hole or kind is Type.DIGEST
 
     def _hold_for_intents(self, job: ApplyJob) -> None:
         """Hold this frame and all later ones until the write intents of its extents are durable."""
@@ -289,9 +294,10 @@ class Receiver:
         """
         volume, ready = self._volume, True
         for frame in islice(self._inbox, self._marked_ahead, None):
-            kind, seq, offset, length, _generation, _flags, _payload = frame
+            kind, seq, offset, length, _generation, flags, _payload = frame
             # The frame is validated later, when `_process` reaches it.
-            writes = kind in _WITH_PAYLOAD or kind in _ZEROING
+            is_zeroing = kind in _ZEROING and not self._changes_nothing(kind, flags)
+            writes = kind in _WITH_PAYLOAD or is_zeroing
             if writes and 0 < length <= volume.size_bytes - offset:
                 ready &= volume.intents.touch(offset, length, seq, self._ahead_extents(kind))
         self._marked_ahead = len(self._inbox)

@@ -2,7 +2,8 @@
 
 A write passes through four stages:
 
-1. Admitted: it overlaps no write in flight, and there are intent slots for it.
+1. Admitted: it overlaps no write in flight, and there are intent slots for it. A trim first has
+   its range surveyed, because its holes need neither intents nor dirty bits.
 2. Launched: the write intents of its extents are durable, so it goes to the disk and the peers.
 3. Complete: this node and every member of the in-sync set have applied it.
 4. Acknowledged: its generation's `answered` mark is durable. A FUA write must also be durable on
@@ -28,10 +29,11 @@ from repl.core.model.record import VolumeRecord
 from repl.core.model.write import Write
 from repl.core.state.durability import Barrier, Waiter
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, PeerError, Type
+from repl.core.wire import FLAG_HOLE, FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, PeerError, Type
 
 #: Aliases for use in every write: looking up an enum member is several times slower.
 _WRITE: Final = WriteKind.WRITE
+_TRIM: Final = WriteKind.TRIM
 _WRITE_FRAME: Final = Type.WRITE
 
 #: After this many flushes in a row that each followed a single write, the next write is synced
@@ -103,7 +105,11 @@ class IntentSlots:
         self._closed = False
 
     def _missing(self, write: Write) -> int:
-        return self._intents.missing(write.offset, write.length)
+        return (
+            self._intents.missing(write.intent_offset, write.intent_bytes)
+            if write.intent_bytes
+            else 0
+        )
 
 
 class ClientWrites:
@@ -114,6 +120,8 @@ class ClientWrites:
         self.in_flight: dict[Op, Write] = {}
         #: Writes that are launched but have not reached the local backing yet.
         self._applying: dict[Op, Write] = {}
+        #: Trims that have claimed their range, and wait to learn where it has holes.
+        self._surveyed: dict[Op, Write] = {}
         #: The number of the last admitted write. Each hot region records that of its last write.
         self.number = 0
         self.ranges = Ranges()
@@ -153,7 +161,8 @@ class ClientWrites:
     def drained(self) -> bool:
         """Whether no request is in flight. Requests held by a freeze have not begun."""
         waiting = self.slots.waiting or any(isinstance(entry, Write) for entry in self._blocked)
-        return not (self.in_flight or waiting or self._unacknowledged or self._flushes)
+        begun = self.in_flight or self._surveyed
+        return not (begun or waiting or self._unacknowledged or self._flushes)
 
     def applying(self, start: int, end: int) -> bool:
         """Return whether a launched write into start..end has yet to reach the local backing."""
@@ -187,7 +196,8 @@ class ClientWrites:
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
-        return len(self.in_flight) + len(self._blocked) + len(self._unacknowledged) + held
+        begun = len(self.in_flight) + len(self._surveyed)
+        return begun + len(self._blocked) + len(self._unacknowledged) + held
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write of `length` > 0 bytes inside the volume."""
@@ -196,7 +206,7 @@ class ClientWrites:
             return
         write = Write(op, kind, offset, length, fua)
         if self._claim(write):
-            self._admit(write)
+            self._begin(write)
         else:
             self._blocked.append(write)
 
@@ -296,6 +306,7 @@ class ClientWrites:
             peer.forget_waiters()
         # Writes that the local disk is still working on are released later, in `disk_done`.
         volume.abandon_writes(self._applying)
+        volume.abandon_writes(self._surveyed)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
         waiting = (*self.slots.waiting, *self._blocked)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
@@ -303,6 +314,7 @@ class ClientWrites:
         self.drop_held()
         self.in_flight.clear()
         self._applying.clear()
+        self._surveyed.clear()
         self.ranges = Ranges()
         self._blocked.clear()
         self.slots.clear()
@@ -445,6 +457,32 @@ class ClientWrites:
             return False
         return self.ranges.claim(start, end)
 
+    def _begin(self, write: Write) -> None:
+        """Continue with a write that has claimed its range."""
+        if write.kind is _TRIM:
+            self._surveyed[write.op] = write
+            self._volume.outbox.disk.append(
+                (write.op, WriteKind.SURVEY, write.offset, write.length)
+            )
+        else:
+            self._admit(write)
+
+    def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
+        """Continue a trim, of whose range only these ascending parts (offset, length) hold data.
+
+        The trim has held its range since before the survey, so the holes are still holes.
+        """
+        write = self._surveyed.pop(op, None)
+        if write is None:
+            self.disk_done(op)  # it was abandoned
+            return
+        position = write.offset
+        for offset, length in parts:
+            assert position <= offset < offset + length <= write.offset + write.length
+            position = offset + length
+        write.limit_changes(parts)
+        self._admit(write)
+
     def _admit(self, write: Write) -> None:
         intents = self._volume.intents
         most = len(intents.hot) + intents.clearing + (write.length >> intents.shift) + 2
@@ -463,7 +501,8 @@ class ClientWrites:
         if write.number == self._expected_number:
             write.syncs_early = True
         volume = self._volume
-        if volume.intents.touch(write.offset, write.length, write.number):
+        length = write.intent_bytes
+        if not length or volume.intents.touch(write.intent_offset, length, write.number):
             self._launch(write)
         else:
             self._launch_once_marked(write)
@@ -475,6 +514,11 @@ class ClientWrites:
 
     def _launch(self, write: Write) -> None:
         volume = self._volume
+        if write.changes is not None and self._holes_may_differ():
+            del self.in_flight[write.op]
+            write.limit_changes([(write.offset, write.length)])
+            self._admit(write)
+            return
         write.launched = True
         self._applying[write.op] = write
         write.waiting = 1
@@ -483,8 +527,14 @@ class ClientWrites:
         assert write.waiting >= len(volume.record.lineage[0].members), (
             "all-members rule: one is not waited for"
         )
-        assert volume.intents.durable(write.offset, write.length), "data before its intent"
+        if write.intent_bytes:
+            is_marked = volume.intents.durable(write.intent_offset, write.intent_bytes)
+            assert is_marked, "data before its intent"
         volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
+
+    def _holes_may_differ(self) -> bool:
+        """Return whether a member acknowledges writes before its replica is known to be equal."""
+        return any(peer.mirroring and not peer.is_established for peer in self._volume.members())
 
     def _complete(self, write: Write) -> None:
         del self.in_flight[write.op]
@@ -504,7 +554,7 @@ class ClientWrites:
             if not self._claim(entry):
                 self._blocked.append(entry)
             elif isinstance(entry, Write):
-                self._admit(entry)
+                self._begin(entry)
             else:
                 self._grant(entry)
 
@@ -634,6 +684,9 @@ def replicate(peer: Peer, write: Write) -> None:
     if not peer.mirroring:
         _mark_for_absent(peer, write)
         return
+    if write.changes is not None:
+        _replicate_changes(peer, write, write.changes)
+        return
     offset, length = write.offset, write.length
     if write.kind is _WRITE and length <= PAYLOAD_BYTES_MAX:
         seq = peer.send_numbered(_WRITE_FRAME, offset, length, 0, write.op)
@@ -650,12 +703,41 @@ def replicate(peer: Peer, write: Write) -> None:
 
 
 def _mark_for_absent(peer: Peer, write: Write) -> None:
-    """Mark a write dirty for a peer that cannot receive it. The write still waits for a member."""
-    peer.volume.maps.dirty[peer.name].mark(write.offset, write.length)
+    """Mark a write dirty for a peer that cannot receive it. The write still waits for a member.
+
+    A hole needs no mark. If the peer has something else there, a dirty bit or an intent already
+    says so.
+    """
+    for offset, length in (
+        [(write.offset, write.length)] if write.changes is None else write.changes
+    ):
+        peer.volume.maps.dirty[peer.name].mark(offset, length)
     if peer.is_member:
         write.waiting += 1
         peer.waiting_writes.append(write)
         peer.note_needed()
+
+
+def _replicate_changes(peer: Peer, write: Write, changes: list[tuple[int, int]]) -> None:
+    """Send a trim of a range with holes. Only `changes` become dirty if the connection ends.
+
+    A member gets the holes too. It may have space to free there, and its acknowledgement shows that
+    it has not been promoted.
+    """
+    assert peer.is_established or not peer.is_member, "the member's holes may differ"
+    position = write.offset
+    for offset, length in [*changes, (write.offset + write.length, 0)]:
+        if position < offset and peer.is_member:
+            send_zeroes(peer, Type.ZERO, position, offset - position, FLAG_PUNCH | FLAG_HOLE)
+        if length:
+            seq = send_zeroes(peer, Type.ZERO, offset, length, FLAG_PUNCH)
+            peer.recent.append((seq, offset, length))
+            if peer.source is not None:
+                peer.source.write_launched(offset, length)
+        position = offset + length
+    if peer.is_member:
+        write.waiting += 1
+        peer.awaiting.append((peer.sent_seq, write))
 
 
 def _send_pieces(peer: Peer, write: Write) -> int:

@@ -42,6 +42,9 @@ BUSY_S = 0.1
 #: the share drops again.
 DIFFERING_SHARE_MAX = 0.5
 COMPARE_ONE_IN = 16
+#: After a hole, this many chunks are read one to a run. Further reads in the same run would mostly
+#: find the same hole.
+SPARSE_CHUNKS = 4
 #: Bytes between two commits that store the resync's progress.
 PERSIST_BYTES = 256 << 20
 
@@ -62,6 +65,8 @@ class _Chunk:
     stale: bool = False
     #: Keeps writes out during the read. Used for a block that was overwritten at every attempt.
     reservation: Reservation | None = None
+    #: The rest of the run, up to the given end, is kept out of this bitmap during the read.
+    withheld: tuple[Bitmap, int] | None = None
 
 
 class Source:
@@ -99,6 +104,8 @@ class Source:
         #: Moving average of the share of differing blocks per chunk. The newest has weight 1/4.
         self._differing_share = 0.0
         self._not_compared = 0
+        #: Counts down from `SPARSE_CHUNKS` with each chunk that has data.
+        self._sparse_chunks = 0
         self._persist_bytes = 0
         self._started = False
         self._answered = False
@@ -260,9 +267,11 @@ class Source:
                 # A client write is in flight here. Skip the range; a later call picks it up.
                 position = (end + (1 << shift) - 1) >> shift
                 continue
+            chunk = _Chunk(start, end - start, self._writes.applying_from(end, reach), compare)
+            if self._sparse_chunks:
+                chunk.withheld, end = (todo, reach), reach
             todo.clear(start, end - start)
-            reach = self._writes.applying_from(end, reach)
-            return _Chunk(start, end - start, reach, compare)
+            return chunk
         return None
 
     def write_launched(self, offset: int, length: int) -> None:
@@ -284,6 +293,11 @@ class Source:
         chunk = self._chunks.pop(number, None)
         if chunk is None:
             return  # requested on an earlier connection
+        if chunk.withheld is not None:
+            todo, end = chunk.withheld
+            todo.mark(chunk.offset + chunk.length, end - chunk.offset - chunk.length)
+        is_long_hole = min(hole_end, chunk.reach) > chunk.offset + chunk.length
+        self._sparse_chunks = SPARSE_CHUNKS if is_long_hole else max(0, self._sparse_chunks - 1)
         if chunk.reservation is not None:
             self._reserved.remove(chunk.reservation)
         if chunk.stale:

@@ -228,7 +228,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS)
-@patch.object(module, "SCATTER_COMMITS", 1)
+@patch.multiple(module, SCATTER_COMMITS=1, SCATTER_REGIONS=0)
 def test_a_write_is_ready_only_under_stored_bits_which_stay_until_it_is_cleared(
     steps: list[tuple[str, int, int]],
 ) -> None:

@@ -16,6 +16,7 @@ from tests.core.pair_of_cores import BLOCK, EXTENT, SIZE, Node, Pair, data, esta
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LONG_RECOVERY_BYTES", EXTENT)
     monkeypatch.setattr(intents, "SCATTER_COMMITS", 1)
+    monkeypatch.setattr(intents, "SCATTER_REGIONS", 0)
 
 
 def scattered_pair() -> Pair:

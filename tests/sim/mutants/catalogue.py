@@ -84,8 +84,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "write-without-an-intent",
         "ClientWrites._admit_now",
-        "if volume.intents.touch(write.offset, write.length, write.number):",
-        "if volume.intents.touch(write.offset, write.length, write.number) or True:",
+        "length, write.number):",
+        "length, write.number) or True:",
         Rule.ORDER,
         quick=True,
     ),
@@ -175,6 +175,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "Intents._clear",
         "if not is_suspect:",
         "if True:",
+        *_DATA,
+    ),
+    _mutant(
+        "take-the-data-in-a-trim-for-a-hole",
+        "_replicate_changes",
+        "peer.recent.append((seq, offset, length))",
+        "pass",
         *_DATA,
     ),
     # Long recoveries.
@@ -272,8 +279,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "forget-writes-that-an-absent-peer-misses",
         "_mark_for_absent",
-        "peer.volume.maps.dirty[peer.name].mark(write.offset, write.length)",
-        "peer.volume.maps.dirty[peer.name].any_in(write.offset, write.length)",
+        "peer.volume.maps.dirty[peer.name].mark(offset, length)",
+        "peer.volume.maps.dirty[peer.name].any_in(offset, length)",
         *_DATA,
     ),
     _mutant(

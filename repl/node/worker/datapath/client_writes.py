@@ -21,6 +21,8 @@ from repl.store.backing import Backing, is_no_space
 
 #: A larger range is zeroed in the background, in steps of this size.
 ZERO_STEP_BYTES = 8 << 20
+#: A survey lists at most this many parts with data. The rest of its range then counts as data.
+SURVEY_PARTS_MAX = 1024
 
 _WRITE: Final = WriteKind.WRITE
 
@@ -31,6 +33,7 @@ class Core(Protocol):
     @property
     def failed(self) -> str: ...
     def disk_done(self, op: Op) -> None: ...
+    def disk_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None: ...
     def no_space(self, reason: str) -> None: ...
     def space_back(self) -> None: ...
 
@@ -70,7 +73,7 @@ class Writer:
             _, kind, start, length = jobs[first]
             index += 1
             if kind is not _WRITE:
-                self._zero(jobs[first], start)
+                self._start(jobs[first])
                 continue
             while index < count and index - first < RUN_BUFFERS_MAX:
                 _, next_kind, next_start, next_length = jobs[index]
@@ -124,11 +127,34 @@ class Writer:
     def _start(self, job: DiskJob) -> None:
         if job[1] is _WRITE:
             self._queue([job], job[2], job[3])
+        elif job[1] is WriteKind.SURVEY:
+            work = partial(self._survey, job[2], job[2] + job[3])
+            self._disk.call(job[2], job[3], work, self._on_surveyed, job, changes=False)
         else:
             self._zero(job, job[2])
 
     def _queue(self, run: list[DiskJob], start: int, length: int) -> None:
         self._disk.write(start, length, [_payload(job) for job in run], self._written, run)
+
+    def _survey(self, position: int, end: int) -> list[tuple[int, int]]:
+        """Return the parts (offset, length) of a range that may hold data. Runs in a thread."""
+        parts: list[tuple[int, int]] = []
+        while position < end:
+            data = self._backing.next_data(position)
+            if data is None or data[0] >= end:
+                break
+            position = min(data[1], end) if len(parts) + 1 < SURVEY_PARTS_MAX else end
+            if position > data[0]:
+                parts.append((data[0], position - data[0]))
+        return parts
+
+    def _on_surveyed(self, io: Io) -> None:
+        op, _kind, start, length = cast(DiskJob, io.context)
+        if io.error is None:
+            self._volume.disk_surveyed(op, cast("list[tuple[int, int]]", io.result))
+        else:
+            self._failed(f"search for holes: {io.error}")
+            self._volume.disk_surveyed(op, [(start, length)])
 
     def _zero(self, job: DiskJob, position: int) -> None:
         """Start the step of a zeroing that begins at `position`."""

@@ -42,6 +42,7 @@ async def run_pair(pair: RecordedPair) -> None:
     await pair.promote("alpha")
     await load(pair, choice)
     await pair.zero(range(100, 140))
+    await pair.write(*range(700, 720))  # a trim of holes would change nothing
     await at_rest(pair)
     await pair.write(2, 800)
     await pair.flush()
