@@ -19,6 +19,6 @@
     <qemu:arg value="-blockdev"/>
     <qemu:arg value="driver=nbd,node-name=vm,export=vm,tls-creds=vm-tls,discard=unmap,server.type=inet,server.host=10.0.0.15,server.port=10809,server.keep-alive=on,reconnect-delay=300,open-timeout=20"/>
     <qemu:arg value="-device"/>
-    <qemu:arg value="virtio-blk-pci,drive=vm,addr=0x10,werror=stop,rerror=stop"/>
+    <qemu:arg value="virtio-blk-pci,drive=vm,addr=0x10,bootindex=1,werror=stop,rerror=stop"/>
   </qemu:commandline>
 </domain>
