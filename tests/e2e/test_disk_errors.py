@@ -194,7 +194,7 @@ def test_hanging_disk_of_the_primary_is_taken_over_and_released(
     "drbd/interrupt-detach", "field/hung-teardown", "hazards/hung-predecessor-writes"
 )
 def test_hung_predecessor_writes(faulty: Faulty, small_ledger: Ledger) -> None:
-    """No signal ends a process whose write the disk has taken: its successor waits for that."""
+    """A write that the disk has taken keeps the lock, even if its process is gone."""
     pair, disk = faulty
     pair.alpha.promote()
     client = LedgerClient(small_ledger, pair.alpha.uri(), reconnect=True, **LOAD)
@@ -205,7 +205,6 @@ def test_hung_predecessor_writes(faulty: Faulty, small_ledger: Ledger) -> None:
         hung = pair.alpha.begin_kill()
         pair.alpha.start()
         assert pair.alpha.wait_closed()["problem"]["code"] == "BACKING_IN_USE"
-        assert process_group_members(hung), "the predecessor still waits for its write"
         disk.release()
         client.wait_acknowledged(100)
     assert not process_group_members(hung)

@@ -123,4 +123,6 @@ if __name__ == "__main__":
         foreground=True,
         direct_io=True,
         use_ino=True,
+        # With direct I/O, many writes can be held at once. Other calls must still get a thread.
+        max_threads=200,
     )
