@@ -35,16 +35,7 @@ TOKEN_S = 3.0
 #: As in `deploy/systemd/repld.service`.
 RESTART_PAUSE_S = 0.5
 
-#: The resource of one volume, in the syntax of `crm configure`.
-VOLUME_RESOURCE = """
-primitive {volume} ocf:repl:repl params volume={volume} \\
-    op start timeout=60s op stop timeout=60s op notify timeout=20s \\
-    op promote timeout=60s op demote timeout=60s \\
-    op monitor role=Promoted interval=2s timeout=20s \\
-    op monitor role=Unpromoted interval=5s timeout=20s
-clone {volume}-clone {volume} \\
-    meta promotable=true notify=true interleave=true promoted-max=1 clone-max=2 clone-node-max=1
-"""
+EXAMPLE = ROOT / "deploy/pacemaker/example.crm"
 NOT_ON_WITNESS = "location {0}-not-on-witness {0} resource-discovery=never -inf: witness\n"
 
 COROSYNC_CONF = """
@@ -181,10 +172,11 @@ class PacemakerLab(BaseLab):
         wait_for(lambda: self.online() == set(self.machines), what="all machines are online")
 
     def volume_resources(self):
-        """Return a promotable clone VOLUME-clone for each volume."""
+        """Return a promotable clone VOLUME-clone for each volume, as the manual's example has it."""
+        clone, _ = EXAMPLE.read_text().split("primitive r0-fs ")
         text = ""
         for volume in self.alpha.volumes:
-            text += VOLUME_RESOURCE.format(volume=volume.name)
+            text += clone.replace("r0", volume.name)
             text += NOT_ON_WITNESS.format(f"{volume.name}-clone") if self.witness else ""
         return text
 
