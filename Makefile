@@ -108,7 +108,7 @@ bench-scale: ## what grows with volumes, clients, dirty blocks; how long changes
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench scale $(REPEATED)
 
-bench-failover: ## power cuts, switches, the lease's cost and a saturated machine; as root, 15 minutes
+bench-failover: ## power cuts, switches, the lease's cost and a saturated machine; as root, 20 minutes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench failover $(REPEATED)
