@@ -55,11 +55,15 @@ demo: ## two nodes and etcd on this machine: kill the primary, watch the other t
 	@deploy/setup/setup.sh demo
 	@$(PYTHON) deploy/demo/demo.py
 
+# The agents have no extension, and one has the package's name. So they need a run of their own.
+TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \
+  deploy/pacemaker/repl deploy/pacemaker/mount
+
 lint: setup ## format, lint, import layers and types
 	@ruff format --check .
 	@ruff check .
 	@lint-imports --no-cache
-	@mypy
+	@$(TYPES)
 
 test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	@deploy/setup/run-steps.sh "make test" \
@@ -67,7 +71,7 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "format" "ruff format --check ." \
 	  "lint" "ruff check ." \
 	  "layers" "lint-imports --no-cache" \
-	  "types" "mypy" \
+	  "types" "$(TYPES)" \
 	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS) $(COLD_TESTS)" \
 	  "wait for: compile" "" \
@@ -79,7 +83,7 @@ test-all: setup ## everything: about two hours on two quiet cores
 	  "format" "ruff format --check ." \
 	  "lint" "ruff check ." \
 	  "layers" "lint-imports --no-cache" \
-	  "types" "mypy" \
+	  "types" "$(TYPES)" \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
