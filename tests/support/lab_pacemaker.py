@@ -172,7 +172,7 @@ class PacemakerLab(BaseLab):
         wait_for(lambda: self.online() == set(self.machines), what="all machines are online")
 
     def volume_resources(self):
-        """Return a promotable clone VOLUME-clone for each volume, as the manual's example has it."""
+        """Return a promotable clone VOLUME-clone for each volume, as in the manual's example."""
         clone, _ = EXAMPLE.read_text().split("primitive r0-fs ")
         text = ""
         for volume in self.alpha.volumes:
