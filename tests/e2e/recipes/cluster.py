@@ -179,3 +179,6 @@ class PacemakerCluster(Cluster):
 
     def boot(self, machine):
         self.lab.boot(machine)
+        # The stand-in for systemd boots only this project's units.
+        link = "/etc/systemd/system/multi-user.target.wants/tgt.service"
+        self.site.run(machine.name, f"[ ! -L {link} ] || systemctl start tgt")
