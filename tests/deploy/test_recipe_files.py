@@ -27,7 +27,9 @@ export CIB_file=cib.xml
 scores="attributes master-nas=10000 master-lun=10000 master-db=10000"
 printf '%s\\n' "node 1: alpha $scores" "node 2: beta $scores" "node 3: witness" \\
     "property stonith-enabled=false" | cat - "$@" >all.crm
-for unit in $(grep -Po 'systemd:\\K\\S+' all.crm); do test -e /lib/systemd/system/$unit.service; done
+for unit in $(grep -Po 'systemd:\\K\\S+' all.crm); do
+    test -e /lib/systemd/system/$unit.service
+done
 # Only a running systemd can describe its resources.
 sed -i 's/systemd:[^ ]*/ocf:heartbeat:Dummy/' all.crm
 crm configure load update all.crm
