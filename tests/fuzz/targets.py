@@ -73,6 +73,11 @@ TARGETS: Final = {
             ),
         ),
         Target("peer-session", "peer_session", ("repl.core",)),
+        Target(
+            "forwarding-link",
+            "forwarding_link",
+            ("repl.node.worker.forwarding", "repl.core.forwarding"),
+        ),
         Target("metadata-file", "metadata_file", ("repl.store", "repl.core.model.bitmap")),
         Target("control-request", "control", ("repl.api.commands",)),
     )
