@@ -1,0 +1,1 @@
+"""What `export = "any"` costs: forwarded against direct requests, and the stall of a switch."""
