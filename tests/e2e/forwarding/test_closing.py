@@ -1,7 +1,10 @@
 """A client is closed, and the status says why, where riding through would hide lost data."""
 
+import os
+
 import pytest
 
+from repl.api.client import Client
 from tests.e2e.failover_checks import events
 from tests.e2e.forwarding.riding import (
     ANY,
@@ -48,6 +51,8 @@ def test_discarded_split_brain_closes_the_clients_of_the_loser(pair):
     beta.wait_volume(
         lambda v: v["peers"][0]["connection_state"] == "split-brain", "shows the split-brain"
     )
+    shown = Client(str(beta.control)).splitbrain("r0")
+    assert f"unix pid {os.getpid()}" in str(shown)
     act(beta, "demote")
     act(alpha, "splitbrain-resolve", keep="alpha")
     assert_closed_for(beta, lost, "history-lost")

@@ -95,6 +95,10 @@ class Forwarding:
         self.report.update()
 
     def _on_backend_changed(self) -> None:
+        backend = self.backend
+        if backend.data_path is not None:
+            riding = (each.peer_name for each, pinned in backend.clients.items() if not pinned)
+            backend.data_path.other_client_names = sorted(riding)
         self.report.update()
         self._on_change()
 
