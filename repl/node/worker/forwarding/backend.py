@@ -11,6 +11,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from typing import Final
 
 from nbdserver.connection import Connection
 from nbdserver.limits import Limits
@@ -19,7 +20,7 @@ from nbdserver.requests import Request, StatusRequest
 from repl.core.forwarding import view as views
 from repl.core.forwarding.effects import Effects, Job, Reason
 from repl.core.forwarding.gateway import Gateway
-from repl.core.forwarding.messages import Message, Reply
+from repl.core.forwarding.messages import Forward, Message, Reply
 from repl.core.wire import PeerError
 from repl.link.tls import TlsSocket
 from repl.node.clock import volume_now_s
@@ -30,6 +31,11 @@ from repl.node.worker.forwarding.attempts import Attempts, Finished
 from repl.node.worker.forwarding.frames import changes_data
 from repl.node.worker.forwarding.link import Link
 from repl.node.worker.forwarding.result import Result
+
+#: A batch of forwarded reads moves on in slices of this many, unless only a few would be left. A
+#: whole batch would go round from the client to the guest to the host, and keep one busy at a time.
+SLICE_READS: Final = 16
+SLICE_REST_MIN: Final = 4
 
 
 class ForwardingBackend:
@@ -105,10 +111,15 @@ class ForwardingBackend:
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
         """Run a turn for a client's requests."""
-        gateway = self.gateway
+        gateway, reads, left = self.gateway, 0, len(requests)
         for request in requests:
             writes = changes_data(request.command)
             gateway.request(connection, request, writes, request.offset, request.length)
+            reads += not writes
+            left -= 1
+            if reads >= SLICE_READS and left >= SLICE_REST_MIN and not gateway.term:
+                reads = 0
+                self._run()
         self._run()
 
     def disconnected(self, connection: Connection) -> None:
@@ -153,12 +164,19 @@ class ForwardingBackend:
         self._on_link_lost(reason)
 
     def _on_messages(self, messages: list[Message]) -> None:
-        gateway = self.gateway
+        gateway, reads, left = self.gateway, 0, len(messages)
         gateway.link_alive()
         for message in messages:
             if isinstance(message, Reply):
                 self._check_reply(message)
+                reads += message.result is not None
+            elif isinstance(message, Forward):
+                reads += not message.writes
             gateway.receive(message)
+            left -= 1
+            if reads >= SLICE_READS and left >= SLICE_REST_MIN:
+                reads = 0
+                self._run()
             if not gateway.is_linked:
                 break
         self._run()
