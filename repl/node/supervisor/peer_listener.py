@@ -141,7 +141,12 @@ class PeerListener:
 
     async def _route(self, sock: socket.socket, host: str, port: int) -> None:
         asked = preamble.decode(await _read_exactly(sock, preamble.PREAMBLE_BYTES))
-        refusal = self._refusal(asked, host)
+        # The volume may be stopped during the wait. The peer must learn that at once, because it
+        # cannot be promoted while its connection is in the handshake.
+        while (refusal := self._refusal(asked, host)) is None:
+            if self._workers[asked.volume].is_responsive:
+                break
+            await self._workers[asked.volume].changed(PREAMBLE_TIMEOUT_S)
         if refusal is not None:
             code, sentence = refusal
             if (
@@ -151,7 +156,7 @@ class PeerListener:
             ):
                 self._mismatches[asked.volume] = sentence, time.monotonic()
             self._limit.write(
-                self._log.warning,
+                self._log.info if code == STOPPED else self._log.warning,
                 f"{host} {code} {asked.volume}",
                 f"Refused a peer's connection: {sentence}",
                 code=code,
@@ -162,8 +167,6 @@ class PeerListener:
             await _send_refusal(sock, preamble.encode_refusal(code, sentence, primary=primary))
             return
         worker = self._workers[asked.volume]
-        while not worker.is_responsive:
-            await worker.changed(PREAMBLE_TIMEOUT_S)
         message = {
             "kind": "peer",
             "from": asked.sender,

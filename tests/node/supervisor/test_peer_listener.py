@@ -224,6 +224,23 @@ def test_connection_waits_for_a_worker_that_is_being_replaced(tmp_path: Path) ->
     run(scenario)
 
 
+def test_connection_that_waits_for_a_worker_is_refused_when_the_volume_is_stopped(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with running(configuration(tmp_path)) as supervisor:
+            worker = supervisor.workers["r0"]
+            await worker.stop()
+            waiting = len(worker._waiters)
+            answer = asyncio.create_task(answer_to(supervisor, preamble.encode(WELCOME)))
+            while len(worker._waiters) == waiting:
+                await asyncio.sleep(0.001)
+            await supervisor.request("r0", "stop", {"drop_clients": True}, 30.0)
+            assert b'"stopped"' in await answer
+
+    run(scenario)
+
+
 def test_stop_closes_connections_that_are_not_verified(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
