@@ -23,6 +23,7 @@ from repl.core.cluster.splitbrain import not_split
 from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.failover import PACEMAKER
 from repl.core.model.liveness import SLOW_PART, Outstanding
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
@@ -355,6 +356,8 @@ def _serve_here(volume: VolumeState) -> str:
     """Return advice to promote this node, or "" if a plain promotion would be refused."""
     if volume.is_primary or not judge(volume, PromoteRequest()).verdict.ok:
         return ""
+    if volume.arbiter_id == PACEMAKER:
+        return ""  # Pacemaker promotes it, and would take a promotion by hand for a failure
     unless = ""
     if volume.record.holds_release and volume.peers and not volume.had_contact:
         unless = f", unless {', '.join(volume.peers)} was promoted since the two last met"
@@ -380,10 +383,14 @@ def _serve_instead(peer: Peer) -> str:
 def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tuple[str, str]:
     """Return the volume's situation and the operator's next step while a peer is unreachable."""
     name, peers = volume.name, ", ".join(peer.name for peer in away)
-    why, next_step = f"{peers} is not connected", f"start repld on {peers} or look at the network"
+    why, start = f"{peers} is not connected", f"start repld on {peers}"
+    next_step = f"{start} or look at the network"
+    if volume.arbiter_id == PACEMAKER:
+        start = f"let Pacemaker start {name} on {peers}"
+        next_step = f"see whether {name} runs on {peers}: crm_mon -1rf; if so, look at the network"
     if volume.is_primary and volume.record.released:
         next_step = (
-            f"look at the network, then start repld on {peers}: it could be promoted without "
+            f"look at the network, then {start}: it could be promoted without "
             f"warning, and would serve an older replica, if it did not reach {volume.node}"
         )
     if cut_by:

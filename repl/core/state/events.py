@@ -102,6 +102,9 @@ def refused(peer: Peer) -> None:
     """Report that the peer refused the connection with GOODBYE, unless the reason is unchanged."""
     if peer.reported.refusal != peer.refusal:
         peer.reported.refusal = peer.refusal
+        if peer.refusal_code == "stopped":  # the same as a daemon that is down
+            peer.volume.emit("PEER_UNREACHABLE", peer.refusal, peer=peer.name)
+            return
         text = f"{peer.name} refuses the connection: {peer.refusal}"
         peer.volume.emit("PEER_REFUSED", text, peer=peer.name, rule="goodbye")
 

@@ -41,6 +41,16 @@ def test_only_a_restarted_worker_resumes_as_primary(managed, fault, role):
     assert not managed.world.beta.core.is_primary
 
 
+@pytest.mark.parametrize(("stopped", "other"), [("alpha", "beta"), ("beta", "alpha")])
+def test_advice_for_a_stopped_peer_leaves_the_start_and_the_promotion_to_pacemaker(
+    managed, stopped, other
+):
+    managed.play(f"stop {stopped}", "run 3s")
+    advice = managed.world.nodes[other].core.status()["next"]
+    assert "crm_mon" in advice
+    assert "replctl promote" not in advice
+
+
 def test_consent_leaves_no_note_behind(managed):
     managed.play("cut", "expect alpha members alpha", "run 3s")
     assert managed.world.pacemaker.notes == {"alpha": "", "beta": ""}

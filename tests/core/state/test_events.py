@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.wire import PeerError
 from repl.events import EVENTS
+from repl.link.preamble import encode_refusal
 from tests.core.every_phase import at, behind_pair, split_pair
 from tests.core.pair_of_cores import Node, Pair, data, established_pair
 
@@ -115,6 +118,17 @@ def test_a_refusal_is_told_once_however_often_it_is_repeated() -> None:
     for each in pair.nodes:
         assert each.codes.count("PEER_REFUSED") == 1
         assert "PEER_DISCONNECTED" not in each.codes
+
+
+@pytest.mark.parametrize(
+    ("code", "told"), [("stopped", "PEER_UNREACHABLE"), ("unknown-volume", "PEER_REFUSED")]
+)
+def test_a_stopped_volume_on_the_peer_is_no_error(code: str, told: str) -> None:
+    pair = Pair()
+    pair.connect()
+    pair.alpha.incoming.append(encode_refusal(code, "not now", primary=False))
+    pair.run()
+    assert pair.alpha.codes == [told]
 
 
 def test_a_split_brain_is_told_once_and_its_end_too() -> None:
