@@ -43,8 +43,8 @@ class Geometry:
     #: An extent is at rest after one to two of these.
     checkpoint_interval_s: float = 1.0
     #: Commits for scattered writes after which the regions of the intents double.
-    scatter_commits: int = 32
-    long_recovery_bytes: int = 256 * MIB
+    scatter_commits: int = 8
+    long_recovery_bytes: int = 512 << 10
     #: How many writes a secondary remembers. The primary reports its syncs four times as often.
     remembered_writes: int = 64
     frame_bytes: int = 256 << 10
