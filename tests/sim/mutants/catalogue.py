@@ -198,6 +198,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "if self._form is Form.AS_RESYNC:",
         "if False:",
         Rule.LEDGER,
+        script="long-recovery-syncs-its-source-first",
+    ),
+    _mutant(
+        "report-writes-durable-without-a-sync",
+        "Checkpoints._report_durable",
+        "volume.syncs.request(self._send_reports)",
+        "self._send_reports()",
+        Rule.LEDGER,
+        script="long-recovery-returns-unsynced-writes",
     ),
     _mutant(
         "return-no-unsynced-write",
@@ -205,6 +214,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._compare.merge(peer.unsynced_there)",
         "pass",
         Rule.LEDGER,
+        script="long-recovery-returns-unsynced-writes",
     ),
     # Acknowledgements.
     _mutant(
