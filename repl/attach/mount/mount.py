@@ -211,10 +211,19 @@ class Mounting:
             "" if attempt.promoted else f"replctl demote {volume} --drop-clients",
             attempt.again(promote=True, mkfs=attempt.request.mkfs),
         )
+        step = f"detach them, and run the command again   (or disconnect them:  {cutting})"
+        if set(clients) - set(
+            self._volumes.other_clients(volume, pid, attachment.clients, demoting=True)
+        ):
+            # With `export = "any"`, they stay connected through a demotion.
+            step = (
+                "stop them, and run the command again   "
+                f"(each node lists its own:  replctl status {volume})"
+            )
         raise Refused(
             f"{volume} is not mounted: its export has other clients.",
             f"attached: {', '.join(clients[:8])}; mounting a filesystem twice corrupts it",
-            f"detach them, and run the command again   (or disconnect them:  {cutting})",
+            step,
             code="MOUNT_CLIENTS",
         )
 
