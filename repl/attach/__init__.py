@@ -8,7 +8,7 @@ daemon. The layers, from the top; each imports only those below it:
 - `monitor`: the monitor process.
 - `registry`: the records under RUN/attached/.
 - `kernel_nbd`, then `keeper`: attach a remote export with the kernel driver, without a monitor.
-- `drivers`: create the block device, with the kernel's nbd driver or with nbdfuse.
-- `client`: the NBD client handshake and the replay proxy.
+- `drivers`: create the block device, with the kernel's nbd driver or with FUSE and a loop device.
+- `client`: the NBD client handshake, the replay proxy and the FUSE relay.
 - `host`: this host's programs, mounts, processes and block devices.
 """

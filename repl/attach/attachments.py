@@ -98,11 +98,16 @@ class Leftover:
 def drivers_for(host: Host, folder: Folder, record: Record | None = None) -> list[Driver]:
     """Return all drivers, best first. Given a record, they can recognize its device."""
     # Imported here to keep the start of `replctl` fast: most commands need no driver.
+    from repl.attach.drivers.fuse import FuseDriver
     from repl.attach.drivers.kernel import KernelDriver
     from repl.attach.drivers.nbdfuse import NbdfuseDriver
 
     mark, program = (record.mark, record.program) if record is not None else ("", None)
-    return [KernelDriver(mark), NbdfuseDriver(host, folder.path, mark, program)]
+    return [
+        KernelDriver(mark),
+        FuseDriver(mark, program),
+        NbdfuseDriver(host, folder.path, mark, program),
+    ]
 
 
 class Attachments:

@@ -9,7 +9,7 @@ import pytest
 
 from repl.attach.host.host import SEARCH_PATH, Host
 from tests.support.attached import (
-    BY_NBDFUSE,
+    BY_FUSE,
     GONE_DEADLINE_S,
     attaching_pair,
     monitor_log,
@@ -26,7 +26,7 @@ def attached_with_partitions(pair, *sizes_bytes):
     pair.start_in_sync(primary=pair.alpha)
     (pair.alpha.folder / "table").write_bytes(partition_table(*sizes_bytes))
     shell(pair.alpha, 'nbdcopy table "$URI"', URI=pair.alpha.uri())
-    return pair.alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+    return pair.alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
 
 
 def partitions_of(device):

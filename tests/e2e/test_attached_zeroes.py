@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tests.support.attached import BY_NBDFUSE, attaching_pair, shell
+from tests.support.attached import BY_FUSE, attaching_pair, shell
 from tests.support.daemon import MIB
 from tests.support.small_disk import loop_device_on
 
@@ -68,10 +68,11 @@ def assert_holds(pair, device, expected):
         pytest.param("device without discard", marks=pytest.mark.slow),
     ],
 )
-def test_zeroed_ranges_read_as_zeroes(backing):
+@pytest.mark.parametrize("way", ["fuse", pytest.param("nbdfuse", marks=pytest.mark.slow)])
+def test_zeroed_ranges_read_as_zeroes(backing, way):
     with backed_by(backing) as pair:
         alpha, source = pair.alpha, pair.folder / "source.img"
-        device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+        device = alpha.ctl_ok("attach", "r0", "--way", way).strip()
         expected = bytearray(random.Random(1).randbytes(SIZE_BYTES))
         source.write_bytes(expected)
         shell(alpha, "dd if=$S of=$D bs=1M conv=fsync", S=source, D=device)
@@ -94,7 +95,7 @@ def test_range_beyond_one_request_is_zeroed_and_its_space_is_freed(command):
     with attaching_pair(9 * GIB) as pair:
         alpha = pair.alpha
         pair.start_in_sync(primary=alpha)
-        device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+        device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
         offsets = (0, 4 * GIB - MIB, 8 * GIB - MIB, 9 * GIB - 2 * MIB)
         with open(device, "r+b", buffering=0) as opened:
             for offset in offsets:

@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.attached import (
+    BY_FUSE,
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     attaching_pair,
@@ -20,10 +21,10 @@ from tests.support.released import released_tree
 CONTENT = os.urandom(5 << 20)
 
 
-def mount_new(pair):
+def mount_new(pair, way=BY_FUSE):
     pair.start_in_sync()
     here = mount_point(pair.alpha)
-    pair.alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+    pair.alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *way)
     return here
 
 
@@ -39,7 +40,7 @@ def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
             traces.record.program.signal(number)
         assert json.loads(pair.alpha.ctl_ok("--json", "detach-all"))["detached"] == ["r0"]
         assert traces.left() == []
-        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_NBDFUSE)
+        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_FUSE)
         assert (here / "file").read_bytes() == CONTENT
 
 
@@ -51,7 +52,7 @@ def test_detach_all_syncs_a_busy_filesystem_and_reports_the_force():
             held.write(CONTENT)
             done = pair.alpha.ctl("--json", "detach-all")
         assert json.loads(done.stdout)["error"]["code"] == "WRITES_LOST"
-        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_NBDFUSE)
+        pair.alpha.ctl_ok("mount", "r0", str(here), *BY_FUSE)
         assert (here / "file").read_bytes() == CONTENT
 
 
@@ -59,7 +60,7 @@ def test_detach_all_syncs_a_busy_filesystem_and_reports_the_force():
 def test_monitor_of_the_last_release_can_be_force_detached():
     with attaching_pair() as pair:
         pair.alpha.root = released_tree()
-        here = mount_new(pair)
+        here = mount_new(pair, BY_NBDFUSE)
         pair.alpha.root = ROOT
         traces = traces_of(pair.alpha)
         pair.alpha.ctl_ok("umount", str(here), "--force")

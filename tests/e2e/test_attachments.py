@@ -16,6 +16,7 @@ import pytest
 
 from repl.attach.drivers.loop_device import binding_of
 from tests.support.attached import (
+    BY_FUSE,
     BY_NBDFUSE,
     GONE_DEADLINE_S,
     FileWriter,
@@ -30,20 +31,23 @@ from tests.support.attached import (
 from tests.support.daemon import wait_for
 from tests.support.pair import Pair
 
+BOTH_WAYS = ["fuse", pytest.param("nbdfuse", marks=pytest.mark.slow)]
+
 
 def mounted_on_alpha(pair: Pair, *options: str) -> Path:
     """Start both nodes and mount a new ext4 on alpha."""
     pair.start_in_sync()
     here = mount_point(pair.alpha)
-    options = (*BY_NBDFUSE, *options)
+    options = (*BY_FUSE, *options)
     pair.alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *options)
     return here
 
 
-def test_restarts_of_worker_and_daemon_are_only_a_pause() -> None:
+@pytest.mark.parametrize("way", BOTH_WAYS)
+def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
-        here = mounted_on_alpha(pair)
+        here = mounted_on_alpha(pair, "--way", way)
         with FileWriter(here, 1, 100_000) as writer:
             writer.read(10)
             alpha.signal_worker(signal.SIGKILL)
@@ -54,7 +58,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause() -> None:
         assert "has resumed" in monitor_log(alpha)
         assert broken_promises(here, writer.promises) == []
         device = traces_of(alpha).record.device
-        assert alpha.ctl_ok("attach", "r0", *BY_NBDFUSE) == f"{device}\n"
+        assert alpha.ctl_ok("attach", "r0", *BY_FUSE) == f"{device}\n"
         assert refusal(alpha, "detach", "r0")["code"] == "DEVICE_IN_USE"
         assert refusal(alpha, "mount", "r0", str(here))["code"] == "ALREADY_MOUNTED"
         with (here / "held").open("w"):
@@ -84,7 +88,7 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
         subprocess.run(["sync", "-f", str(here)], check=True)
         # Now the other node is primary, so this device's cache is stale and must not be written.
         alpha.ctl_ok("demote", "r0", "--drop-clients")
-        beta.ctl_ok("mount", "r0", *BY_NBDFUSE, str(there), "--promote")
+        beta.ctl_ok("mount", "r0", *BY_FUSE, str(there), "--promote")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the old device is cut off")
         assert "another node has been primary" in monitor_log(alpha)
         assert (there / "kept").read_text() == "kept"
@@ -93,22 +97,23 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
 
 
 @pytest.mark.slow
-def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command() -> None:
+@pytest.mark.parametrize("way", BOTH_WAYS)
+def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command(way: str) -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
-        here = mounted_on_alpha(pair)
+        here = mounted_on_alpha(pair, "--way", way)
         (here / "kept").write_text("kept")
         subprocess.run(["sync", "-f", str(here)], check=True)
         first = traces_of(alpha)
         first.record.guardian.signal(signal.SIGKILL)
-        # nbdfuse goes with its monitor; the mount stays, and every use of it fails.
+        # The program goes with its monitor; the mount stays, and every use of it fails.
         program = first.record.program
         assert program is not None
-        wait_for(lambda: not program.alive, what="nbdfuse ended with its guardian")
-        device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+        wait_for(lambda: not program.alive, what="the program ended with its guardian")
+        device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
         assert str(here) not in Path("/proc/mounts").read_text()
         assert binding_of(device) != first.record.mark
-        alpha.ctl_ok("mount", "r0", *BY_NBDFUSE, str(here))
+        alpha.ctl_ok("mount", "r0", *BY_FUSE, str(here))
         assert (here / "kept").read_text() == "kept"
 
         second = traces_of(alpha)
@@ -118,7 +123,7 @@ def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command() -> None:
         assert said.returncode == 0 and "monitor of its device was dead" in said.stderr
         assert second.left() == []
 
-        device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+        device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
         third = traces_of(alpha)
         third.record.guardian.signal(signal.SIGKILL)
         # Nothing uses the device: the kernel clears it without any command.
@@ -128,14 +133,15 @@ def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command() -> None:
 
 
 @pytest.mark.slow
-def test_end_of_nbdfuse_takes_everything_down() -> None:
+@pytest.mark.parametrize("way", BOTH_WAYS)
+def test_end_of_the_program_takes_everything_down(way: str) -> None:
     with attaching_pair() as pair:
-        mounted_on_alpha(pair)
+        mounted_on_alpha(pair, "--way", way)
         traces = traces_of(pair.alpha)
         assert traces.record.program is not None
         traces.record.program.signal(signal.SIGKILL)
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
-        assert "nbdfuse ended" in monitor_log(pair.alpha)
+        assert f" {way} ended" in monitor_log(pair.alpha)
 
 
 @pytest.mark.slow
@@ -224,7 +230,7 @@ def test_device_keeps_its_content_through_many_restarts() -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
         pair.start_in_sync(primary=alpha)
-        device = alpha.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+        device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
         # Deep queues of random sizes, so that many requests are in flight whenever it is killed.
         fio = ["fio", "--name=restarts", f"--filename={device}", "--rw=randrw", "--direct=1"]
         fio += ["--ioengine=libaio", "--iodepth=32", "--bsrange=512-256k", "--verify=crc32c"]

@@ -1,6 +1,6 @@
 """A filesystem on a replicated volume survives the death of its node, with two commands.
 
-Real daemons, nbdfuse, loop devices and filesystems. What was fsynced before SIGKILL is on the other
+Real daemons, FUSE, loop devices and filesystems. What was fsynced before SIGKILL is on the other
 node, and the dead device's mount, loop device and processes are gone by themselves.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.attached import (
-    BY_NBDFUSE,
+    BY_FUSE,
     GONE_DEADLINE_S,
     FileWriter,
     attaching_pair,
@@ -28,7 +28,7 @@ def fail_over(kind: str, size_bytes: int, seed: int) -> None:
         alpha, beta = pair.nodes
         here, there = mount_point(alpha), mount_point(beta)
         pair.start_in_sync()
-        alpha.ctl_ok("mount", "r0", *BY_NBDFUSE, str(here), "--promote", "--mkfs", kind)
+        alpha.ctl_ok("mount", "r0", *BY_FUSE, str(here), "--promote", "--mkfs", kind)
         traces = traces_of(alpha)
         with FileWriter(here, seed, 100_000) as writer:
             writer.read(40)
@@ -42,7 +42,7 @@ def fail_over(kind: str, size_bytes: int, seed: int) -> None:
 
         refused = beta.ctl("mount", "r0", str(there), "--promote")
         assert refused.returncode == 5 and "PROMOTE_NO_EVIDENCE" in refused.stderr
-        beta.ctl_ok("mount", "r0", *BY_NBDFUSE, str(there), "--promote", "--peer-dead", "alpha")
+        beta.ctl_ok("mount", "r0", *BY_FUSE, str(there), "--promote", "--peer-dead", "alpha")
         assert broken_promises(there, writer.promises) == []
         with FileWriter(there, seed + 1, 5) as more:
             assert more.end() == 0
@@ -50,7 +50,7 @@ def fail_over(kind: str, size_bytes: int, seed: int) -> None:
         alpha.start()
         pair.wait_in_sync()
         beta.ctl_ok("umount", str(there), "--demote")
-        alpha.ctl_ok("mount", "r0", *BY_NBDFUSE, str(here), "--promote")
+        alpha.ctl_ok("mount", "r0", *BY_FUSE, str(here), "--promote")
         assert broken_promises(here, writer.promises | more.promises) == []
         alpha.ctl_ok("umount", str(here), "--demote")
         pair.assert_copies_equal()

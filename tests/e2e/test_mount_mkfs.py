@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, shell
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point, shell
 from tests.support.daemon import MIB, Node, wait_for
 from tests.support.pair import Pair
 
@@ -31,7 +31,7 @@ def failure(node: Node, *arguments: str, status: int = 5) -> dict[str, str]:
 
 def write_in_the_middle(node: Node, data: bytes, offset: int) -> None:
     """Write raw data through the device."""
-    device = node.ctl_ok("attach", "r0", *BY_NBDFUSE).strip()
+    device = node.ctl_ok("attach", "r0", *BY_FUSE).strip()
     descriptor = os.open(device, os.O_WRONLY)
     try:
         os.pwrite(descriptor, data, offset)
@@ -42,7 +42,7 @@ def write_in_the_middle(node: Node, data: bytes, offset: int) -> None:
 
 
 def mkfs(node: Node, kind: str = "ext4", *options: str) -> tuple[str, ...]:
-    return ("mount", "r0", str(mount_point(node)), "--mkfs", kind, *options, *BY_NBDFUSE)
+    return ("mount", "r0", str(mount_point(node)), "--mkfs", kind, *options, *BY_FUSE)
 
 
 def run_next(node: Node, error: dict[str, str]) -> None:
@@ -113,7 +113,7 @@ def test_half_made_xfs_is_taken_away_and_a_whole_one_moves_to_the_other_node(
         alpha.ctl_ok("umount", str(mount_point(alpha)), "--demote")
         pair.wait_in_sync()
         pair.assert_copies_equal()
-        beta.ctl_ok("mount", "r0", str(mount_point(beta)), "--promote", *BY_NBDFUSE)
+        beta.ctl_ok("mount", "r0", str(mount_point(beta)), "--promote", *BY_FUSE)
         assert (mount_point(beta) / "kept").read_text() == "kept"
         beta.ctl_ok("umount", str(mount_point(beta)), "--demote")
 

@@ -19,7 +19,7 @@ from repl.attach.registry import FORCE_SIGNAL, Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from tests.attach.fake_kernel import OwnedKernel
 from tests.attach.fakes import never_start
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, refusal
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point, refusal
 from tests.support.daemon import START_DEADLINE_S, Node
 from tests.support.pair import Pair
 
@@ -29,7 +29,7 @@ def test_other_client_keeps_the_volume_mounted() -> None:
     with attaching_pair() as pair:
         alpha, here = pair.alpha, mount_point(pair.alpha)
         pair.start_in_sync()
-        arguments = ("--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+        arguments = ("--promote", "--mkfs", "ext4", *BY_FUSE)
         alpha.ctl_ok("mount", "r0", str(here), *arguments)
         client, _ = dial(str(alpha.nbd_socket), "r0", 10)
         with contextlib.closing(client):

@@ -14,7 +14,7 @@ import pytest
 
 from repl.attach.registry import Folder, Phase
 from tests.support.attached import (
-    BY_NBDFUSE,
+    BY_FUSE,
     GONE_DEADLINE_S,
     attaching_pair,
     mount_point,
@@ -63,7 +63,7 @@ def test_hanging_umount_is_ended_by_force(interrupted: bool) -> None:
     with attaching_pair() as pair:
         alpha, here = pair.alpha, mount_point(pair.alpha)
         pair.start_in_sync()
-        alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+        alpha.ctl_ok("mount", "r0", str(here), "--promote", "--mkfs", "ext4", *BY_FUSE)
         traces = traces_of(alpha)
         with hanging_umount(alpha) as umount:
             if interrupted:
@@ -92,7 +92,7 @@ def attached_primary(*options: str) -> Iterator[tuple[Node, str]]:
     """A primary and its volume's device, of which nothing is left at the end."""
     with attaching_pair() as pair:
         pair.start_in_sync(primary=pair.alpha)
-        device = pair.alpha.ctl_ok("attach", "r0", *BY_NBDFUSE, *options).strip()
+        device = pair.alpha.ctl_ok("attach", "r0", *BY_FUSE, *options).strip()
         traces = traces_of(pair.alpha)
         yield pair.alpha, device
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
@@ -117,7 +117,7 @@ def test_hanging_detach_is_ended_by_force() -> None:
         assert detaching.returncode == 1 and "an operator requested it" in words, words
 
 
-@pytest.mark.parametrize("dies", ["nbdfuse", "repld"])
+@pytest.mark.parametrize("dies", ["relay", "repld"])
 def test_detach_of_a_device_that_cannot_be_written_out_is_an_error(dies: str) -> None:
     with attached_primary("--dead-after", "1s") as (alpha, device):
         program = traces_of(alpha).record.program
@@ -128,13 +128,13 @@ def test_detach_of_a_device_that_cannot_be_written_out_is_an_error(dies: str) ->
             detach_command(alpha), stderr=subprocess.PIPE, text=True
         ) as detaching:
             wait_for(lambda: ending(alpha), what="the guardian writes the device out")
-            if dies == "nbdfuse":
+            if dies == "relay":
                 program.signal(signal.SIGKILL)
             else:
                 alpha.kill()
             _, words = detaching.communicate(timeout=30)
         assert detaching.returncode == 1 and "[WRITES_LOST]" in words, words
-        if dies == "nbdfuse":
+        if dies == "relay":
             alpha.thaw()
 
 

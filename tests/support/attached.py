@@ -34,7 +34,8 @@ from tests.support.pair import Pair
 
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
 WRITER = ROOT / "deploy/demo/writer.py"
-#: The driver whose leftovers these helpers know. Tests use it even if a better one exists.
+#: The drivers whose leftovers these helpers know. Tests use them even if a better one exists.
+BY_FUSE = ("--way", "fuse")
 BY_NBDFUSE = ("--way", "nbdfuse")
 #: Within which nothing of a dead attachment may be left.
 GONE_DEADLINE_S = 10.0

@@ -112,14 +112,18 @@ class ReplayBuffer:
             else:
                 with memoryview(buffer) as view:
                     request = bytes(view[position:end])
-            self._pending[cookie] = request
-            self._pending_bytes += _weight_bytes(request)
+            self.keep(request)
             whole.append(request)
             position = end
         del buffer[:position]
         return whole
 
-    def replies_in(self, received: bytes) -> list[bytes]:
+    def keep(self, request: bytes) -> None:
+        """Keep a complete and valid request, with an unused cookie, until its reply arrives."""
+        self._pending[REQUEST.unpack_from(request)[3]] = request
+        self._pending_bytes += _weight_bytes(request)
+
+    def replies_in(self, received: bytes | memoryview) -> list[bytes]:
         """Consume bytes from the server and return the completed replies, to be forwarded.
 
         Raises ServerViolation. The caller must then drop the connection and call `on_server_lost`.

@@ -16,9 +16,9 @@ from repl.attach.host.processes import ProcessId
 from repl.errors import Refused
 
 #: The names of all drivers, best first.
-NAMES = ("kernel-nbd", "nbdfuse")
+NAMES = ("kernel-nbd", "fuse", "nbdfuse")
 #: An attachment's connections to the daemon: the monitor's, and with kernel nbd the kernel's own.
-CLIENTS = {"kernel-nbd": 2, "nbdfuse": 1}
+CLIENTS = {"kernel-nbd": 2, "fuse": 1, "nbdfuse": 1}
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,10 +26,12 @@ from pathlib import Path
 from typing import Final
 
 from nbdserver.linux.process import become_io_flusher
+from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.handshake import Cause, HandshakeFailed, Offer
 from repl.attach.client.replay_proxy import ReplayProxy
 from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.force_detach import force_detach
+from repl.attach.drivers.fuse import FuseDriver
 from repl.attach.host import stack, systemd
 from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
@@ -76,7 +78,9 @@ class Monitor:
         self._driver = driver
         self._host = host
         self._announce = announce
-        self._proxy = ReplayProxy()
+        self._proxy: ReplayProxy | RelayLink = ReplayProxy()
+        if isinstance(driver, FuseDriver):
+            self._proxy = driver.link = RelayLink()
         self._liveness = DaemonLiveness(settings.dead_after_s)
         self._connection = DaemonConnection(
             settings.address,
@@ -231,8 +235,11 @@ class Monitor:
 
     async def _attach(self, offer: Offer, reconnecting: asyncio.Task[None]) -> Path:
         """Create the device, through the replay proxy if the driver needs it."""
+        if isinstance(self._driver, FuseDriver):
+            self._driver.size_bytes = offer.size_bytes
         if not self._driver.needs_proxy:
             return await self._make_device(self._settings.address, reconnecting)
+        assert isinstance(self._proxy, ReplayProxy)
         proxy_socket = self._folder.proxy_socket
         proxy_socket.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as listener:
@@ -284,7 +291,7 @@ class Monitor:
                     return await self._force_detach(device, self._liveness.reason)
                 if self._force_requested.is_set():
                     return await self._force_detach(device, self._force_reason)
-                if self._driver.needs_proxy and self._proxy.client_gone.is_set():
+                if self._proxy.client_gone.is_set():
                     return await self._force_detach(device, f"{self._driver.name} ended")
                 if not self._in_use(device):
                     return await self._detach(device, reconnecting)

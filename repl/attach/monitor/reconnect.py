@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from repl.attach.client.connect import host_and_port
+from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.handshake import Cause, HandshakeFailed, Offer, ask_for
 from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
@@ -56,7 +57,7 @@ class DaemonConnection:
         address: str,
         volume: str,
         daemon: Daemon,
-        proxy: ReplayProxy,
+        proxy: ReplayProxy | RelayLink,
         liveness: DaemonLiveness,
         on_change: Callable[[], None],
         process: DaemonProcess | None = None,

@@ -1,0 +1,138 @@
+"""A FUSE filesystem whose root is one file, and whose reads and writes are NBD requests. No I/O.
+
+Only the loop driver opens the file. It reads, writes, syncs, punches holes and zeroes ranges, and
+each of those becomes one NBD request. Its cookie is the FUSE request's number. All other FUSE
+requests get their reply at once.
+
+A punched hole becomes WRITE_ZEROES, never TRIM. The loop driver also punches to zero a range, and a
+server may ignore a TRIM.
+
+Spec: linux/fuse.h (protocol 7.31); proto.md, "Transmission phase", simple replies only.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+import struct
+from typing import Final
+
+from nbdserver.protocol import (
+    NBD_CMD_FLAG_NO_HOLE,
+    NBD_CMD_FLUSH,
+    NBD_CMD_READ,
+    NBD_CMD_WRITE,
+    NBD_CMD_WRITE_ZEROES,
+    NBD_REQUEST_MAGIC,
+    REQUEST,
+    SIMPLE_REPLY,
+    SIMPLE_REPLY_BYTES,
+)
+
+WRITE_BYTES_MAX: Final = 1 << 20
+#: The kernel refuses to read a request into a buffer that could not hold the largest one.
+REQUEST_BYTES_MAX: Final = WRITE_BYTES_MAX + 4096
+#: How many reads and writes the kernel may have outstanding. A loop device queues 128.
+BACKGROUND_MAX: Final = 256
+FILE_MODE: Final = stat.S_IFREG | 0o600
+
+FORGET, GETATTR, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC = 2, 3, 14, 15, 16, 17, 18, 20
+INIT, DESTROY, BATCH_FORGET, FALLOCATE = 26, 38, 42, 43
+#: ASYNC_READ, BIG_WRITES, ASYNC_DIO and MAX_PAGES.
+_INIT_FLAGS: Final = 1 << 0 | 1 << 5 | 1 << 15 | 1 << 22
+#: DIRECT_IO and PARALLEL_DIRECT_WRITES.
+_OPEN_FLAGS: Final = 1 << 0 | 1 << 6
+#: The flags of WRITE_ZEROES for each mode of fallocate(2): PUNCH_HOLE, ZERO_RANGE; with KEEP_SIZE.
+_ZEROING_FLAGS: Final = {0x03: 0, 0x11: NBD_CMD_FLAG_NO_HOLE}
+#: The loop driver takes this as the granularity of discards.
+_BLOCK_BYTES: Final = 512
+_FOREVER_S: Final = 1 << 31
+#: NBD's error values are Linux's numbers for these.
+_ERRORS: Final = frozenset({errno.EPERM, errno.ENOMEM, errno.EINVAL, errno.ENOSPC, errno.ENOTSUP})
+
+#: fuse_in_header: length, opcode, number of the request; the rest is not needed.
+IN_HEADER: Final = struct.Struct("=IIQ24x")
+#: fuse_out_header: length, negative errno, number of the request.
+OUT_HEADER: Final = struct.Struct("=IiQ")
+#: fuse_read_in and fuse_write_in: offset, length.
+TRANSFER_IN: Final = struct.Struct("=8xQI20x")
+#: fuse_fallocate_in: offset, length, mode.
+FALLOCATE_IN: Final = struct.Struct("=8xQQI4x")
+_WRITE_OUT: Final = struct.Struct("=I4x")
+_INIT_IN: Final = struct.Struct("=4I")
+#: fuse_init_out: major, minor, read-ahead, flags, background, congestion, write, time unit, pages.
+_INIT_OUT: Final = struct.Struct("=4I2H2IH34x")
+#: fuse_attr_out: validity, inode, size, blocks, mode, links, block size.
+_ATTR_OUT: Final = struct.Struct("=Q8x3Q36x2I12xI4x")
+_OPEN_OUT: Final = struct.Struct("=8xI4x")
+#: fuse_kstatfs: block size, longest name, fragment size.
+_STATFS_OUT: Final = struct.Struct("=40x3I28x")
+_COOKIE: Final = struct.Struct("=Q")
+
+#: The buffers of one write to /dev/fuse.
+Reply = list[bytes | memoryview]
+
+
+class FuseFile:
+    """The translation between FUSE and NBD for one export."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self._size_bytes = size_bytes
+        #: The length of each outstanding write, by cookie. FUSE wants it back in the reply.
+        self._written: dict[bytes, int] = {}
+
+    def request_in(self, message: memoryview) -> tuple[bytes, Reply]:
+        """Return the NBD request for one message of the kernel, or the reply to it, or neither."""
+        _, opcode, number = IN_HEADER.unpack_from(message)
+        cookie = _COOKIE.pack(number)
+        if opcode == FSYNC:
+            return REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_FLUSH, cookie, 0, 0), []
+        if opcode in (WRITE, READ):
+            offset, length = TRANSFER_IN.unpack_from(message, IN_HEADER.size)
+            if opcode == READ:
+                return REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_READ, cookie, offset, length), []
+            self._written[cookie] = length
+            header = REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_WRITE, cookie, offset, length)
+            return header + message[IN_HEADER.size + TRANSFER_IN.size :], []
+        if opcode == FALLOCATE:
+            offset, length, mode = FALLOCATE_IN.unpack_from(message, IN_HEADER.size)
+            if mode not in _ZEROING_FLAGS or length >> 32:
+                return b"", _reply(number, errno.EOPNOTSUPP)
+            fields = (_ZEROING_FLAGS[mode], NBD_CMD_WRITE_ZEROES, cookie, offset, length)
+            return REQUEST.pack(NBD_REQUEST_MAGIC, *fields), []
+        if opcode in (FORGET, BATCH_FORGET):
+            return b"", []
+        body = self._describe(opcode, message)
+        return b"", _reply(number, errno.ENOSYS) if body is None else _reply(number, 0, body)
+
+    def reply_in(self, message: bytes) -> Reply:
+        """Return the reply to the kernel for a complete NBD reply."""
+        _, error, cookie = SIMPLE_REPLY.unpack_from(message)
+        (number,) = _COOKIE.unpack(cookie)
+        written = self._written.pop(cookie, None)
+        if error:
+            return _reply(number, error if error in _ERRORS else errno.EIO)
+        if written is not None:
+            return _reply(number, 0, _WRITE_OUT.pack(written))
+        return _reply(number, 0, memoryview(message)[SIMPLE_REPLY_BYTES:])
+
+    def _describe(self, opcode: int, message: memoryview) -> bytes | None:
+        """Return the body of the reply to a request that needs no server; None if unsupported."""
+        if opcode == INIT:
+            _major, _minor, ahead_bytes, offered = _INIT_IN.unpack_from(message, IN_HEADER.size)
+            limits = (BACKGROUND_MAX, BACKGROUND_MAX, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX // 4096)
+            return _INIT_OUT.pack(7, 31, ahead_bytes, offered & _INIT_FLAGS, *limits)
+        if opcode == GETATTR:
+            size_bytes = self._size_bytes
+            return _ATTR_OUT.pack(
+                _FOREVER_S, 1, size_bytes, size_bytes // 512, FILE_MODE, 1, _BLOCK_BYTES
+            )
+        if opcode == OPEN:
+            return _OPEN_OUT.pack(_OPEN_FLAGS)
+        if opcode == STATFS:
+            return _STATFS_OUT.pack(_BLOCK_BYTES, 255, _BLOCK_BYTES)
+        return b"" if opcode in (RELEASE, DESTROY) else None
+
+
+def _reply(number: int, error: int, body: bytes | memoryview = b"") -> Reply:
+    return [OUT_HEADER.pack(OUT_HEADER.size + len(body), -error, number), body]

@@ -1,0 +1,180 @@
+"""The driver for a kernel without nbd: a loop device on a file that our own relay serves by FUSE.
+
+The file's filesystem is never attached to a directory, so no mount table shows it and nothing has
+to unmount it. It goes when the loop device releases the file, and the relay then exits. The kernel
+kills the relay when the monitor exits. Once the relay is dead, every request to the file fails.
+
+See fsopen(2), fsconfig(2) and fsmount(2), since Linux 5.2.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import signal
+import stat
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from nbdserver.linux.process import die_with_parent
+from repl.attach.client import fuse_relay
+from repl.attach.client.fuse_relay import RelayLink
+from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
+from repl.attach.host.processes import ProcessId
+from repl.errors import ReplError
+from repl.spawn import own_environment
+
+FUSE_DEVICE: Final = "/dev/fuse"
+DETACH_TIMEOUT_S = 15.0
+#: How long the relay may take to exit once the loop device is gone.
+LEAVE_S: Final = 2.0
+POLL_PAUSE_S: Final = 0.02
+#: System calls from this number on are the same on all architectures that we run on.
+_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
+_CLOEXEC: Final = 1
+_SET_STRING, _CREATE = 1, 6
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class FuseDriver:
+    """The fuse driver. `mark` identifies the loop binding, and `program` is the relay."""
+
+    name = "fuse"
+    needs_proxy = False
+    outlives_monitor = False
+
+    def __init__(self, mark: str = "", program: ProcessId | None = None) -> None:
+        self.mark = mark
+        self.program = program
+        self.permit = permitted
+        #: The monitor sets both before `attach`.
+        self.link: RelayLink | None = None
+        self.size_bytes = 0
+        self._process: subprocess.Popen[bytes] | None = None
+        self._loop: int | None = None
+
+    def available(self) -> Availability:
+        for path in (FUSE_DEVICE, CONTROL):
+            if not Path(path).exists():
+                return Availability(False, f"the kernel has no {path}")
+        try:
+            os.close(_call(_FSOPEN, b"fuse", _CLOEXEC))
+        except OSError as error:
+            return Availability(False, f"fsopen cannot create a FUSE filesystem: {error.strerror}")
+        return Availability(True)
+
+    def attach(self, address: str, export: str) -> Path:
+        try:
+            with contextlib.ExitStack() as stack:
+                with open(FUSE_DEVICE, "r+b", buffering=0) as fuse:
+                    mount = _mount(fuse.fileno())
+                    stack.callback(os.close, mount)
+                    self._start(fuse.fileno())
+                # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
+                self._loop, device = open_loop(Path(f"/proc/self/fd/{mount}"))
+            self.mark = binding_of(device)
+        except OSError as error:
+            self.force_detach(None)
+            raise ReplError(
+                f"{export} could not be attached through FUSE.",
+                f"no loop device: {error.strerror or error}",
+                f"try the other driver:  replctl attach {export} --way nbdfuse",
+                code="ATTACH_FAILED",
+            ) from error
+        except BaseException:
+            self.force_detach(None)
+            raise
+        return Path(device)
+
+    def _start(self, fuse: int) -> None:
+        assert self.link is not None and self.size_bytes
+        with self.link.relay_end as link:
+            arguments = map(str, (fuse, link.fileno(), self.size_bytes))
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", fuse_relay.__name__, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=(fuse, link.fileno()),
+                env=own_environment(),
+                start_new_session=True,
+                preexec_fn=die_with_parent,
+            )
+        self.program = ProcessId.of(self._process.pid)
+
+    def detach(self, device: Path) -> None:
+        # Take the descriptor first: the device may be force-detached during the flush.
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            try:
+                os.fsync(loop)
+            finally:
+                os.close(loop)
+        process = self._process
+        assert process is not None
+        deadline_s = time.monotonic() + DETACH_TIMEOUT_S
+        while self.owns(device) and process.poll() is None:
+            if time.monotonic() > deadline_s:
+                raise ReplError(
+                    f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
+                    f"{device} is still open somewhere",
+                    "stop its users; the device disappears when it is closed",
+                    code="ATTACH_FAILED",
+                )
+            time.sleep(POLL_PAUSE_S)
+        try:
+            status = process.wait(LEAVE_S)
+        except subprocess.TimeoutExpired:
+            self.force_detach(None)  # this loses nothing: the device is flushed and gone
+            return
+        # Other users' writes are flushed on close, where errors are not reported.
+        if status or self.owns(device):
+            raise OSError(errno.EIO, "the relay ended before the device was closed")
+
+    def force_detach(self, device: Path | None) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        elif self.program is not None:
+            self.program.signal(signal.SIGKILL)
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            os.close(loop)
+
+    def owns(self, device: Path) -> bool:
+        return bool(self.mark) and binding_of(str(device)) == self.mark
+
+
+def _mount(fuse: int) -> int:
+    """Create a FUSE filesystem whose root is a file, and return a descriptor of its mount."""
+    options = {
+        "source": "repl",
+        "fd": str(fuse),
+        "rootmode": f"{stat.S_IFREG:o}",
+        "user_id": str(os.geteuid()),
+        "group_id": str(os.getegid()),
+    }
+    context = _call(_FSOPEN, b"fuse", _CLOEXEC)
+    try:
+        for key, value in options.items():
+            _call(_FSCONFIG, context, _SET_STRING, key.encode(), value.encode(), 0)
+        _call(_FSCONFIG, context, _CREATE, None, None, 0)
+        return _call(_FSMOUNT, context, _CLOEXEC, 0)
+    finally:
+        os.close(context)
+
+
+def _call(number: int, *arguments: bytes | int | None) -> int:
+    """Make a system call. Raises OSError."""
+    words = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    result: int = _libc.syscall(ctypes.c_long(number), *words)
+    if result < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    return result

@@ -1,0 +1,136 @@
+"""The relay between a stand-in for /dev/fuse and a scripted server."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from nbdserver import protocol as nbd
+from repl.attach.client import fuse_file, replay_proxy
+from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TRANSFER_IN
+from repl.attach.client.fuse_relay import Relay
+
+DEADLINE_S = 20.0
+
+
+def pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
+    ours.settimeout(DEADLINE_S)
+    return ours, theirs
+
+
+class Rig:
+    def __init__(self) -> None:
+        self.kernel, self._fuse = pair(socket.SOCK_SEQPACKET)
+        self.link, self._link = pair(socket.SOCK_SEQPACKET)
+        self.relay = Relay(self._fuse.fileno(), self._link, 1 << 30)
+        self.thread = threading.Thread(target=self.relay.run, daemon=True)
+        self.thread.start()
+        self.server: socket.socket
+        self.connect()
+
+    def connect(self) -> None:
+        self.server, theirs = pair(socket.SOCK_STREAM)
+        self._stream = self.server.makefile("rb")
+        with theirs:
+            socket.send_fds(self.link, [b"s"], [theirs.fileno()])
+
+    def hang_up(self) -> None:
+        self._stream.close()
+        self.server.close()
+
+    def close(self) -> None:
+        self.link.close()
+        self.thread.join(DEADLINE_S)
+        assert not self.thread.is_alive()
+        self.relay.close()
+        self.hang_up()
+        for sock in (self.kernel, self._fuse, self._link):
+            sock.close()
+
+    def ask(self, opcode: int, number: int, body: bytes = b"") -> None:
+        self.kernel.send(IN_HEADER.pack(IN_HEADER.size + len(body), opcode, number) + body)
+
+    def answer(self) -> tuple[int, int, bytes]:
+        message = self.kernel.recv(1 << 20)
+        length, error, number = OUT_HEADER.unpack_from(message)
+        assert length == len(message)
+        return number, -error, message[OUT_HEADER.size :]
+
+    def request(self) -> tuple[bytes, tuple[int, int, int, int, bytes]]:
+        """Return the next request's cookie, and its command, flags, offset, length and data."""
+        header = self._stream.read(nbd.REQUEST_BYTES)
+        _, flags, command, cookie, offset, length = nbd.REQUEST.unpack(header)
+        data = self._stream.read(length) if command == nbd.NBD_CMD_WRITE else b""
+        return cookie, (command, flags, offset, length, data)
+
+    def reply(self, cookie: bytes, error: int = 0, data: bytes = b"") -> None:
+        self.server.sendall(nbd.SIMPLE_REPLY.pack(nbd.NBD_SIMPLE_REPLY_MAGIC, error, cookie) + data)
+
+
+@pytest.fixture
+def rig() -> Iterator[Rig]:
+    made = Rig()
+    yield made
+    made.close()
+
+
+ZEROES, NO_HOLE = nbd.NBD_CMD_WRITE_ZEROES, nbd.NBD_CMD_FLAG_NO_HOLE
+
+
+@pytest.mark.parametrize(
+    ("opcode", "body", "request_"),
+    [
+        (fuse_file.WRITE, TRANSFER_IN.pack(512, 2) + b"ab", (nbd.NBD_CMD_WRITE, 0, 512, 2, b"ab")),
+        (fuse_file.READ, TRANSFER_IN.pack(512, 2), (nbd.NBD_CMD_READ, 0, 512, 2, b"")),
+        (fuse_file.FSYNC, bytes(16), (nbd.NBD_CMD_FLUSH, 0, 0, 0, b"")),
+        (fuse_file.FALLOCATE, FALLOCATE_IN.pack(512, 9, 0x03), (ZEROES, 0, 512, 9, b"")),
+        (fuse_file.FALLOCATE, FALLOCATE_IN.pack(512, 9, 0x11), (ZEROES, NO_HOLE, 512, 9, b"")),
+    ],
+)
+@pytest.mark.parametrize(("error", "passed_on"), [(nbd.NBD_ENOSPC, errno.ENOSPC), (999, errno.EIO)])
+def test_request_reaches_the_server_and_its_error_reaches_the_kernel(
+    rig: Rig, opcode: int, body: bytes, request_: object, error: int, passed_on: int
+) -> None:
+    rig.ask(opcode, 8, body)
+    cookie, found = rig.request()
+    assert found == request_
+    rig.reply(cookie, error)
+    assert rig.answer() == (8, passed_on, b"")
+
+
+@pytest.mark.parametrize("end", ["closed within a reply", "shutting down", "unknown cookie"])
+def test_unanswered_requests_are_sent_again_in_order_and_answered_once(rig: Rig, end: str) -> None:
+    rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, 4))
+    for number in (4, 6):
+        rig.ask(fuse_file.WRITE, number, TRANSFER_IN.pack(number, 1) + b"x")
+    read, answered, write = (rig.request() for _ in range(3))
+    rig.reply(answered[0])
+    assert rig.answer() == (4, 0, bytes([1]) + bytes(7))
+    if end == "closed within a reply":
+        rig.reply(read[0], data=b"ol")
+        rig.server.shutdown(socket.SHUT_RDWR)
+    else:
+        rig.reply(write[0] if end == "shutting down" else b"whatever", nbd.NBD_ESHUTDOWN)
+    assert rig.link.recv(999).startswith(b"lost")
+    rig.hang_up()
+    rig.ask(fuse_file.FSYNC, 8, bytes(16))
+    rig.connect()
+    assert [rig.request(), rig.request()] == [read, write]
+    assert rig.request()[1][0] == nbd.NBD_CMD_FLUSH
+    rig.reply(read[0], data=b"new!")
+    assert rig.answer() == (2, 0, b"new!")
+
+
+def test_relay_takes_no_request_while_too_much_is_outstanding(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replay_proxy, "PENDING_BYTES_MAX", 4)
+    rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, 4))
+    rig.ask(fuse_file.GETATTR, 4, bytes(16))
+    rig.reply(rig.request()[0], data=b"data")
+    assert [rig.answer()[0], rig.answer()[0]] == [2, 4]
