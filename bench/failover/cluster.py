@@ -12,6 +12,7 @@ from repl.cluster.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
 from tests.support.daemon import VolumeSpec
 from tests.support.etcd import ETCD
 from tests.support.lab import Lab
+from tests.support.lab_packages import PACKAGES
 
 VOLUME = VolumeSpec("r0", 64 << 20)
 
@@ -20,8 +21,9 @@ def missing() -> str:
     """Return why no cluster can be built here, or nothing."""
     if os.geteuid() != 0:
         return "the machines are made of namespaces, which needs root"
-    if not ETCD.exists():
-        return f"{ETCD} is missing: `make bench-failover` fetches it"
+    for path in (ETCD, PACKAGES):
+        if not path.exists():
+            return f"{path} is missing: `make bench-failover` fetches it"
     return missing_command("unshare", "nsenter", "ip")
 
 

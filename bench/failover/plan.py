@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
-from bench.failover import clients, lease_cost, outages, saturation
+from bench.failover import clients, lease_cost, outages, pacemaker, saturation
 from bench.scale.measuring import Planned, Sampling
 from repl.core.model.failover import LEASE_DEFAULT_S
+from tests.support.lab_pacemaker import TOKEN_S
 from tests.support.ledger_client import RECONNECT_PAUSE_S
 
 SHORT_LEASE_S = 0.5
 DEFAULT_LEASE = f"lease_s = {LEASE_DEFAULT_S:g}"
+SHORT_TOKEN = f"token = {pacemaker.SHORT_TOKEN_S:g} s"
+DEFAULT_TOKEN = f"token = {TOKEN_S:g} s"
 
 
 def cut_label(lease_s: float, *, of_leader: bool) -> str:
@@ -68,6 +71,26 @@ def plan(saturated_s: int) -> list[Planned]:
                     saturation.saturated, lease_s=LEASE_DEFAULT_S, duration_s=saturated_s
                 )
             },
+            is_sampled_once=True,
+        ),
+        Planned(
+            "pacemaker",
+            "Power cut under Pacemaker",
+            "Corosync",
+            "From the power cut of the promoted node to the first write that its peer "
+            "acknowledged, with the clients of the first table. Three machines run Corosync and "
+            "Pacemaker, with a power switch that confirms at once. `empty_s` is the time to the "
+            "promotion of `ocf:pacemaker:Stateful`, in a cluster of its own without a volume.",
+            {SHORT_TOKEN: pacemaker.power_cut},
+        ),
+        Planned(
+            "monitor",
+            "The agent's monitor on a saturated machine",
+            "Corosync",
+            f"One sample. For {pacemaker.MONITORED_S} s, `monitor` runs on the primary again and "
+            "again, beside the load and the client of the saturated machine. The times include "
+            "the start of the agent's process.",
+            {DEFAULT_TOKEN: pacemaker.monitor},
             is_sampled_once=True,
         ),
     ]

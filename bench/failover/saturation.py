@@ -34,17 +34,12 @@ DISK_JOBS = {
 
 def saturated(folder: Path, lease_s: float, duration_s: int) -> Figures:
     """Write to the volume for `duration_s` beside the load, and count what the nodes decided."""
-    needed_bytes = (len(DISK_JOBS) + 2) * FILE_BYTES
-    if shutil.disk_usage(folder).free < needed_bytes:
-        raise ContenderBroke(
-            f"{folder} lacks {needed_bytes >> 20} MiB: set TMPDIR to another folder"
-        )
     with serving_cluster(lease_s) as pair:
         writer = Writer(pair.alpha, part=0)
-        with writer.client, _load(folder, duration_s + LOAD_EXTRA_S) as load:
+        with writer.client, load(folder, duration_s + LOAD_EXTRA_S) as groups:
             began_s, ticks, disk_s = time.monotonic(), machine.processor_ticks(), _busy_s(folder)
             while time.monotonic() - began_s < duration_s:
-                if not all(map(process_group_members, load)):
+                if not all(map(process_group_members, groups)):
                     raise ContenderBroke(f"fio ended early:\n{log_tail(folder / 'load.log')}")
                 time.sleep(WATCH_PAUSE_S)
             spent, took_s = machine.processor_ticks().since(ticks), time.monotonic() - began_s
@@ -75,8 +70,13 @@ def decisions(events: Iterable[dict[str, Any]]) -> Figures:
 
 
 @contextlib.contextmanager
-def _load(folder: Path, runtime_s: int) -> Iterator[list[int]]:
+def load(folder: Path, runtime_s: int) -> Iterator[list[int]]:
     """Saturate all processors and the disk of `folder`. Yield the process groups that do it."""
+    needed_bytes = (len(DISK_JOBS) + 2) * FILE_BYTES
+    if shutil.disk_usage(folder).free < needed_bytes:
+        raise ContenderBroke(
+            f"{folder} lacks {needed_bytes >> 20} MiB: set TMPDIR to another folder"
+        )
     # With --thread, the jobs end with fio's process. Otherwise each is a session of its own.
     timed = ["fio", "--thread", "--time_based", f"--runtime={runtime_s}"]
     disk = [*timed, "--fallocate=none", f"--size={FILE_BYTES}"]

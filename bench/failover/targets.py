@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
-from bench.failover.plan import DEFAULT_LEASE, SHORT_LEASE_S, cut_label
+from bench.failover.plan import DEFAULT_LEASE, DEFAULT_TOKEN, SHORT_LEASE_S, SHORT_TOKEN, cut_label
 from bench.markdown import table
 from bench.scale.tables import Point, ScaleRun
 from repl.core.model.failover import LEASE_DEFAULT_S
@@ -37,6 +37,15 @@ BOUNDS = (
     Bound("lease: % of 4 KiB reads lost", "lease", DEFAULT_LEASE, "IOPS_lost_%", 3, True),
     Bound("saturated: takeovers", "saturated", DEFAULT_LEASE, "takeovers", 0),
     Bound("saturated: peer left behind", "saturated", DEFAULT_LEASE, "peer_left_behind", 0),
+    Bound(
+        "Pacemaker: seconds more than an empty resource",
+        "pacemaker",
+        SHORT_TOKEN,
+        "extra_s",
+        1,
+        True,
+    ),
+    Bound("Pacemaker: longest monitor, seconds", "monitor", DEFAULT_TOKEN, "longest_s", 1),
 )
 
 

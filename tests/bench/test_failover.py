@@ -86,7 +86,7 @@ def test_a_user_who_is_not_root_is_told_before_anything_starts(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("key", ["cut", "switch", "lease", "saturated"])
+@pytest.mark.parametrize("key", ["cut", "switch", "lease", "saturated", "pacemaker", "monitor"])
 def test_every_table_is_measured_on_a_real_cluster(key, tmp_path, monkeypatch):
     monkeypatch.setattr(commands, "prepare", lambda: None)
     monkeypatch.setattr(machine, "LOOK_S", 0.1)
