@@ -67,7 +67,8 @@ def written_pair(size_bytes: int) -> Iterator[tuple[Pair, Path]]:
         yield pair, pool
 
 
-def test_a_full_comparison_finds_what_the_cache_hides() -> None:
+def test_a_full_comparison_finds_what_the_cache_hides(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REPL_TEST_CACHE", "writeback")
     with written_pair(4 * MIB) as (pair, pool):
         with (pool / "disk").open("r+b") as image:
             image.seek(image.read().index(bytes([7]) * MIB))
@@ -80,7 +81,11 @@ def test_a_full_comparison_finds_what_the_cache_hides() -> None:
         pair.assert_copies_equal()
 
 
-def test_a_replica_that_failed_is_compared_by_what_its_disk_holds() -> None:
+@pytest.mark.parametrize("cache", [pytest.param("direct", marks=pytest.mark.slow), "writeback"])
+def test_a_replica_that_failed_is_compared_by_what_its_disk_holds(
+    monkeypatch: pytest.MonkeyPatch, cache: str
+) -> None:
+    monkeypatch.setenv("REPL_TEST_CACHE", cache)
     with written_pair(SIZE_BYTES) as (pair, pool):
         beta = pair.beta
         beta.wait_volume(lambda v: v["disk_state"] == "failed", "has failed")

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from nbdserver.disk import ring as rings
-from nbdserver.disk.cached_writes import SLOW_S, CachedWrites
+from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.direct import DirectIo, DirectRefused
-from nbdserver.disk.order import Order
+from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from nbdserver.net.sendfile import PageCache
@@ -230,13 +230,27 @@ def test_a_sandbox_without_io_uring_gets_the_next_best_and_the_reason() -> None:
     assert said.splitlines() == ["aio True", "None True"]
 
 
-def test_after_a_write_that_waited_none_is_done_on_the_loop_for_a_while() -> None:
-    clock = [1.0]
+@pytest.mark.parametrize(
+    ("taken_s", "apart_s", "done"),
+    [(0.001, 0, 50), (0.006, 1, 50), (0.006, 0.001, 3), (0.2, 0, 1)],
+    ids=["quick", "preempted", "throttled", "stopped"],
+)
+def test_writes_leave_the_loop_for_a_while_once_they_keep_it_waiting(
+    taken_s: float, apart_s: float, done: int
+) -> None:
+    clock, count = [1.0], 0
     writes = CachedWrites(Order(), lambda: clock[0])
-    for taken_s, allowed in ((SLOW_S / 2, True), (SLOW_S * 2, False)):
-        assert writes.begin(0, 4096)
+    while count < 50 and writes.begin(0, 4096):
         clock[0] += taken_s
         writes.end()
-        assert writes.begin(0, 4096) == allowed
+        clock[0] += apart_s
+        count += 1
+    assert count == done
     clock[0] += 60
     assert writes.begin(0, 4096)
+
+
+def test_no_write_is_done_on_the_loop_beside_a_change_in_flight() -> None:
+    order = Order()
+    order.add(Claim(MIB, 2 * MIB, True, True))
+    assert not CachedWrites(order).begin(0, 4096)

@@ -138,7 +138,8 @@ class Reader:
             self._read_later(request)
             return
         holes: _Holes | None = None
-        if connection.tells_holes:
+        # The lookup needs the file's lock, which a write in flight may hold for long.
+        if connection.tells_holes and not self._disk.order.changing:
             holes = self._allocation.holes_now(request.offset, length, self._page_cache.hidden)
             if holes is not None and len(holes) == 1:
                 connection.reply_sparse(request, [length])
