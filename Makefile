@@ -77,7 +77,7 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS:%=--ignore %)"
 
-test-all: setup ## everything: about two hours on two quiet cores
+test-all: setup ## everything: about three hours on two quiet cores
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
@@ -92,7 +92,7 @@ test-all: setup ## everything: about two hours on two quiet cores
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 
-bench-quick: ## first speed figure: beside a C program and qemu's mirror, copies compared; 3 minutes
+bench-quick: ## the published table: the disk, PostgreSQL and the cache, beside QEMU; as root, 5 minutes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run quick $(REPEATED)

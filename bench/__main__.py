@@ -297,7 +297,7 @@ def scale_command(
 )
 @options.RESULTS
 def failover_command(only: str, repetitions: int, saturated_s: int, output: Path | None) -> None:
-    """Automatic failover with etcd. The tables are cut, switch, lease and saturated.
+    """Automatic failover. The tables are cut, switch, lease, saturated, pacemaker and monitor.
 
     It needs root, and keeps its files in $TMPDIR.
     """
