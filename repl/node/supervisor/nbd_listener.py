@@ -153,7 +153,9 @@ class NbdListener:
         finally:
             self._held[worker.name] -= 1
         if begins and isinstance(decision, Refusal):
-            self._refusals[worker.name].add()
+            if self._refusals[worker.name].add():
+                # libnbd does not show the text of a refusal to its user.
+                self._log.info("Refused a client.", volume=worker.name, why=decision.message)
         elif begins:
             self._refusals[worker.name].clear()
         return decision
@@ -221,7 +223,10 @@ class NbdListener:
             return None
         message = self._description(volume)
         if forwarding is not None and is_device:
-            message += "; a client that negotiates like `replctl attach` is never forwarded"
+            message += (
+                "; a client that negotiates like `replctl attach` is never forwarded: connect to "
+                "the primary, or, with libnbd, leave structured replies on"
+            )
         elif forwarding is not None and forwarding["refusal"] is not None:
             message += f"; it cannot forward: {forwarding['refusal']['why']}"
         return Refusal(Reply.ERR_POLICY, message)

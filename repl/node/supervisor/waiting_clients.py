@@ -37,13 +37,14 @@ class Refusals:
         self._count = 0
         self._first_s = self._last_s = self._pause_s = 0.0
 
-    def add(self) -> None:
-        """Count one refused attempt to connect."""
+    def add(self) -> bool:
+        """Count one refused attempt to connect. Return whether it is the first of a series."""
         now_s = self._clock()
         if not self._count or now_s - self._last_s > RETRY_PAUSE_MAX_S:
             self._count, self._first_s, self._last_s = 0, now_s, now_s
         self._count += 1
         self._pause_s, self._last_s = now_s - self._last_s, now_s
+        return self._count == 1
 
     def clear(self) -> None:
         """Forget all refusals: a client was granted the volume."""

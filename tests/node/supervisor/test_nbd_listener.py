@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import nbd
 import pytest
+from structlog.testing import capture_logs
 
 from nbdserver.admission import Credentials
 from nbdserver.export import ExportInfo, Refusal
@@ -181,6 +182,25 @@ def test_secondary_that_forwards_takes_every_client_but_a_block_device(tmp_path:
                 await asyncio.to_thread(greeting_of_a_device, tmp_path)
 
     run(scenario)
+
+
+def test_client_that_is_taken_for_a_block_device_is_explained_once_in_the_log(
+    tmp_path: Path,
+) -> None:
+    def connect_without_structured_replies() -> None:
+        client = nbd.NBD()
+        client.set_request_structured_replies(False)
+        client.connect_uri(f"nbd+unix:///r0?socket={socket_of(tmp_path)}")
+
+    async def scenario() -> None:
+        async with running(configuration(tmp_path, export="any")):
+            for _ in range(3):
+                with pytest.raises(nbd.Error):
+                    await asyncio.to_thread(connect_without_structured_replies)
+
+    with capture_logs() as lines:
+        run(scenario)
+    assert sum("structured replies" in line.get("why", "") for line in lines) == 1
 
 
 def test_client_is_held_until_a_worker_that_forwards_accepts_it(tmp_path: Path) -> None:
