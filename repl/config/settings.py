@@ -260,9 +260,10 @@ class VolumeSettings:
             kinds.choice("direct", "writeback"),
             'With `"direct"`, the backing is read and written past the page cache. With '
             '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
-            "and the nodes may differ.",
+            "and the nodes may differ. See [Choose the cache mode]"
+            "(../operations/daily.md#choose-the-cache-mode).",
         ),
-        default="writeback",
+        default="direct",
     )
     writers: str = setting(
         Key(
