@@ -93,7 +93,8 @@ def test_client_of_the_secondary_prevents_a_mount_and_no_demotion():
         mount = ("mount", "r0", str(mount_point(alpha)), "--mkfs", "ext4", *BY_NBDFUSE)
         client = connected(beta)
         alpha.wait_volume(lambda v: v["forwarding"]["peer_clients"], "counts the client")
-        assert "[MOUNT_CLIENTS]" in alpha.ctl(*mount).stderr
+        refusal = alpha.ctl(*mount).stderr
+        assert "[MOUNT_CLIENTS]" in refusal and "--drop-clients" not in refusal
         client.shutdown()
         alpha.ctl_ok(*mount)
         reader = connected(alpha)
