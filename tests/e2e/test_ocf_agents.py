@@ -57,7 +57,9 @@ def call(agent, action, parameters, meta):
         timeout=120,
     )
     assert "Traceback" not in done.stderr, done.stderr
-    return Outcome(done.returncode, done.stderr.partition("ocf-exit-reason:")[2])
+    reason = done.stderr.partition("ocf-exit-reason:")[2].rstrip("\n")
+    assert len(reason) <= 128, f"Pacemaker would cut this off: {reason}"
+    return Outcome(done.returncode, reason)
 
 
 def repl(node, action, volume="r0", **meta):
@@ -101,6 +103,7 @@ def test_volume_runs_only_from_start_to_stop_and_a_restarted_daemon_has_stopped_
     small_pair.wait_in_sync()
     assert statuses(alpha, "monitor", "promote", "monitor") == [0, 0, PROMOTED]
     assert refusal(alpha, "switch", "r0")["code"] == "WRONG_ENGINE"
+    assert "crm_resource" in refusal(beta, "promote", "r0")["next"]
     calls = tools / "attrd_updater.calls"
     wait_for(lambda: "--name=master-r0 --update=10000" in calls.read_text())
     for node in small_pair.nodes:
@@ -122,6 +125,20 @@ def test_volume_runs_only_from_start_to_stop_and_a_restarted_daemon_has_stopped_
     assert refusal(beta, "promote", "r0")["code"] == "PROMOTE_NOT_FENCED"
     stopped = {"notify_type": "post", "notify_operation": "stop", "notify_stop_uname": "alpha"}
     assert statuses(beta, "notify", "promote", "monitor", **stopped) == [0, 0, PROMOTED]
+
+
+@pytest.mark.slow
+def test_reason_of_a_failed_start_outlives_the_stop_that_follows(small_pair):
+    alpha = small_pair.alpha
+    start_managed(small_pair)
+    alpha.backing().write_bytes(b"data" * (alpha.volumes[0].size_bytes // 4))
+    assert "[BACKING_UNKNOWN]" in repl(alpha, "start").reason
+    assert statuses(alpha, "stop") == [0]
+    assert "BACKING_UNKNOWN" in alpha.volume()["problem"]["why"]
+    assert refusal(alpha, "volume", "start", "r0")["code"] == "BACKING_UNKNOWN"
+    alpha.ctl_ok("volume", "adopt", "r0")
+    assert statuses(alpha, "start", "promote", "stop") == [0, 0, 0]
+    assert "BACKING_UNKNOWN" not in alpha.volume()["problem"]["why"]
 
 
 @pytest.mark.slow

@@ -103,8 +103,12 @@ class Lifecycle:
             if worker.why_stopped is not None:
                 return
             await self._demote(by, drop_clients)
+            problem = worker.last_volume()["problem"]
             await worker.stop()
-            self._mark_stopped(f"{by} stopped it")
+            if problem is None or problem["code"] == "WORKER_SILENT":
+                self._mark_stopped(f"{by} stopped it")
+            else:
+                self._mark_failed(by, errors.from_json(dict(problem)))
             self._emit("VOLUME_STOPPED", f"{by} stopped {worker.name} on {self._node}", by=by)
 
     async def _demote(self, by: str, drop_clients: bool) -> None:
@@ -124,10 +128,19 @@ class Lifecycle:
             with contextlib.suppress(Refused, TimedOut):
                 await self._worker.request("demote", args, DEMOTE_TIMEOUT_S)
 
-    def _mark_stopped(self, why: str) -> None:
-        name = self._worker.name
-        advice = f"replctl volume start {name}"
+    def _mark_failed(self, by: str, problem: ReplError) -> None:
+        """Keep the reason why the volume was not open. Pacemaker stops it after a failed start."""
+        why = f"{by} stopped it after {problem.code}: {problem.what} {problem.why}"
+        advice = f"replctl volume start {self._worker.name}, and follow its advice"
         if self._is_managed:
-            advice = f"see why Pacemaker does not run it:  crm_mon -1rf   (by hand:  {advice})"
+            advice += "; then:  crm_resource --cleanup"
+        self._mark_stopped(why, advice)
+
+    def _mark_stopped(self, why: str, advice: str = "") -> None:
+        name = self._worker.name
+        if not advice:
+            advice = f"replctl volume start {name}"
+            if self._is_managed:
+                advice = f"see why Pacemaker does not run it:  crm_mon -1rf   (by hand:  {advice})"
         what = f"{name} is stopped on {self._node}."
         self._worker.mark_stopped(Refused(what, why, advice, code="VOLUME_STOPPED"))

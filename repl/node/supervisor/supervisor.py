@@ -48,7 +48,7 @@ from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.pacemaker.resource import Resource
+from repl.node.supervisor.pacemaker.resource import Resource, move_advice
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.sockets import Listener, listen_unix
@@ -304,6 +304,16 @@ class Supervisor:
         timeout_s: float,
         caller_fd: int | None = None,
     ) -> Message:
+        try:
+            return await self._request(name, verb, args, timeout_s, caller_fd)
+        except Refused as refusal:
+            if isinstance(self._arbiter, PacemakerLink) and name in self._arbiter.resources:
+                raise self._arbiter.resources[name].with_advice(refusal) from None
+            raise
+
+    async def _request(
+        self, name: str, verb: str, args: Message, timeout_s: float, caller_fd: int | None
+    ) -> Message:
         worker = self._worker(name)
         # A node name in the arguments must be a configured peer, with two exceptions. `keep`, `to`
         # and `source` may name this node. `peer_dead` may name a member that was removed from the
@@ -362,8 +372,7 @@ class Supervisor:
         return Refused(
             f"Cannot switch {name}.",
             "Pacemaker decides where it is primary, and would undo the switch",
-            f"crm_resource --resource CLONE --move --promoted --node {to or 'NODE'}   "
-            "(afterwards:  crm_resource --resource CLONE --clear)",
+            move_advice(to or "NODE"),
             code="WRONG_ENGINE",
         )
 

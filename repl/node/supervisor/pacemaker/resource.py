@@ -32,6 +32,14 @@ CIB_PAUSE_S: Final = 0.1
 _RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
 
 
+def move_advice(node: str) -> str:
+    """Return the commands with which Pacemaker makes `node` the primary."""
+    return (
+        f"crm_resource --resource CLONE --move --promoted --node {node}   "
+        "(afterwards:  crm_resource --resource CLONE --clear)"
+    )
+
+
 class Resource:
     """The resource of one volume. `emit` takes an event's code, text and fields."""
 
@@ -96,6 +104,20 @@ class Resource:
         if args.get("probe"):
             await score.wait_written(SCORE_WAIT_S)
         return self._state()
+
+    def with_advice(self, refusal: Refused) -> Refused:
+        """Return the refusal, but with Pacemaker's way where it advises a demotion by hand.
+
+        Pacemaker takes such a demotion for a failure, and interrupts the services for longer.
+        """
+        has_primary = any(peer["role"] == "primary" for peer in self._worker.last_volume()["peers"])
+        if refusal.code == "PROMOTE_PEER_REFUSED" and has_primary:
+            why = f"{self.peer} is primary, and Pacemaker decides where the primary is"
+            return Refused(refusal.what, why, move_advice(self._node), code=refusal.code)
+        if refusal.code == "DEMOTE_CLIENTS":
+            why = f"{refusal.why}; outside of maintenance mode, Pacemaker would undo this command"
+            return Refused(refusal.what, why, refusal.next_step, code=refusal.code)
+        return refusal
 
     def _promote_if_unable_to_resume(self) -> None:
         """Promote a primary whose restarted worker finds no peer to agree to its role.
