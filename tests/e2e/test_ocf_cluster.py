@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 
 import pytest
 
@@ -103,6 +104,37 @@ def test_primary_that_cannot_resume_without_its_fenced_peer_takes_over(make_pace
     primary.wait_volume(lambda v: v["serving"] and v["worker_starts_total"] == 2, "serves again")
     assert_mounted_on(lab, primary)
     assert lab.failures() == []
+
+
+def test_two_nodes_adopt_their_backings_and_the_primary_wins_a_full_cut(make_pacemaker_lab):
+    lab = make_pacemaker_lab(witness=False)
+    alpha, beta = lab.nodes
+    files = lab.folder / "files"
+    files.mkdir()
+    (files / "file").write_text("kept\n")
+    for node in lab.nodes:
+        lab.run("mkdir", "-p", "/srv/data", on=node)
+        node.backing().write_bytes(bytes(node.volumes[0].size_bytes))
+    subprocess.run(["mkfs.ext4", "-q", "-d", files, beta.backing()], check=True)
+    lab.start_cluster()
+    example = (EXAMPLES / "example.crm").read_text().splitlines(keepends=True)
+    lab.configure("".join(line for line in example if "witness" not in line))
+    lab.run("crm_resource", "--resource=r0-clone", "--meta", "-p", "priority", "-v", "1")
+    lab.run("crm_attribute", "--name=priority-fencing-delay", "--update=15s")
+    wait_for(lambda: sum("BACKING_UNKNOWN" in each["exitreason"] for each in lab.failures()) == 2)
+    lab.wait_idle()
+
+    for node, options in ((beta, ()), (alpha, ("--discard", "--confirm", "r0"))):
+        assert node.ctl("volume", "start", "r0").returncode
+        node.ctl_ok("volume", "adopt", "r0", *options)
+    lab.run("crm_resource", "--cleanup", "--resource=r0-clone")
+    primary = lab.wait_ready()
+    assert_mounted_on(lab, primary)
+
+    lab.isolate(primary)
+    wait_for(lambda: lab.power_switch.fenced)
+    assert list(lab.power_switch.fenced) == [lab.other(primary).name]
+    lab.run("sh", "-c", f"touch {FILE} && sync -f {FILE}", on=primary)
 
 
 def test_pair_moves_to_pacemaker_and_back(make_pacemaker_lab):
