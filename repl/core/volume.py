@@ -71,6 +71,7 @@ class Volume:
         discarded_id: int = 0,
         failover: FailoverPolicy | None = None,
         arming: Arming | None = None,
+        wide_intents: bool = True,
     ) -> None:
         policy = failover or FailoverPolicy()
         uses_lease = bool(policy.arbiter_id) or isinstance(provider, AskOperator)
@@ -88,6 +89,7 @@ class Volume:
             arbiter_id=policy.arbiter_id,
             lease_s=policy.lease_s if uses_lease else 0.0,
         )
+        self.state.wide_intents = self.state.intents.may_widen = wide_intents
         self.parts = Parts(self.state, provider or Manual(), policy, arming)
         self._timers = Timers(self.parts)
         self._writes = self.parts.writes

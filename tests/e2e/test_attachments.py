@@ -6,6 +6,7 @@ Scenarios share a test where they can, because starting a pair of daemons takes 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -59,6 +60,8 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
         assert broken_promises(here, writer.promises) == []
         device = traces_of(alpha).record.device
         assert alpha.ctl_ok("attach", "r0", *BY_FUSE) == f"{device}\n"
+        shown = json.loads(alpha.ctl_ok("--json", "attach", "r0"))
+        assert (shown["way"], shown["driver"]) == ("nbdfuse", way)
         assert refusal(alpha, "detach", "r0")["code"] == "DEVICE_IN_USE"
         assert refusal(alpha, "mount", "r0", str(here))["code"] == "ALREADY_MOUNTED"
         with (here / "held").open("w"):

@@ -131,7 +131,9 @@ def attach(session: Session, volume: str, dead_after_s: float, driver: str | Non
             {
                 "volume": volume,
                 "device": found.device,
-                "way": found.driver,
+                # `way` keeps its two released values: both FUSE drivers count as "nbdfuse".
+                "way": "nbdfuse" if found.driver == "fuse" else found.driver,
+                "driver": found.driver,
                 "new": found.new,
                 "frozen": found.frozen or None,
             }

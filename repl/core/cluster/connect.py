@@ -328,5 +328,5 @@ class Session:
         peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
         peer.lease_s = theirs.lease_ms / 1000
         peer.will_resume = False
-        volume.intents.may_widen = self._their_terms is not None
+        volume.intents.may_widen = volume.wide_intents and self._their_terms is not None
         volume.hooks.on_handshake_agreed(peer)

@@ -61,8 +61,8 @@ class Intents:
         #: The number of regions cleared in memory whose commit is still running. They still use
         #: slots.
         self.clearing = 0
-        #: False beside a peer of an older version, which would compare wide regions before it
-        #: lets this node serve.
+        #: False if a node's settings forbid it. Also beside a peer of an older version, which would
+        #: compare wide regions before it lets this node serve.
         self.may_widen = True
         #: The next commit marks a region for a write that continues no stream.
         self._scatters = False

@@ -41,15 +41,17 @@ class Terms:
 
 
 def terms_to_json(peer: Peer) -> dict[str, Any]:
-    """Return this node's terms as fields of DECISION."""
+    """Return this node's terms as fields of DECISION. Without `wide_intents`, it has none."""
     volume = peer.volume
+    if not volume.wide_intents:
+        return {}
     own_bytes = volume.intents.suspect.set_bytes if needs_own_suspects(peer) else 0
     marked = (own_bytes, volume.maps.remaining.set_bytes, volume.maps.dirty[peer.name].set_bytes)
     return {"suspect_bytes": max(marked), "resumes": volume.resume_pending}
 
 
 def terms_from(fields: Fields) -> Terms | None:
-    """Parse the terms in a DECISION. A peer of an older version sends none."""
+    """Parse the terms in a DECISION. None if the peer is older, or refuses wide intents."""
     if not fields.has("suspect_bytes"):
         return None
     return Terms(fields.number("suspect_bytes"), fields.flag("resumes"))
@@ -70,7 +72,7 @@ def needs_own_suspects(source: Peer) -> bool:
 def choose(target: Peer, terms: Terms | None) -> Form:
     """Choose the form of the crash-recovery resync of which this node is the source."""
     volume = target.volume
-    if terms is None or volume.is_primary or volume.record.outdated:
+    if terms is None or not volume.wide_intents or volume.is_primary or volume.record.outdated:
         return Form.ORDINARY
     own = (volume.intents.suspect.set_bytes, volume.maps.dirty[target.name].set_bytes)
     total_bytes = max(terms.suspect_bytes, *own)

@@ -147,6 +147,8 @@ class VolumeState:
         self.discarded_id = discarded_id
         #: Whether this node has a gateway (`export = "any"`). Its hello says so.
         self.forwards = False
+        #: Whether this node allows wide regions of write intents, and long recoveries.
+        self.wide_intents = True
 
         #: The export's clients, as last reported by the data path. Shown here and on the peer;
         #: a clean stop also checks whether there are any.

@@ -155,3 +155,24 @@ def test_wide_regions_cool_after_a_minute_without_writes() -> None:
     pair.advance(45)
     for node in pair.nodes:
         assert (node.metadata.maps().intents.count, node.volume.state.intents.doublings) == (0, 0)
+
+
+@pytest.mark.parametrize("refusing", ["alpha", "beta"])
+def test_either_node_can_refuse_wide_intents_and_the_pair_then_stays_redundant(
+    refusing: str,
+) -> None:
+    pair = established_pair()
+    getattr(pair, refusing).volume.state.wide_intents = False
+    pair.cut()
+    meet(pair)
+    for offset in (3 * EXTENT, 0):
+        pair.alpha.write(offset, data(1))
+        pair.run()
+    assert [node.volume.maps.intents.count for node in pair.nodes] == [2, 2]
+    for node in pair.nodes:
+        pair.restart(node)
+    getattr(pair, refusing).volume.state.wide_intents = False
+    pair.alpha.hold_copies = True
+    meet(pair)
+    assert pair.alpha.peer_state.phase is Phase.SOURCE
+    assert not pair.beta.volume.record.inconsistent and not pair.alpha.volume.serving
