@@ -33,7 +33,7 @@ from tests.support.pair import Pair, is_in_sync
 HEATING_ATTEMPTS = 5
 
 #: By label: the size of the volume, and how many extents are hot. A primary makes room from seven
-#: eighths of `HOT_EXTENTS_MAX` on, so that 3,500 are about as many as stay hot.
+#: eighths of `HOT_REGIONS_MAX` on, so that 3,500 are about as many as stay hot.
 LINES: dict[str, tuple[int, int]] = {
     "1 GiB, 64": (GIB, 64),
     "64 GiB, 64": (64 * GIB, 64),
@@ -46,7 +46,8 @@ LINES: dict[str, tuple[int, int]] = {
 
 def recovery(folder: Path, size_bytes: int, hot: int) -> Figures:
     """From the start of a killed primary until both copies are in sync, and a client is served."""
-    volumes = (VolumeSpec("r0", size_bytes),)
+    # Wide intents would make more extents hot than were written.
+    volumes = (VolumeSpec("r0", size_bytes, ("wide_intents = false",)),)
     with two_nodes(folder, volumes) as pair, ThreadPoolExecutor(1) as beside:
         start_serving(pair, volumes)
         heat(pair.alpha, size_bytes, hot)

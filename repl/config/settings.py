@@ -265,6 +265,19 @@ class VolumeSettings:
         ),
         default="direct",
     )
+    #: None if the key is absent.
+    wide_intents: bool | None = setting(
+        Key(
+            "wide_intents",
+            kinds.FLAG,
+            "Widen the [write intents](../internals/replication.md#scattered-writes) while writes "
+            "scatter. That makes such writes faster. After a crash of the primary, the volume then "
+            "has no redundancy until up to all of it is compared. `false` on either node keeps at "
+            "most 4,096 extents marked.",
+            default_text='`true`; `false` with `alone = "ask"`',
+        ),
+        default=None,
+    )
     writers: str = setting(
         Key(
             "writers",

@@ -34,6 +34,7 @@ class WorkerVolume:
     spin: bool = False
     cache: str = "writeback"
     alone: str = "continue"
+    wide_intents: bool = True
     resync_rate_bytes_max: int = 0
     export: str = "primary"
 
@@ -104,6 +105,9 @@ class WorkerSettings:
                 spin=volume.spin,
                 cache=volume.cache,
                 alone=volume.alone,
+                wide_intents=(
+                    volume.alone != "ask" if volume.wide_intents is None else volume.wide_intents
+                ),
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 export=volume.export,
             ),

@@ -12,6 +12,7 @@ from repl.cli.main import main
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, load_config
 from repl.errors import ConfigInvalid
+from repl.node.worker_settings import WorkerSettings
 
 NODE = """
 [node]
@@ -111,6 +112,22 @@ def test_defaults_are_those_of_the_design(tmp_path: Path) -> None:
     assert config.node.insecure is False
     assert config.nbd.when_secondary == "refuse"
     assert config.timeouts == TimeoutSettings(5.0, 1.0, 2.0, 1.0, 10.0, 2.0)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_wide"),
+    [
+        ("", True),
+        ("wide_intents = false", False),
+        ('alone = "ask"', False),
+        ('alone = "ask"\nwide_intents = true', True),
+    ],
+)
+def test_worker_is_told_whether_intents_may_widen(
+    tmp_path: Path, options: str, is_wide: bool
+) -> None:
+    config = load(tmp_path, NODE + NBD + PEER + VOLUME + options)
+    assert WorkerSettings.of(config, config.volumes["r0"]).volume.wide_intents is is_wide
 
 
 def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     message = settings.to_message()
     assert message["volume"].pop("export") == "primary"
     assert message["volume"].pop("cache") == "writeback"
+    assert message["volume"].pop("wide_intents") is True
     assert {key: message[key] for key in MESSAGE} == MESSAGE
     assert settings.failover.engine == "manual"
 

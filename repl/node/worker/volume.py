@@ -155,6 +155,7 @@ class ServedVolume:
             discarded_id=discarded_id,
             failover=self._settings.failover,
             arming=self._failover_link.inherited_arming(),
+            wide_intents=self._settings.volume.wide_intents,
         )
         self._engine = DataPath(
             self._loop,

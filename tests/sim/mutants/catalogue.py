@@ -171,17 +171,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
     ),
     _mutant(
-        "clear-the-suspects-within-a-region",
-        "Intents._clear",
-        "if not is_suspect:",
-        "if True:",
-        *_DATA,
-    ),
-    _mutant(
         "take-the-data-in-a-trim-for-a-hole",
-        "_replicate_changes",
-        "peer.recent.append((seq, offset, length))",
-        "pass",
+        "ClientWrites.on_surveyed",
+        "write.limit_changes(parts)",
+        "write.limit_changes(parts[1:])",
+        Rule.ORDER,
         *_DATA,
     ),
     # Long recoveries.
