@@ -232,6 +232,11 @@ class Gateway:
             return False
         return self.route is _WAITING or self._waits_for_peer()
 
+    @property
+    def waiting_writers(self) -> list[Hashable]:
+        """The clients whose first write waits for the other node."""
+        return [client.handle for client in self._clients.values() if client.token]
+
     def forwarded(self, number: int) -> object | None:
         """Return the request that a `Reply` with this number answers, or None if there is none."""
         entry = self._kept.get(number)

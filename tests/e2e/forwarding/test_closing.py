@@ -25,6 +25,7 @@ def writer(node, data, offset=0):
     return handle
 
 
+@pytest.mark.slow
 def test_forced_promotion_closes_the_clients_that_were_served(pair):
     alpha, beta = pair.nodes
     pair.start_in_sync(primary=alpha)

@@ -151,3 +151,20 @@ def test_one_writer_holds_across_the_nodes():
                     previous.pwrite(b"old!" * 128, 0)
             assert handle.pread(512, 0) == bytes([number]) * 512
             previous = handle
+
+
+@pytest.mark.slow
+def test_first_writes_of_dead_clients_do_not_wait_for_each_other(pair):
+    for node in pair.nodes:
+        node.write_config(node.config_text() + "\n[nbd.limits]\nleave_s = 3600\n")
+    pair.start_in_sync()
+    for node in pair.nodes:
+        command = ["qemu-io", "-f", "raw", "-c", "write -P 1 0 512", node.uri()]
+        with subprocess.Popen(command) as client:
+            try:
+                node.wait_volume(lambda v: v["forwarding"]["kept_requests"], "keeps the write")
+            finally:
+                client.kill()
+    act(pair.alpha, "promote")
+    for node in pair.nodes:
+        node.wait_volume(lambda v: not v["clients"], "has finished the client", deadline_s=15)

@@ -277,6 +277,7 @@ class ForwardingBackend:
             results.discard(result)
         self._jobs += effects.submit
         for token in effects.new_writers:
+            self._close_dead_new_writers()
             self._barrier.on_foreign_writer(partial(self._on_settled, token))
         if effects.new_generation:
             self._loop.call_soon(self._leave_peer_behind)
@@ -289,6 +290,13 @@ class ForwardingBackend:
             connection.abandon(reason.value)
         for reason, each in names.items():
             self._on_closed(reason, each)
+
+    def _close_dead_new_writers(self) -> None:
+        """Drop the first writes of clients that are gone. The peer's may wait for them in turn."""
+        for connection in self.gateway.waiting_writers:
+            assert isinstance(connection, Connection)
+            if connection.client_has_left and not connection.disconnect_asked:
+                connection.abandon("it has disconnected and is delaying a new writer")
 
     def _on_settled(self, token: int) -> None:
         self.gateway.settled(token)
