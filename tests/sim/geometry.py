@@ -18,7 +18,7 @@ from repl.core.replication import checkpoint, receiver, writes
 from repl.core.resync import recovery, source
 from repl.core.state import durability
 from repl.link import connection
-from repl.node.worker.datapath import client_writes
+from repl.node.worker.datapath import client_writes, peer_writes
 from repl.store.metadata import format as metadata_format
 
 MIB = 1 << 20
@@ -105,6 +105,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (receiver, "CLEAR_INTENTS_BYTES", geometry.background_sync_bytes),
         (timers, "WATERMARK_INTERVAL_S", geometry.checkpoint_interval_s / 2),
         (client_writes, "ZERO_STEP_BYTES", geometry.zero_in_turn_bytes),
+        (peer_writes, "STARTED_BYTES_MAX", geometry.window_bytes),
         (intents, "HOT_REGIONS_MAX", geometry.hot_extents_max),
         (intents, "SCATTER_COMMITS", geometry.scatter_commits),
         (intents, "SCATTER_REGIONS", 0),

@@ -18,6 +18,7 @@ from tests.sim.violation import Rule
 
 #: Seeds within which a mutant must be found.
 SEEDS_MAX = 150
+PACKAGES = ("repl", "nbdserver")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class Mutant:
     """One deliberate bug."""
 
     name: str
-    #: `function` or `Class.method`, anywhere in `repl`.
+    #: `function` or `Class.method`, anywhere in `PACKAGES`.
     function: str
     old: str
     new: str
@@ -46,7 +47,8 @@ class Mutant:
         """
         places = [
             (path, head, body, tail)
-            for path in sorted((root / "repl").rglob("*.py"))
+            for package in PACKAGES
+            for path in sorted((root / package).rglob("*.py"))
             for head, body, tail in self._definitions(path.read_text())
             for _ in range(body.count(self.old))
         ]
@@ -328,6 +330,36 @@ MUTANTS: tuple[Mutant, ...] = (
         "Ranges.claim",
         "if (index and ends[index - 1] > start) or (index < len(starts) and starts[index] < end):",
         "if False:",
+        *_DATA,
+    ),
+    _mutant(
+        "let-the-disk-reorder-overlapping-operations",
+        "Order.add",
+        "if claim.changes or self.changing:",
+        "if False:",
+        *_DATA,
+    ),
+    _mutant(
+        "sync-before-earlier-writes-have-ended",
+        "Order.add_sync",
+        "if earlier.holds_sync:",
+        "if earlier.holds_sync and not earlier.changes:",
+        *_DATA,
+        Rule.PROTOCOL,
+    ),
+    _mutant(
+        "sync-before-earlier-frames-have-begun",
+        "Applier.sync_asked",
+        "self._before_sync = len(self._waiting)",
+        "self._before_sync = 0",
+        *_DATA,
+        Rule.PROTOCOL,
+    ),
+    _mutant(
+        "acknowledge-a-frame-in-flight-behind-one-that-has-ended",
+        "Applier._on_ended",
+        "and self._started[0].ended:",
+        "and (self._started[0].ended or self._started[0].changes):",
         *_DATA,
     ),
     _mutant(

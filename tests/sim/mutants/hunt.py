@@ -20,7 +20,7 @@ from pathlib import Path
 
 from repl.errors import Refused
 from tests.sim import failover
-from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
+from tests.sim.mutants.catalogue import MUTANTS, PACKAGES, SEEDS_MAX, Mutant
 from tests.sim.violation import Rule
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -48,7 +48,8 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     if mutant.script:
         command = ["tests.sim.script", str(ROOT / "tests/scripts" / f"{mutant.script}.txt")]
     with tempfile.TemporaryDirectory(prefix="repl-mutant-") as folder:
-        shutil.copytree(ROOT / "repl", Path(folder, "repl"), ignore=_caches)
+        for package in PACKAGES:
+            shutil.copytree(ROOT / package, Path(folder, package), ignore=_caches)
         path, text = mutant.apply(Path(folder))
         path.write_text(text)
         done = subprocess.run(
