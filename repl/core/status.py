@@ -473,7 +473,7 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             return lacks.reason, former + last_resort(volume)
         if peer.phase in (Phase.SOURCE, Phase.TARGET) and decision is not None:
             wait = f"nothing to do; to wait: replctl wait {name} --for in-sync"
-            return decision.sentence, wait + _serve_here(volume)
+            return _long_recovery(peer) or decision.sentence, wait + _serve_here(volume)
     away = [peer for peer in volume.peers.values() if peer.phase in _AWAY]
     if volume.resume_pending:
         peers = ", ".join(volume.peers)
@@ -496,3 +496,18 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
     if volume.record.fresh and not volume.peers:
         return "the volume holds no data yet", f"replctl volume adopt {name}"
     return "", ""
+
+
+def _long_recovery(peer: Peer) -> str:
+    """Explain a crash-recovery resync that runs as a bitmap resync; return "" for any other."""
+    volume, action = peer.volume, peer.decision.action if peer.decision else None
+    if action is Action.SETTLE_TARGET and volume.record.inconsistent:
+        target = volume.node
+    elif action is Action.SETTLE_SOURCE and peer.source and peer.source.target_is_inconsistent:
+        target = peer.name
+    else:
+        return ""
+    return (
+        "After a crash, everything under the write intents is compared. "
+        f"{target} is inconsistent and cannot take over until that ends."
+    )

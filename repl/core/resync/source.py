@@ -134,6 +134,8 @@ class Source:
         half_copied = self.action is not Action.SETTLE_SOURCE
         if peer.is_member and (their_hello.cache_lost or half_copied):
             self._writes.on_recovery_started(peer)
+        if self._form is Form.AS_RESYNC:
+            volume.intents.mark_suspects_in(self._dirty)  # so that the target shows what is left
         if self.action is Action.RESYNC_SOURCE:
             invariants.map_covers(volume.record, peer.name, their_hello)
             for page_no in self._dirty.set_pages():
