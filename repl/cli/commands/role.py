@@ -86,7 +86,7 @@ def promote(
 
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option("--drop-clients", is_flag=True, help="Disconnect the clients that use the export.")
+@click.option("--drop-clients", is_flag=True, help="Disconnect the clients that prevent it.")
 @pass_session
 def demote(session: Session, volume: str, drop_clients: bool) -> None:
     """Make this node a secondary of VOL.
