@@ -35,6 +35,9 @@ RUN_BYTES_MAX: Final = SLOT_BYTES_MAX
 RUN_BUFFERS_MAX: Final = 256
 #: A smaller buffer is copied without a look at its address.
 IN_PLACE_BYTES_MIN: Final = 32 << 10
+#: A longer write enters the page cache in pieces. Linux sizes a folio by the write that creates
+#: it, and on ext4 each later small write there walks all of the folio's blocks.
+CACHED_PIECE_BYTES: Final = 256 << 10
 #: How long to wait when the kernel has no memory for a submission, and between two polls.
 RETRY_S: Final = 0.01
 
@@ -107,6 +110,9 @@ class Io(Claim):
         #: The bytes that earlier steps have moved, and those of the step in the ring.
         self.moved_bytes = 0
         self.step_bytes = 0
+        #: The entries of the ring that this step still has, and the result of the others.
+        self.entries = 0
+        self.step_result = 0
 
 
 class DiskQueue:
@@ -307,10 +313,10 @@ class DiskQueue:
 
     def _push(self, ring: Ring, io: Io) -> bool:
         """Put the next step of an operation into the ring. Return False if no slot is free."""
-        tag, length = self._free_tags[-1], io.length - io.moved_bytes
+        length = io.length - io.moved_bytes
         if io.kind == SYNC:
-            ring.push(SYNC, 0, 0, 0, tag)
-        elif length < IN_PLACE_BYTES_MIN or not self._push_in_place(ring, io, tag):
+            ring.push(SYNC, 0, 0, 0, self._take_tag(io))
+        elif length < IN_PLACE_BYTES_MIN or not self._push_in_place(ring, io):
             length = min(length, SLOT_BYTES_MAX)
             assert self._staging is not None
             slot = io.slot = self._staging.take(length)
@@ -318,33 +324,52 @@ class DiskQueue:
                 return False
             if io.kind == WRITE:
                 _copy_in(io, slot.view, length)
-            ring.push(io.kind, io.offset + io.moved_bytes, slot.address, length, tag)
-        self._free_tags.pop()
-        self._running[tag] = io
-        io.step_bytes = length
+            ring.push(io.kind, io.offset + io.moved_bytes, slot.address, length, self._take_tag(io))
+        io.step_bytes, io.step_result = length, 0
         return True
 
-    def _push_in_place(self, ring: Ring, io: Io, tag: int) -> bool:
+    def _take_tag(self, io: Io) -> int:
+        tag = self._free_tags.pop()
+        self._running[tag] = io
+        io.entries += 1
+        return tag
+
+    def _push_in_place(self, ring: Ring, io: Io) -> bool:
         """Put an operation into the ring with its own buffers, if all are large and aligned."""
         if io.moved_bytes or io.buffers is None:
             return False
-        first = position = tag * _VECTOR_BYTES
-        address = total = 0
+        is_cached_write = io.kind == WRITE and self._sector_bytes == 1
+        spans: list[tuple[int, int]] = []
+        pieces: list[tuple[int, int]] = []
         for buffer in io.buffers:
-            length = len(buffer)
-            if length < IN_PLACE_BYTES_MIN or memoryview(buffer).readonly:
+            view, length = memoryview(buffer), len(buffer)
+            if length < IN_PLACE_BYTES_MIN or view.readonly:
                 return False
-            address = address_of(memoryview(buffer))
+            address = address_of(view)
             if address % self._sector_bytes or length % self._sector_bytes:
                 return False
-            _pack_iovec(self._vectors, position, address, length)
-            position += _IOVEC_BYTES
-            total += length
-        assert total == io.length
-        if len(io.buffers) == 1:
-            ring.push(io.kind, io.offset, address, total, tag)
+            spans.append((address, length))
+            for start in range(0, length if is_cached_write else 0, CACHED_PIECE_BYTES):
+                pieces.append((address + start, min(CACHED_PIECE_BYTES, length - start)))
+        assert sum([length for _address, length in spans]) == io.length
+        if (
+            is_cached_write
+            and io.length > CACHED_PIECE_BYTES
+            and len(pieces) <= len(self._free_tags)
+        ):
+            offset = io.offset
+            for address, length in pieces:
+                ring.push(WRITE, offset, address, length, self._take_tag(io))
+                offset += length
+        elif len(spans) == 1:
+            ring.push(io.kind, io.offset, spans[0][0], io.length, self._take_tag(io))
         else:
-            ring.push(WRITE_VECTOR, io.offset, self._vectors_address + first, len(io.buffers), tag)
+            tag = self._take_tag(io)
+            first = position = tag * _VECTOR_BYTES
+            for address, length in spans:
+                _pack_iovec(self._vectors, position, address, length)
+                position += _IOVEC_BYTES
+            ring.push(WRITE_VECTOR, io.offset, self._vectors_address + first, len(spans), tag)
         return True
 
     def _submit_again(self) -> None:
@@ -375,7 +400,10 @@ class DiskQueue:
             assert io is not None
             self._running[tag] = None
             self._free_tags.append(tag)
-            if self._end_step(io, result):
+            io.entries -= 1
+            if io.step_result >= 0:  # the first error stands
+                io.step_result = result if result < 0 else io.step_result + result
+            if not io.entries and self._end_step(io, io.step_result):
                 ended.append(io)
                 has_reads = has_reads or io.kind == READ
         if has_reads:

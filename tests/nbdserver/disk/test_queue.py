@@ -147,15 +147,17 @@ def test_more_operations_than_the_ring_holds_wait_their_turn(
 
 
 @each_mode
+@pytest.mark.parametrize("length", [8192, MIB])
 def test_a_short_transfer_is_never_reported_as_done(
-    tmp_path: Path, direct: bool, engine: str
+    tmp_path: Path, direct: bool, engine: str, length: int
 ) -> None:
     async def scenario() -> None:
         with contextlib.closing(Bench(tmp_path / "r0.img", direct, engine)) as bench:
             limits = resource.getrlimit(resource.RLIMIT_FSIZE)
             resource.setrlimit(resource.RLIMIT_FSIZE, (2 * MIB, limits[1]))
             try:
-                write = bench.queue.write(2 * MIB - 4096, 8192, [bytes(8192)], bool, None)
+                data = memoryview(mmap.mmap(-1, length))
+                write = bench.queue.write(2 * MIB - length // 2, length, [data], bool, None)
                 await bench.drain()
             finally:
                 resource.setrlimit(resource.RLIMIT_FSIZE, limits)
