@@ -1,7 +1,7 @@
 """`python -m bench.forwarding`: measure a client on the secondary against one on the primary.
 
-Two daemons on loopback serve two volumes from the page cache, one with each `export` setting. The
-routes take turns, so that each ratio compares samples that are seconds apart.
+Two daemons on loopback serve two volumes, one with each `export` setting. The routes take
+turns, so that each ratio compares samples that are seconds apart.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
 from tests.support.pair import Pair
 
 SIZE_BYTES = 128 * MIB
-VOLUMES = (VolumeSpec("plain", SIZE_BYTES), VolumeSpec("any", SIZE_BYTES, ('export = "any"',)))
 DEPTH = 32
 SWITCH_RUN_S = 3
 
@@ -62,21 +61,26 @@ def stall_s(pair: Pair, to: Node) -> float:
 @click.option("--rounds", default=5, help="Samples of each route and pattern.")
 @click.option("--seconds", default=2, help="The length of a sample.")
 @click.option("--switches", default=10, help="Planned switches under load.")
+@click.option("--cache", type=click.Choice(["direct", "writeback"]), default="direct")
 @click.option(
     "--tree",
     type=click.Path(exists=True, path_type=Path),
     help="Run the daemons from this folder instead of the compiled build of the checkout.",
 )
-def main(rounds: int, seconds: int, switches: int, tree: Path | None) -> None:
+def main(rounds: int, seconds: int, switches: int, cache: str, tree: Path | None) -> None:
     """Run the benchmark."""
     if reason := fio.missing():
         raise click.ClickException(reason)
     root = (tree or builds.compiled(ROOT)).resolve()
-    with Pair.make(VOLUMES) as pair:
+    volumes = tuple(
+        VolumeSpec(name, SIZE_BYTES, (f'export = "{export}"', f'cache = "{cache}"'))
+        for name, export in (("plain", "primary"), ("any", "any"))
+    )
+    with Pair.make(volumes) as pair:
         for node in pair.nodes:
             node.root = root
-        pair.start_in_sync(pair.alpha, tuple(volume.name for volume in VOLUMES))
-        for volume in VOLUMES:
+        pair.start_in_sync(pair.alpha, tuple(volume.name for volume in volumes))
+        for volume in volumes:
             fio.run(fio.fill_arguments(pair.alpha.uri(volume.name), SIZE_BYTES))
         for pattern in ("randread", "randwrite") if rounds else ():
             report_rates(pair, pattern, rounds, seconds)

@@ -1,3 +1,5 @@
+"""Pairs of real daemons whose volume has `export = "any"`."""
+
 import pytest
 
 from tests.e2e.forwarding.riding import ANY, new_ledger
