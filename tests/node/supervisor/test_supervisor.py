@@ -203,7 +203,8 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "alone": "continue",
                     "resync_rate_bytes_max": 0,
                     "export": "primary",
-                    "cache": "writeback",
+                    "cache": "direct",
+                    "wide_intents": True,
                 }
                 assert settings["peer"] == {
                     "name": "beta",
