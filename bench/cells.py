@@ -108,7 +108,6 @@ PAIRS = ("repl", "repl-interpreted", "limit", "mirror-tcp", "mirror-unix")
 SINGLES = ("repl-single", "nbdserver", "limit-single", "nbdkit", "qemu-nbd")
 #: What nearly every row of the full suite is measured against.
 NEAR_PAIRS = ("repl", "limit", "mirror-tcp", "mirror-unix")
-TLS_SINGLES = ("nbdserver-tls", "nbdkit-tls")
 SHORT_PAIRS = ("repl", "limit", "mirror-unix")
 SHORT_SINGLES = ("repl-single", "nbdserver", "limit-single", "nbdkit")
 
@@ -236,8 +235,6 @@ def single_rows(wide: tuple[str, ...], short: tuple[str, ...]) -> tuple[Row, ...
         _row("one-write-1m", WRITE_1M, wide, "one copy"),
         _row("one-read-1m", READ_1M, wide, "one copy"),
         _row("one-read-1m-malloc", READ_1M_MALLOC, SHORT_SINGLES, "one copy", "buffers of malloc"),
-        _row("one-tls-write-128k", WRITE_128K, TLS_SINGLES, "one copy", "client over TLS"),
-        _row("one-tls-read-128k", READ_128K, TLS_SINGLES, "one copy", "client over TLS"),
     )
 
 

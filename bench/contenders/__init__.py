@@ -30,11 +30,9 @@ CONTENDERS: dict[str, Contender] = {
         QemuPair("mirror-tcp", "qemu mirror over TCP"),
         QemuPair("mirror-unix", "qemu mirror over a Unix socket", unix=True),
         Repl("repl-single", "this project, one copy", replicated=False),
-        NbdServer("nbdserver", "nbdserver (ours, plain file)"),
-        NbdServer("nbdserver-tls", "nbdserver over TLS", tls=True),
+        NbdServer(),
         Limit("limit-single", "C limit, one copy", replicated=False),
-        Nbdkit("nbdkit", "nbdkit file"),
-        Nbdkit("nbdkit-tls", "nbdkit file over TLS", tls=True),
+        Nbdkit(),
         QemuNbd(),
         BareFilesystem(),
     )

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.certificates import server_certificates, unverified
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, accepts, running
 from repl.build import COMPILED, INTERPRETED
@@ -110,7 +109,8 @@ class Repl(Contender):
             groups = [node.groups[-1] for node in nodes]
             uri = nodes[0].uri(VOLUME)
             if self._tls is Tls.EVERYWHERE:
-                uri = unverified(uri)
+                # fio cannot be told where certificates are. The encryption is the same without.
+                uri = f"nbds{uri.removeprefix('nbd')}&tls-verify-peer=false"
             yield Served(
                 uri,
                 (groups[0],),
@@ -165,12 +165,7 @@ class NbdServer(Contender):
     """`python -m nbdserver FILE`: what our NBD server costs without any replication."""
 
     kind = Kind.OURS
-    replicated = False
-
-    def __init__(self, key: str, title: str, *, tls: bool = False) -> None:
-        self.key = key
-        self.title = title
-        self._tls = tls
+    key, title, replicated = "nbdserver", "nbdserver (ours, plain file)", False
 
     def missing(self) -> str:
         return ""
@@ -183,10 +178,6 @@ class NbdServer(Contender):
         backing, socket = place.backing("plain"), place.folder / "nbd.sock"
         command = [sys.executable, "-m", "nbdserver", str(backing), "--socket", str(socket)]
         uri = f"nbd+unix:///?socket={socket}"
-        if self._tls:
-            folder = server_certificates(place.folder / "tls")
-            command += ["--tls=required", f"--tls-certificates={folder}"]
-            uri = unverified(uri)
         log = place.folder / "nbdserver.log"
         with running(command, log, lambda: accepts(socket), cwd=product_root()) as group:
             yield Served(uri, (group,), (), (backing,))

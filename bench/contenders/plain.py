@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.certificates import server_certificates, unverified
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders.qemu import fastest_aio, first_line
 from bench.processes import accepts, missing_command, running
@@ -30,36 +29,19 @@ class PlainServer(Contender):
     def command(self, place: Place, backing: Path, socket: Path) -> list[str]:
         """Return how to serve `backing` on `socket`, in the foreground."""
 
-    def uri(self, socket: Path) -> str:
-        """Return under which name clients find the export."""
-        return f"nbd+unix:///?socket={socket}"
-
     @contextlib.contextmanager
     def serve(self, place: Place) -> Iterator[Served]:
         backing, socket = place.backing("plain"), place.folder / "nbd.sock"
         command = self.command(place, backing, socket)
         with running(command, place.folder / "server.log", lambda: accepts(socket)) as group:
-            yield Served(self.uri(socket), (group,), (), (backing,))
+            yield Served(f"nbd+unix:///?socket={socket}", (group,), (), (backing,))
 
 
 class Nbdkit(PlainServer):
-    program = "nbdkit"
-
-    def __init__(self, key: str, title: str, *, tls: bool = False) -> None:
-        self.key = key
-        self.title = title
-        self._tls = tls
+    key, title, program = "nbdkit", "nbdkit file", "nbdkit"
 
     def command(self, place: Place, backing: Path, socket: Path) -> list[str]:
-        tls: list[str] = []
-        if self._tls:
-            folder = server_certificates(place.folder / "tls")
-            tls = ["--tls=require", f"--tls-certificates={folder}"]
-        return [self.program, "--foreground", "--unix", str(socket), *tls, "file", str(backing)]
-
-    def uri(self, socket: Path) -> str:
-        plain = super().uri(socket)
-        return unverified(plain) if self._tls else plain
+        return [self.program, "--foreground", "--unix", str(socket), "file", str(backing)]
 
 
 class QemuNbd(PlainServer):

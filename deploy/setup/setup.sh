@@ -58,7 +58,6 @@ python3-dev     /usr/include/python3*/Python.h
 # What only the benchmarks use.
 readonly BENCH_PACKAGES="
 nbdkit              nbdkit
-nbd-server          nbd-server
 qemu-utils          qemu-nbd
 qemu-system-common  qemu-storage-daemon
 util-linux          taskset
