@@ -111,7 +111,8 @@ def start_mirror(monitor: Path) -> None:
                 "job-id": "mirror",
                 "device": "local",
                 "target": "peer",
-                "sync": "full",
+                # Both files are empty. A full copy would allocate all of a sparse target.
+                "sync": "none",
                 "copy-mode": "write-blocking",
             },
         )
