@@ -92,7 +92,7 @@ test-all: setup ## everything: about three hours on two quiet cores
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 
-bench-quick: ## the published table: the disk, PostgreSQL and the cache, beside QEMU; as root, 5 minutes
+bench-quick: ## the published table: the disk, PostgreSQL and the cache, beside QEMU; as root, 7 minutes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run quick $(REPEATED)

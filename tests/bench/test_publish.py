@@ -56,7 +56,7 @@ def test_committed_table_has_every_target_as_it_is_now():
 
 
 def test_readme_quotes_the_published_figures():
-    published = {row[0]: [row[1], f"{row[3].split()[0]} {row[2]}"] for row in published_rows()}
+    published = {row[0]: [row[1], f"{row[3].split()[0]} ×{row[2][1:]}"] for row in published_rows()}
     quoted = [row for row in rows_in((ROOT / "README.md").read_text()) if row[0] in published]
     assert quoted
     assert all(row[1:] == published[row[0]] for row in quoted)
