@@ -28,6 +28,13 @@ RECORDED = (
     "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
 )
 
+#: What replaces an asynchronous sync. It must still report its end, or nothing would be promised.
+_STAND_INS = {
+    "repl/node/worker/datapath/loop.py::DataPath._sync": (
+        b"(lambda _done, n: self._loop.call_soon(self._run_again, "
+        b"lambda: self.volume.sync_done(n)))"
+    ),
+}
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
     "repl/node/worker/datapath/loop.py::DataPath._sync": RECORDED,
@@ -101,7 +108,8 @@ class Place:
         """Return the file's text without this sync and with all lines where they were."""
         lines = (ROOT / self.path).read_bytes().splitlines(keepends=True)
         line = lines[self.last_line - 1]
-        lines[self.last_line - 1] = line[: self.start] + b"(lambda *_: None)" + line[self.end :]
+        stand_in = _STAND_INS.get(self.name, b"(lambda *_: None)")
+        lines[self.last_line - 1] = line[: self.start] + stand_in + line[self.end :]
         return b"".join(lines).decode()
 
 

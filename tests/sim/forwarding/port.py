@@ -7,6 +7,7 @@ each client that is closed.
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -396,5 +397,6 @@ def _shown(message) -> str:
         return f"Reply {message.number} {message.result.op}"
     if isinstance(message, Heard):
         return f"Heard {message.count}"
-    fields = {name: getattr(message, name) for name in message.__slots__ if name != "lineage"}
+    names = (field.name for field in dataclasses.fields(message))
+    fields = {name: getattr(message, name) for name in names if name != "lineage"}
     return f"{type(message).__name__} {fields or ''}"
