@@ -39,7 +39,8 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
     """Install `bundle` under an absolute `root`. Only the root "/" is ever started."""
     with files.reported(root):
         root.mkdir(parents=True, exist_ok=True)
-        with files.locked(root):
+        # Machines made of namespaces share the directory "/", but each has its own /etc.
+        with files.locked(Path("/etc") if root == Path("/") else root):
             plan = make_plan(bundle, root)
             if plan.image is None:
                 _check_machine(plan)
