@@ -187,6 +187,7 @@ class RegisterArbiter:
         self._value, self._record, self._has_read = value, record, True
         if record is None:
             self.disarm(f"{self._name} has lost the volume's record")
+            self._writer = 0  # the serial is forgotten, so a backup could not be recognized
         elif record.serial < self._serial or (
             before is not None and before.serial == record.serial and before != record
         ):
