@@ -163,7 +163,7 @@ def test_dead_power_switch_holds_the_survivor_until_an_operator_confirms(make_pa
             assert_refused(survivor, "PROMOTE_NOT_FENCED", "promote", "r0")
         lab.run("stonith_admin", "--confirm", dead.name)
         writers.wait_served_by(survivor)
-        lab.power_switch.is_dead = False
+        # The switch stays dead. An attempt that is still under way would cut the power again.
         lab.boot(dead)
     assert assert_recovered(lab) is survivor
 

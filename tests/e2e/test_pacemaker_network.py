@@ -8,8 +8,10 @@ from tests.support.daemon import wait_for
 
 pytestmark = pytest.mark.slow
 
-#: In a divided cluster of two, the promoted node fences first.
-PROMOTED_WINS = "property priority-fencing-delay=10s\nrsc_defaults priority=10\n"
+#: In a divided cluster of two, the promoted node fences first. Only the clone may have a priority:
+#: the fence device's would count for the node on which it happens to run.
+FENCING_DELAY = "property priority-fencing-delay=10s\n"
+CLONE_PRIORITY = "--resource r0-clone --meta --set-parameter priority --parameter-value 1"
 
 
 def test_peer_consents_when_only_the_replication_link_is_cut(make_pacemaker_lab):
@@ -65,7 +67,8 @@ def test_isolated_machine_is_fenced_by_the_majority(make_pacemaker_lab, role):
 
 def test_divided_cluster_of_two_keeps_its_primary(make_pacemaker_lab):
     lab = make_pacemaker_lab(witness=False)
-    primary, secondary = start(lab, PROMOTED_WINS)
+    primary, secondary = start(lab, FENCING_DELAY)
+    lab.run("crm_resource", *CLONE_PRIORITY.split())
     with lab.writing() as writers:
         writers.wait_served_by(primary)
         lab.isolate(primary)
