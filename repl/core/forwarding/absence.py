@@ -10,7 +10,7 @@ REGION_SHIFT_MIN: Final = 9
 
 
 class AbsenceLog:
-    """The regions written since the primary went on without the other gateway."""
+    """The regions written since the primary began to serve without its peer's gateway."""
 
     def __init__(self, size_bytes: int) -> None:
         self._shift = max(REGION_SHIFT_MIN, (size_bytes - 1).bit_length() - REGIONS_SHIFT)

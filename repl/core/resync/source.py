@@ -121,7 +121,7 @@ class Source:
     def start(self) -> None:
         """Start the resync, at once or after a sync."""
         if self._form is Form.AS_RESYNC:
-            # The target may hold the only durable copy of a write, and is about to give way.
+            # Only the target may have a write on stable storage, and it becomes inconsistent next.
             self._volume.syncs.request(self._peer.on_this_connection(self._send_start))
         else:
             self._send_start()
@@ -168,7 +168,7 @@ class Source:
             raise PeerError("READY: it does not answer what was started")
         self._answered = True
         if self._form is Form.AS_RESYNC:
-            # The target has stored that it gives way, so no better replica than this one is left.
+            # The target has stored that it is inconsistent, so this is the best replica left.
             volume.record = volume.record.finish_crash_recovery()
         peer.trust_newest_only()
         volume.commits.when_stored(volume.record, peer.on_this_connection(self._begin))

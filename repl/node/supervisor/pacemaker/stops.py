@@ -1,7 +1,7 @@
 """The evidence that a peer has stopped, from which `ClusterView.stops` is counted.
 
-The core lets a node go on alone when the count rises. So a doubtful event is not counted, and the
-node then waits. This module does no I/O.
+The core lets a node continue degraded when the count rises. So a doubtful event is not counted, and
+the node then waits. This module does no I/O.
 """
 
 from __future__ import annotations

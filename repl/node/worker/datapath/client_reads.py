@@ -184,7 +184,7 @@ class Reader:
     def send_ended(self, paused: bool) -> None:
         """Send the data of the reads that the disk has ended. Call it inside their turn.
 
-        `paused` says that the process stood still before this turn. Another node may be primary by
+        `paused` says that a process pause preceded this turn. Another node may be primary by
         now, so the core then decides on the requests again.
         """
         if not self._ended:

@@ -1,4 +1,4 @@
-"""The outcome of a request, on its way from the primary's data path to the client."""
+"""The result of a request, which a gateway passes from the primary's data path to the client."""
 
 from __future__ import annotations
 
