@@ -1,0 +1,1 @@
+"""Figures of day-to-day operations: what a reload, a grow, a verify and monitoring cost."""
