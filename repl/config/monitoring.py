@@ -1,0 +1,149 @@
+"""The `[hook]` table, and the rules for the web page's keys in `[node]`."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import ssl
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from repl.config import kinds
+from repl.config.addresses import Address
+from repl.config.files import FileContents
+from repl.config.schema import Key, Kind, Place, setting
+from repl.events import EVENTS, SEVERITIES, WARNING
+
+#: The page does not limit attempts, so a token must be too long to guess.
+_TOKEN: Final = re.compile(rb"[!-~]{16,256}")
+_WEB_KEYS: Final = ("web_certificate", "web_key", "web_token_file", "web_public")
+
+
+def _command(value: Any, place: Place) -> tuple[str, ...]:
+    if isinstance(value, str):
+        raise ValueError('must be a list like ["/usr/local/bin/notify", "--to", "ops"]')
+    words: tuple[str, ...] = kinds.NAMES.parse(value, place)
+    if not words or not os.path.isabs(words[0]) or any("\0" in word for word in words):
+        raise ValueError("must begin with the absolute path of a program, and contain no NUL")
+    return words
+
+
+def _event_codes(value: Any, place: Place) -> tuple[str, ...]:
+    codes: tuple[str, ...] = kinds.NAMES.parse(value, place)
+    for code in codes:
+        if code not in EVENTS:
+            close = difflib.get_close_matches(code.upper(), EVENTS, n=1)
+            hint = f"; did you mean '{close[0]}'?" if close else ""
+            place.report(f"{code!r} is not the code of an event{hint}")
+    return codes
+
+
+@dataclass(frozen=True, slots=True)
+class HookSettings:
+    command: tuple[str, ...] = setting(
+        Key(
+            "command",
+            Kind("a list of texts", _command, placeholder=()),
+            "The absolute path of the program, and its arguments. No shell interprets them.",
+            'command = ["/usr/local/bin/notify"]',
+        )
+    )
+    severity: str = setting(
+        Key(
+            "severity",
+            kinds.choice(*SEVERITIES, "none"),
+            'Run it for events of at least this severity. With `"none"`, only `events` counts.',
+        ),
+        default=WARNING,
+    )
+    events: tuple[str, ...] = setting(
+        Key(
+            "events",
+            Kind("a list of [event codes](events.md)", _event_codes),
+            "Run it for these events too, whatever their severity.",
+            default_text="none",
+        ),
+        default=(),
+    )
+    timeout_s: float = setting(
+        Key("timeout_s", kinds.seconds(0.1, 3600), "How long it may run before it is killed."),
+        default=30.0,
+    )
+
+    def selects(self, code: str, severity: str) -> bool:
+        """Return whether the hook is to run for such an event."""
+        wanted = () if self.severity == "none" else SEVERITIES[SEVERITIES.index(self.severity) :]
+        return code in self.events or severity in wanted
+
+
+class WebKeys(Protocol):
+    """The keys of `[node]` that concern the web page."""
+
+    @property
+    def web(self) -> Address | None: ...
+    @property
+    def web_certificate(self) -> str | None: ...
+    @property
+    def web_key(self) -> str | None: ...
+    @property
+    def web_token_file(self) -> str | None: ...
+    @property
+    def web_public(self) -> bool: ...
+
+
+def read_token(path: str) -> bytes:
+    """Return the token in a file. Raises ValueError with a message for the user."""
+    try:
+        with open(path, "rb") as file:
+            token = file.read(1024).strip()
+    except OSError as error:
+        raise ValueError(f"{path}: {error.strerror}") from error
+    if not _TOKEN.fullmatch(token):
+        raise ValueError(
+            f"{path} must hold 16 to 256 ASCII characters without spaces; "
+            "openssl rand -hex 16 makes such a token"
+        )
+    return token
+
+
+def web_context(certificate: str, key: str) -> ssl.SSLContext:
+    """Return the page's TLS context. Raises ValueError with a message for the user."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        # Without a password, OpenSSL would ask for one on the terminal.
+        context.load_cert_chain(certificate, key, password="")
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise ValueError(f"{certificate} and {key} cannot be used together: {reason}") from error
+    return context
+
+
+def check_web(node: WebKeys, contents: FileContents) -> None:
+    """Report the problems of the page's keys and of the files that they name."""
+    if node.web is None:
+        for key in _WEB_KEYS:
+            if contents.has("node", key) and not contents.has("node", "web"):
+                contents.report(("node", key), "has a meaning only with [node] web")
+        return
+    if node.web_certificate and node.web_key:
+        try:
+            web_context(node.web_certificate, node.web_key)
+        except ValueError as problem:
+            contents.report(("node", "web_certificate"), str(problem))
+    elif node.web_certificate or node.web_key:
+        missing = "web_key" if node.web_certificate else "web_certificate"
+        contents.report(("node", missing), "required: web_certificate and web_key go together")
+    if node.web_token_file:
+        try:
+            read_token(node.web_token_file)
+        except ValueError as problem:
+            contents.report(("node", "web_token_file"), str(problem))
+    is_protected = node.web_certificate and node.web_token_file
+    if not (node.web.is_loopback or is_protected or node.web_public):
+        contents.report(
+            ("node", "web"),
+            f"{node.web} is beyond loopback: add web_certificate, web_key and web_token_file, or "
+            "show the page to everyone who reaches it with web_public = true",
+        )
