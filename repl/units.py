@@ -1,9 +1,9 @@
 """Parsing and formatting of sizes, rates and durations: "10GiB", "250MB/s", "3m12s".
 
-Parsing is strict. Ambiguous text is refused with a message that shows the correct form. Results are
-in base units: bytes, bytes per second and seconds. The output of `format_duration` parses back to
-the same value, to the millisecond; the other formats round for display. This module has no project
-imports.
+Units are read as `truncate` reads them, in any letter case: "G" and "GiB" are binary, and "GB" is
+decimal. Ambiguous text is refused with a message that shows the correct form. Results are in base
+units: bytes, bytes per second and seconds. The output of `format_duration` parses back to the same
+value, to the millisecond; the other formats round for display. This module has no project imports.
 """
 
 from __future__ import annotations
@@ -40,7 +40,13 @@ TEXT_CHARACTERS_MAX = 64
 
 _BINARY = ("EiB", "PiB", "TiB", "GiB", "MiB", "KiB")
 _DECIMAL = ("EB", "PB", "TB", "GB", "MB", "kB")
-_QUANTITY = re.compile(r"([0-9]+(?:\.[0-9]+)?) ?([A-Za-z]*)", re.ASCII)
+_FACTORS = {
+    "": 1,
+    **{name.lower(): factor for name, factor in SIZE_UNITS.items()},
+    **{name[:length].lower(): SIZE_UNITS[name] for name in _BINARY for length in (1, 2)},
+}
+_QUANTITY = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)\s*")
+_BITS = re.compile(r"[KMGTk]i?b|(?i:[kmgt]?i?(?:bits?|bps))")
 _PLAIN_SECONDS = re.compile(r"[0-9]+(?:\.[0-9]+)?", re.ASCII)
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|d|h|m|s)", re.ASCII)
 
@@ -50,35 +56,45 @@ class UnitInvalid(ValueError):
 
 
 def parse_size(text: str) -> int:
-    """Parse a size into bytes: "4096", "512MiB", "1.5 GiB", "1TB".
+    """Parse a size into bytes: "4096", "10G", "512MiB", "1.5 GiB", "1TB".
 
-    Raises UnitInvalid for an unknown unit, a missing or negative number, or a fraction of a byte.
+    "1.1G" is rounded down to whole bytes. Raises UnitInvalid for an unknown unit, a missing or
+    negative number, or a fraction without a unit.
     """
-    return _whole_bytes(text, "size", '"10GiB", "512MiB", "1TB" or a number of bytes')
+    form = '"10G", "512MiB", "1TB" or a number of bytes'
+    return _bytes(text, *_quantity(text, "size", form), form)
 
 
 def parse_rate(text: str) -> int:
-    """Parse a rate into bytes per second: "250MB/s", "1GiB/s", "4096 B/s"."""
-    form = '"250MB/s" or "64MiB/s"'
-    if not text.endswith("/s"):
-        raise UnitInvalid(f"{_shown(text)} is not a rate; write it like {form}")
-    return _whole_bytes(text[:-2].rstrip(" "), "rate", form)
+    """Parse a rate into bytes per second: "250MB/s", "1GiB/s", "4096 B/s", "200M".
+
+    A bare number is refused, because DRBD reads it as KiB/s. So is a unit that may mean bits.
+    """
+    form = '"200M", "250MB/s" or "64MiB/s"'
+    amount, per_second = re.subn(r"/\s*(?:s|sec)\s*\Z", "", text, flags=re.IGNORECASE)
+    number, unit = _quantity(amount, "rate", form)
+    if not unit and not per_second:
+        raise UnitInvalid(f"{_shown(text)} has no unit; write it like {form}")
+    if _BITS.fullmatch(unit):
+        raise UnitInvalid(f"{_shown(text)} may mean bits; give bytes per second, like {form}")
+    return _bytes(text, number, unit, form)
 
 
-def _whole_bytes(text: str, noun: str, form: str) -> int:
+def _quantity(text: str, noun: str, form: str) -> tuple[Fraction, str]:
     match = _QUANTITY.fullmatch(text) if len(text) <= TEXT_CHARACTERS_MAX else None
     if match is None:
-        raise UnitInvalid(f"{_shown(text)} is not a {noun}; write it like {form}")
-    number, unit = match[1], match[2] or "B"
-    if unit not in SIZE_UNITS:
-        meant = [name for name in SIZE_UNITS if name.lower() in (unit.lower(), unit.lower() + "b")]
-        meant += [name for name in _BINARY if name[0].lower() == unit.lower()]
-        hint = f"; did you mean {' or '.join(sorted(set(meant)))}?" if meant else f"; use {form}"
-        raise UnitInvalid(f"{_shown(text)} has the unknown unit {_shown(unit)}{hint}")
-    amount = Fraction(number) * SIZE_UNITS[unit]
-    if amount.denominator != 1:
+        cause = ": a comma may separate decimals or thousands" if "," in text else ""
+        raise UnitInvalid(f"{_shown(text)} is not a {noun}{cause}; write it like {form}")
+    return Fraction(match[1]), match[2]
+
+
+def _bytes(text: str, number: Fraction, unit: str, form: str) -> int:
+    factor = _FACTORS.get(unit.lower())
+    if factor is None:
+        raise UnitInvalid(f"{_shown(text)} has the unknown unit {_shown(unit)}; use {form}")
+    if factor == 1 and number.denominator != 1:
         raise UnitInvalid(f"{_shown(text)} is not a whole number of bytes")
-    return int(amount)
+    return int(number * factor)
 
 
 def parse_duration(text: str) -> float:

@@ -24,6 +24,15 @@ from repl.units import UnitInvalid
         ("1KB", 1000),
         ("1.5GiB", 3 << 29),
         ("8EiB", 8 << 60),
+        ("10G", 10 << 30),
+        ("10g", 10 << 30),
+        ("10Gi", 10 << 30),
+        ("10gib", 10 << 30),
+        ("1.5T", 3 << 39),
+        ("500M", 500 << 20),
+        ("10gb", 10**10),
+        (" 10 \N{NO-BREAK SPACE}GB\n", 10**10),
+        ("0.3KiB", 307),
     ],
 )
 def test_size_texts_mean_bytes(text: str, size_bytes: int) -> None:
@@ -39,17 +48,13 @@ def test_size_texts_mean_bytes(text: str, size_bytes: int) -> None:
         "-1",
         "+1",
         "1e9",
-        "10  GiB",
-        " 10GiB",
-        "10GiB ",
-        "10GiB\n",
         "10XB",
         "0x10",
         "1_000",
         "1.GiB",
         ".5GiB",
         "1.5",
-        "0.3KiB",
+        "1,5G",
         "١GiB",
         "1GiB/s",
         "nan",
@@ -61,15 +66,6 @@ def test_unclear_sizes_are_refused(text: str) -> None:
         units.parse_size(text)
 
 
-@pytest.mark.parametrize(
-    ("text", "hint"),
-    [("10G", "GB or GiB"), ("10gib", "GiB"), ("5m", "MB or MiB"), ("7GIB", "GiB")],
-)
-def test_ambiguous_unit_names_the_units_meant(text: str, hint: str) -> None:
-    with pytest.raises(UnitInvalid, match=f"did you mean {hint}"):
-        units.parse_size(text)
-
-
 def test_refusal_shows_no_control_characters() -> None:
     with pytest.raises(UnitInvalid) as refusal:
         units.parse_size("1\x1b[31mGiB")
@@ -78,13 +74,24 @@ def test_refusal_shows_no_control_characters() -> None:
 
 @pytest.mark.parametrize(
     ("text", "rate_bytes_per_s"),
-    [("250MB/s", 250_000_000), ("64 MiB/s", 64 << 20), ("4096 B/s", 4096), ("4096/s", 4096)],
+    [
+        ("250MB/s", 250_000_000),
+        ("64 MiB/s", 64 << 20),
+        ("4096 B/s", 4096),
+        ("4096/s", 4096),
+        ("200M", 200 << 20),
+        ("200m/S", 200 << 20),
+        ("250MB", 250_000_000),
+        ("1 mb / s", 10**6),
+    ],
 )
 def test_rate_texts_mean_bytes_per_second(text: str, rate_bytes_per_s: int) -> None:
     assert units.parse_rate(text) == rate_bytes_per_s
 
 
-@pytest.mark.parametrize("text", ["", "/s", "250MB", "250MB/m", "250Mb/s", "MB/s", "-1MB/s"])
+@pytest.mark.parametrize(
+    "text", ["", "/s", "250", "1Gbit/s", "10Mbps", "250MB/m", "250Mb/s", "MB/s", "-1MB/s"]
+)
 def test_unclear_rates_are_refused(text: str) -> None:
     with pytest.raises(UnitInvalid):
         units.parse_rate(text)

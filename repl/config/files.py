@@ -70,7 +70,7 @@ def read_files(file: str) -> FileContents:
     """
     contents = FileContents(file)
     broken: list[str] = []
-    for part in (file, *_fragments(file)):
+    for part in files_of(file):
         try:
             table = tomllib.loads(_read(part).decode("utf-8"))
         except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as failure:
@@ -84,6 +84,11 @@ def read_files(file: str) -> FileContents:
             f"correct it, then:  replctl config check {file}",
         )
     return contents
+
+
+def files_of(file: str) -> list[str]:
+    """Return `file` and the files of `conf.d` beside it, in the order in which they are read."""
+    return [file, *_fragments(file)]
 
 
 def _fragments(file: str) -> list[str]:

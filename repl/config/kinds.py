@@ -10,12 +10,12 @@ from typing import Any
 from nbdserver import limits as nbd_limits
 from repl import units
 from repl.config.addresses import Address, parse_address
+from repl.config.constants import NAME_PATTERN as NAME_PATTERN
+from repl.config.constants import NAME_RULE as NAME_RULE
+from repl.config.constants import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from repl.config.schema import Kind, Place, expect, shown
 
-NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
-NAME_RULE = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 ADDRESSES_PER_PEER_MAX = 4
-UNIX_PATH_BYTES_MAX = 107
 SIZE_BYTES_MIN = 1 << 20
 #: On a larger volume, one block of the dirty bitmap would not fit into a frame.
 SIZE_BYTES_MAX = 64 << 40
@@ -130,26 +130,39 @@ def _fingerprint(value: Any, place: Place) -> str:
     return plain
 
 
-def _size(value: Any, _place: Place) -> int:
+def volume_size(value: Any) -> tuple[int, str]:
+    """Return a volume's size in whole blocks, and a note if that is less than `value`.
+
+    `value` is text or a number of bytes. Raises ValueError with a message for the user.
+    """
     size = units.parse_size(value) if isinstance(value, str) else value
     if type(size) is not int:
         raise ValueError('must be text like "10GiB" or a whole number of bytes')
     if not SIZE_BYTES_MIN <= size <= SIZE_BYTES_MAX:
-        raise ValueError(f"must be 1MiB to 64TiB, not {size} bytes")
-    if size % BLOCK_BYTES:
-        lower = size - size % BLOCK_BYTES
-        raise ValueError(
-            f"{size} is not a multiple of {BLOCK_BYTES}; "
-            f"near it are {lower} and {lower + BLOCK_BYTES}"
-        )
-    return size
+        hint = "; a number without a unit counts bytes" if str(value).isdigit() else ""
+        raise ValueError(f"must be 1MiB to 64TiB, not {size} bytes{hint}")
+    rounded = size - size % BLOCK_BYTES
+    if rounded == size:
+        return size, ""
+    return rounded, (
+        f"{shown(value)} is rounded down to {rounded} bytes ({units.format_size(rounded)}), "
+        f"a multiple of {BLOCK_BYTES}"
+    )
 
 
-def _rate(value: Any, _place: Place) -> int:
-    rate = units.parse_rate(_text(value))
-    if not 1 <= rate <= RATE_BYTES_PER_S_MAX:
-        raise ValueError(f"must be 1 to 2**60 bytes per second, not {rate}")
-    return rate
+def _size(value: Any, place: Place) -> int:
+    size_bytes, note = volume_size(value)
+    if note:
+        place.note(note)
+    return size_bytes
+
+
+def rate(text: str) -> int:
+    """Return a rate limit in bytes per second. Raises ValueError with a message for the user."""
+    rate_bytes_per_s = units.parse_rate(text)
+    if not 1 <= rate_bytes_per_s <= RATE_BYTES_PER_S_MAX:
+        raise ValueError(f"must be 1 to 2**60 bytes per second, not {rate_bytes_per_s}")
+    return rate_bytes_per_s
 
 
 FLAG = Kind("`true` or `false`", _flag)
@@ -162,5 +175,5 @@ ADDRESS = Kind("an address", _address)
 ONLY_ADDRESS = Kind("an address", lambda value, place: (_address(value, place),))
 ADDRESSES = Kind(f"a list of 1 to {ADDRESSES_PER_PEER_MAX} addresses", _addresses)
 FINGERPRINT = Kind("64 hexadecimal digits, with or without colons", _fingerprint)
-SIZE = Kind('bytes, or text like `"10GiB"`', _size, placeholder=0)
-RATE = Kind('text like `"100MB/s"`', _rate)
+SIZE = Kind('bytes, or text like `"10G"` or `"10GiB"`', _size, placeholder=0)
+RATE = Kind('text like `"100MB/s"` or `"200M"`', lambda value, _place: rate(_text(value)))

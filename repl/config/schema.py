@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass
 from typing import Any
 
-from repl.config.files import FileContents, KeyPath
+from repl.config.files import FileContents, KeyPath, dotted
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,14 +24,20 @@ class Place:
 
     contents: FileContents
     path: KeyPath = ()
+    #: What was read in another way than it was written. All places of one reading share the list.
+    notes: list[str] = dataclasses.field(default_factory=list)
 
     def below(self, key: str) -> Place:
         """Return the position of `key` in the table at this position."""
-        return Place(self.contents, (*self.path, key))
+        return Place(self.contents, (*self.path, key), self.notes)
 
     def report(self, problem: str) -> None:
         """Record a problem with the value at this position."""
         self.contents.report(self.path, problem)
+
+    def note(self, remark: str) -> None:
+        """Record how the value at this position was read, where an operator should know."""
+        self.notes.append(f"{dotted(self.path)}: {remark}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
+from repl.config.constants import CONTROL_DEFAULT as CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, read_files
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
@@ -28,7 +29,6 @@ from repl.errors import ConfigInvalid
 from repl.tls.files import TlsFiles, problem_of
 
 PEERS_PER_VOLUME_MAX = 1
-CONTROL_DEFAULT = "/run/repl/repld.sock"
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +177,8 @@ class VolumeSettings:
         Key(
             "size",
             kinds.SIZE,
-            "The volume's size: 1 MiB to 64 TiB, a multiple of 4096, the same on both nodes.",
+            "The volume's size: 1 MiB to 64 TiB, the same on both nodes. It is rounded down to a "
+            "multiple of 4096.",
             'size = "10GiB"',
         )
     )
@@ -406,6 +407,8 @@ class Config:
         Key("failover", Table.of(FailoverSettings), "Automatic failover, for all volumes."),
         default=FailoverSettings(),
     )
+    #: One line for each value that was read in another way than it was written.
+    notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
 
 SCHEMA = Table.of(Config)
@@ -419,7 +422,8 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     """
     file = os.fspath(path)
     contents = read_files(file)
-    config: Config = SCHEMA.parse(contents.values, Place(contents), file=file)
+    top = Place(contents)
+    config: Config = SCHEMA.parse(contents.values, top, file=file)
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
@@ -431,7 +435,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
             "\n".join(problems),
             f"correct it, then:  replctl config check {file}",
         )
-    return config
+    return dataclasses.replace(config, notes=tuple(top.notes))
 
 
 def _check_listeners(config: Config, contents: FileContents) -> None:

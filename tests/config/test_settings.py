@@ -263,12 +263,16 @@ def test_names_of_nodes_peers_and_volumes(tmp_path: Path, name: str, usable: boo
 @pytest.mark.parametrize(
     ("size", "sentence"),
     [
-        ("1048575", "must be 1MiB to 64TiB, not 1048575 bytes"),
+        (
+            "1048575",
+            "must be 1MiB to 64TiB, not 1048575 bytes; a number without a unit counts bytes",
+        ),
         ("-4096", "must be 1MiB to 64TiB, not -4096 bytes"),
         ('"65TiB"', f"must be 1MiB to 64TiB, not {65 << 40} bytes"),
-        ("1048577", "1048577 is not a multiple of 4096; near it are 1048576 and 1052672"),
-        ('"1.00001MiB"', "'1.00001MiB' is not a whole number of bytes"),
-        ('"10G"', "'10G' has the unknown unit 'G'; did you mean GB or GiB?"),
+        (
+            '"10X"',
+            '\'10X\' has the unknown unit \'X\'; use "10G", "512MiB", "1TB" or a number of bytes',
+        ),
         ("1.5", 'must be text like "10GiB" or a whole number of bytes'),
         ("true", 'must be text like "10GiB" or a whole number of bytes'),
         ("{int = 3}", 'must be text like "10GiB" or a whole number of bytes'),

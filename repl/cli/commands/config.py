@@ -34,6 +34,7 @@ def check(session: Session, file: str) -> None:
     """Check FILE, conf.d/*.toml beside it, and the backings; name every mistake at once."""
     found = load_config(file)
     problems, warnings = _check_storage(found)
+    warnings += found.notes
     if found.failover.warning:
         warnings.append(f"failover.endpoints: {found.failover.warning}")
     for warning in warnings:

@@ -1,0 +1,10 @@
+"""The defaults and limits that `replctl` needs at its start, without the configuration's reader."""
+
+from __future__ import annotations
+
+import re
+
+CONTROL_DEFAULT = "/run/repl/repld.sock"
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
+NAME_RULE = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+UNIX_PATH_BYTES_MAX = 107
