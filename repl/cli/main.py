@@ -1,40 +1,24 @@
-"""`replctl`: the table of verbs, the global options, and the exit status of every failure.
+"""`replctl`: the global options, and the exit status of every failure.
 
 Exit status: 0 done, 1 unexpected, 2 usage, 3 daemon unreachable, 4 no such volume or peer,
 5 refused as unsafe, 6 timed out, 7 not confirmed, 8 configuration invalid, 9 permission;
-`status --check`: 10 degraded, 11 critical. Only click and the standard library are imported when
-it starts.
+`status --check`: 10 degraded, 11 critical. The verbs are listed in `repl.cli.verbs`.
 """
 
 from __future__ import annotations
 
-import difflib
+import dataclasses
 import os
 import sys
+from typing import Any
 
 import click
 
+from repl import __version__
 from repl.api.client import Client
-from repl.cli.commands.attach import attach, detach, detach_all
-from repl.cli.commands.cluster import cluster
-from repl.cli.commands.config import config
-from repl.cli.commands.events import events
-from repl.cli.commands.failover import failover
-from repl.cli.commands.metadata import metadata
-from repl.cli.commands.mount import mount, umount
-from repl.cli.commands.peer import connect, disconnect
-from repl.cli.commands.resync import resync
-from repl.cli.commands.role import continue_, demote, promote
-from repl.cli.commands.splitbrain import splitbrain
-from repl.cli.commands.status import status
-from repl.cli.commands.switch import services, switch
-from repl.cli.commands.tls import tls
-from repl.cli.commands.version import version
-from repl.cli.commands.volume import volume
-from repl.cli.commands.wait import wait
-from repl.cli.output import ReaderGone, Session, report
-from repl.config.kinds import UNIX_PATH_BYTES_MAX
-from repl.config.settings import CONTROL_DEFAULT
+from repl.cli.output import ReaderGone, Session, report, write_data
+from repl.cli.verbs import LazyCommands
+from repl.config.constants import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
 from repl.errors import ReplError, UsageError
 from repl.spawn import open_closed_streams
 
@@ -42,9 +26,54 @@ INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""
 
 
+def _client(socket: str) -> Client:
+    if not 0 < len(os.fsencode(socket)) <= UNIX_PATH_BYTES_MAX:
+        raise UsageError(
+            f"{socket!r} cannot be a Unix socket.",
+            f"its path must have 1 to {UNIX_PATH_BYTES_MAX} bytes",
+            "name the daemon's control socket:  replctl --socket /run/repl/repld.sock status",
+        )
+    return Client(socket)
+
+
+def _on_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        write_data(f"replctl {__version__}")
+        context.exit()
+
+
+def _on_socket(context: click.Context, _option: click.Parameter, socket: str | None) -> None:
+    if socket is not None and context.obj is not None:
+        context.obj = dataclasses.replace(context.obj, client=_client(socket))
+
+
+def _on_json(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    if is_given and context.obj is not None:
+        context.obj = dataclasses.replace(context.obj, as_json=True)
+
+
+def _accept_global_options(command: click.Command) -> None:
+    """Let the global options also stand behind `command`, and behind each command in it."""
+    unlisted: dict[str, Any] = {"hidden": True, "expose_value": False, "is_eager": True}
+    taken = {form for parameter in command.params for form in parameter.opts}
+    command.params += [
+        option
+        for option in (
+            click.Option(["--socket"], callback=_on_socket, **unlisted),
+            click.Option(["--json"], is_flag=True, callback=_on_json, **unlisted),
+            click.Option(["--version"], is_flag=True, callback=_on_version, **unlisted),
+        )
+        if option.opts[0] not in taken
+    ]
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            _accept_global_options(inner)
+
+
 @click.group(
+    commands=LazyCommands(_accept_global_options),
     no_args_is_help=False,
-    context_settings={"help_option_names": ["--help"], "max_content_width": 100},
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit status: 0 done, 1 unexpected, 2 usage, 3 daemon unreachable, 4 no such volume or "
     "peer, 5 refused as unsafe, 6 timed out, 7 not confirmed, 8 configuration invalid, "
     "9 permission; status --check: 10 degraded, 11 critical.",
@@ -58,45 +87,21 @@ INTERRUPTED_EXIT_STATUS = 130
     help="The daemon's control socket; also $REPL_SOCKET.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object, errors included.")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_on_version,
+    help="Print replctl's version.",
+)
 @click.pass_context
 def cli(context: click.Context, socket: str, as_json: bool) -> None:
-    """Operate the replicated volumes of this node."""
-    if not 0 < len(os.fsencode(socket)) <= UNIX_PATH_BYTES_MAX:
-        raise UsageError(
-            f"{socket!r} cannot be a Unix socket.",
-            f"its path must have 1 to {UNIX_PATH_BYTES_MAX} bytes",
-            "name the daemon's control socket:  replctl --socket /run/repl/repld.sock status",
-        )
-    context.obj = Session(Client(socket), as_json)
+    """Operate the replicated volumes of this node.
 
-
-for _verb in (
-    status,
-    promote,
-    demote,
-    switch,
-    services,
-    continue_,
-    failover,
-    wait,
-    connect,
-    disconnect,
-    splitbrain,
-    attach,
-    detach,
-    detach_all,
-    mount,
-    umount,
-    resync,
-    events,
-    volume,
-    metadata,
-    config,
-    cluster,
-    tls,
-    version,
-):
-    cli.add_command(_verb)
+    These options may stand before or after the verb.
+    """
+    context.obj = Session(_client(socket), as_json)
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -132,24 +137,15 @@ def _usage(failure: click.ClickException, arguments: list[str]) -> UsageError:
         usage = " ".join(context.command.collect_usage_pieces(context))
         why = f"the command's form is:  {path} {usage}"
     next_step = f"{path} --help"
-    if isinstance(failure, click.NoSuchOption) and failure.option_name in ("--json", "--socket"):
-        why = f"{failure.option_name} is a global option and must come before the verb"
-        next_step = _global_first(failure.option_name, arguments)
-    elif isinstance(context, click.Context) and isinstance(context.command, click.Group):
+    if isinstance(context, click.Context) and isinstance(context.command, click.Group):
+        import difflib
+
         known = context.command.list_commands(context)
         tried = [word for word in arguments if word not in known and f"'{word}'" in str(failure)]
         close = difflib.get_close_matches(tried[0], known, n=1) if tried else []
         next_step = f"{path} {close[0]} --help" if close else next_step
     message = " ".join(failure.format_message().split())
     return UsageError(message or "The arguments are not usable.", why, next_step)
-
-
-def _global_first(option: str, arguments: list[str]) -> str:
-    """Return the same command with a misplaced global option where it belongs."""
-    if option == "--json":
-        rest = [word for word in arguments if word != option]
-        return " ".join(["replctl", option, *rest])
-    return "replctl --socket PATH VERB ..."
 
 
 def entry() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from repl.config.kinds import NAME_PATTERN, NAME_RULE
+from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.errors import UsageError
 
 

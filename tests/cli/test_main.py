@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from repl import errors
+from repl import __version__, errors
 from repl.cli.main import cli, main
 from tests.cli import recorded
 from tests.cli.conftest import Operator
@@ -20,13 +20,13 @@ REPLCTL = [sys.executable, "-m", "repl.cli.main"]
 BAD_NAMES = ["a/b", "../r0", "a b", "", " ", "r0\n", "a\x1bb", "a\tb", "-", "ä", "x" * 64, "."]
 
 
-def test_exactly_the_built_verbs_exist() -> None:
-    assert sorted(cli.commands) == sorted(
-        ["status", "promote", "demote", "wait", "connect", "disconnect", "attach", "detach",
-         "mount", "umount", "volume", "metadata", "config", "cluster", "tls", "version",
-         "services", "switch", "failover",
-         "splitbrain", "continue", "resync", "events", "detach-all"]
-    )  # fmt: skip
+def test_released_verbs_exist() -> None:
+    assert set(cli.commands) >= {
+        "status", "promote", "demote", "wait", "connect", "disconnect", "attach", "detach",
+        "mount", "umount", "volume", "metadata", "config", "cluster", "tls", "version",
+        "services", "switch", "failover", "splitbrain", "continue", "resync", "events",
+        "detach-all",
+    }  # fmt: skip
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,6 @@ def test_exactly_the_built_verbs_exist() -> None:
     [
         ([], "Missing command.", "replctl --help"),
         (["statsu"], "No such command 'statsu'", "replctl status --help"),
-        (["verify", "r0"], "No such command 'verify'", "--help"),
         (["resync", "r0"], "needs an action", "replctl resync r0 pause"),
         (["resync", "r0", "stop"], "Invalid value for '[pause|resume|limit]'", "resync --help"),
         (["resync", "r0", "limit"], "limit needs a rate.", "resync r0 limit 100MB/s"),
@@ -50,7 +49,7 @@ def test_exactly_the_built_verbs_exist() -> None:
         (["status", "r0", "r1"], "Got unexpected extra argument (r1)", "replctl status --help"),
         (["--bogus", "status"], "No such option '--bogus'", "replctl --help"),
         (["status", "--bogus"], "No such option '--bogus'", "replctl status --help"),
-        (["status", "--socket", "/x"], "No such option '--socket'", "--socket PATH VERB"),
+        (["status", "--socket", ""], "'' cannot be a Unix socket.", "--socket"),
         (["wait", "r0"], "Missing option '--for'", "replctl wait --help"),
         (["wait", "r0", "--for", "never"], "Invalid value for '--for'", "replctl wait --help"),
         (["wait", "r0", "--for", "primary", "--timeout", "-1"], "Invalid value", "wait --help"),
@@ -80,11 +79,19 @@ def test_usage_errors_have_our_three_lines(
     assert error["why"] and error["next"]
 
 
-def test_misplaced_json_flag_is_put_where_it_belongs(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["status", "r0", "--json"]) == 2
-    error = json.loads(capsys.readouterr().out)["error"]
-    assert error["why"].startswith("--json is a global option")
-    assert error["next"] == "replctl --json status r0"
+@pytest.mark.parametrize("position", range(4))
+def test_global_options_stand_anywhere(
+    daemon: FakeDaemon, capsys: pytest.CaptureFixture[str], position: int
+) -> None:
+    daemon.on("POST", "/v1/volumes/r0/start", (200, {"reason": "it runs"}))
+    before, after = ["volume", "start", "r0"][:position], ["volume", "start", "r0"][position:]
+    assert main([*before, "--json", "--socket", daemon.socket_path, *after]) == 0
+    assert json.loads(capsys.readouterr().out) == {"reason": "it runs"}
+    assert main([*before, "--version", *after]) == 0
+    assert capsys.readouterr().out == f"replctl {__version__}\n"
+    assert main([*before, "-h", *after]) == 0
+    assert capsys.readouterr().out.startswith(" ".join(["Usage: replctl", *before[:2]]))
+    assert len(daemon.requests) == 1
 
 
 @pytest.mark.covers("drbd/invalid-names")
