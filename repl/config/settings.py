@@ -23,6 +23,7 @@ from repl.config.backing_checks import identities
 from repl.config.constants import CONTROL_DEFAULT as CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, read_files
+from repl.config.monitoring import HookSettings, check_web
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.errors import ConfigInvalid
@@ -60,6 +61,39 @@ class NodeSettings:
     metrics: Address | None = setting(
         Key("metrics", kinds.ADDRESS, "The address that serves `GET /metrics` for Prometheus."),
         default=None,
+    )
+    web: Address | None = setting(
+        Key(
+            "web",
+            kinds.ADDRESS,
+            "The address of the read-only [web page](../operations/web.md). Beyond loopback it "
+            "needs the next three keys, or `web_public`.",
+        ),
+        default=None,
+    )
+    web_certificate: str | None = setting(
+        Key("web_certificate", kinds.PATH, "Serve the page over HTTPS, with this PEM certificate."),
+        default=None,
+    )
+    web_key: str | None = setting(
+        Key("web_key", kinds.PATH, "That certificate's private key, without a password."),
+        default=None,
+    )
+    web_token_file: str | None = setting(
+        Key(
+            "web_token_file",
+            kinds.PATH,
+            "A file with a token of 16 to 256 characters. The page asks for it as the password.",
+        ),
+        default=None,
+    )
+    web_public: bool = setting(
+        Key(
+            "web_public",
+            kinds.FLAG,
+            "Allow the page beyond loopback, and under any host name, without HTTPS or a token.",
+        ),
+        default=False,
     )
     insecure: bool = setting(
         Key(
@@ -409,6 +443,14 @@ class Config:
     )
     #: One line for each value that was read in another way than it was written.
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    hook: HookSettings | None = setting(
+        Key(
+            "hook",
+            Table.of(HookSettings),
+            "A [command that runs on events](../operations/monitoring.md#run-a-command-on-events).",
+        ),
+        default=None,
+    )
 
 
 SCHEMA = Table.of(Config)
@@ -427,6 +469,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
+    check_web(config.node, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
@@ -454,6 +497,7 @@ def _check_listeners(config: Config, contents: FileContents) -> None:
     for path, address, is_encrypted in (
         (("node", "listen"), node.listen, config.tls is not None),
         (("node", "metrics"), node.metrics, False),
+        (("node", "web"), node.web, True),  # `check_web` has its own rule for plaintext
         (("nbd", "listen"), nbd.listen, nbd.tls is TlsMode.REQUIRED),
     ):
         if address is None:
