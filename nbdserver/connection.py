@@ -29,6 +29,7 @@ from nbdserver.buffers import CHUNK_BYTES, ByteBudget, Chunk, ChunkPool
 from nbdserver.counters import End, TransmissionCounters
 from nbdserver.errors import ClientError, ClientStalled, LocalError
 from nbdserver.export import Backend, ExportInfo
+from nbdserver.latency import RequestLatency
 from nbdserver.limits import Limits
 from nbdserver.logs import client_log, log
 from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
@@ -83,6 +84,8 @@ class Connection(Responder):
 
     While `write_gate` is set, it is called before a turn that changes data goes to the backend. If
     it returns False, that turn and all later ones are held until `release_held` or the close.
+
+    If `latency` is set before the connection starts, it counts each request that gets a reply.
     """
 
     __slots__ = (
@@ -116,6 +119,7 @@ class Connection(Responder):
         "bytes_written",
         "errors",
         "export",
+        "latency",
         "limit_waits",
         "on_idle",
         "requests",
@@ -158,6 +162,7 @@ class Connection(Responder):
         self.export = export
         self.on_idle: Callable[[Connection], None] | None = None
         self.write_gate: Callable[[Connection], bool] | None = None
+        self.latency: RequestLatency | None = None
         self._held: list[Request] = []
         self.requests = 0
         self.bytes_read = self.bytes_written = 0
@@ -400,6 +405,8 @@ class Connection(Responder):
         """Take `request` out of flight, because it has its reply or will never get one."""
         request.connection = None
         self.requests_in_flight -= 1
+        if self.latency is not None and not self._closed:
+            self.latency.on_replied(request)
         chunk = request.chunk
         if chunk is not None:
             self.bytes_in_flight -= request.length
@@ -524,6 +531,8 @@ class Connection(Responder):
     def _submit(self, requests: list[Request]) -> None:
         reader = self._reader
         read_bytes = reader.taken_read_bytes
+        if self.latency is not None:
+            self.latency.on_arrived(requests)
         self.requests += len(requests)
         self.requests_in_flight += len(requests)
         self.bytes_in_flight += reader.taken_bytes
@@ -687,6 +696,8 @@ class Connection(Responder):
     # Sending.
 
     def _send_replies(self) -> None:
+        if self.latency is not None:
+            self.latency.on_replies_sent()
         if self._closed:
             return
         if self._replies.pieces and not self._writing:

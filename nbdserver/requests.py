@@ -129,10 +129,20 @@ class Request:
 
     `command` and `flags` are `NBD_CMD_*` and `NBD_CMD_FLAG_*` values. `cookie` is the client's
     8-byte request id. `payload` (WRITE only) is a slice of `chunk`. `connection` becomes None once
-    the backend has replied.
+    the backend has replied. `arrived_s` belongs to `RequestLatency`.
     """
 
-    __slots__ = ("chunk", "command", "connection", "cookie", "flags", "length", "offset", "payload")
+    __slots__ = (
+        "arrived_s",
+        "chunk",
+        "command",
+        "connection",
+        "cookie",
+        "flags",
+        "length",
+        "offset",
+        "payload",
+    )
 
     def __init__(
         self,
@@ -153,6 +163,7 @@ class Request:
         self.length = length
         self.payload = payload
         self.chunk = chunk
+        self.arrived_s = 0.0
 
     def __repr__(self) -> str:
         return f"Request({self.command}, 0x{self.flags:x}, {self.offset}+{self.length})"
