@@ -73,9 +73,7 @@ def _critical(volume: Volume) -> Finding | None:
         what = f"frozen for {waited}: {volume.permit_wait.peer} did not respond"
         return Finding(Level.CRITICAL, f"{what}, and there is no permit to continue degraded")
     if volume.role == "primary" and not volume.serving:
-        reason = (
-            "its worker process does not respond" if volume.worker_silent else "it does not serve"
-        )
+        reason = _absent_worker(volume) or "it does not serve"
         return Finding(Level.CRITICAL, f"primary, but {reason}")
     if volume.failover is not None and volume.failover.is_stranded:
         reasons = [b.why for b in volume.failover.blockers if b.code != "PEER_NOT_IN_SYNC"]
@@ -87,6 +85,13 @@ def _critical(volume: Volume) -> Finding | None:
     if _primary_services(volume) == "failed" and (blocker := services_blocker(volume)):
         return Finding(Level.CRITICAL, blocker.why)
     return None
+
+
+def _absent_worker(volume: Volume) -> str:
+    """Return why the volume's worker is not at work; "" if it is."""
+    if volume.worker_transition:
+        return f"its worker process is {volume.worker_transition}"
+    return "its worker process does not respond" if volume.worker_silent else ""
 
 
 def _primary_services(volume: Volume) -> str:
@@ -122,8 +127,8 @@ def _has_no_usable_peer(volume: Volume) -> bool:
 
 
 def _degraded(volume: Volume) -> Finding | None:
-    if volume.worker_silent:
-        return Finding(Level.DEGRADED, "its worker process does not respond")
+    if reason := _absent_worker(volume):
+        return Finding(Level.DEGRADED, reason)
     if volume.disk_full:
         return Finding(Level.DEGRADED, "no space is left for the local replica")
     for peer in volume.peers:
@@ -197,7 +202,7 @@ def judge_node(node: Node) -> Finding:
         return Finding(Level.CRITICAL, f"{volume.name}: {finding.sentence}{more}.")
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
     all_in_sync = all(volume.is_in_sync for volume, _ in unhealthy)
-    if all_in_sync or any(volume.worker_silent or volume.is_stopped for volume, _ in unhealthy):
+    if all_in_sync or any(_absent_worker(volume) or volume.is_stopped for volume, _ in unhealthy):
         return Finding(Level.DEGRADED, f"{unhealthy[0][0].name}: {unhealthy[0][1].sentence}.")
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(unhealthy) == 1 else "have"

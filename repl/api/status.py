@@ -39,6 +39,7 @@ class Promotable:
     ok: bool
     reason: str
     next_step: str
+    code: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +113,8 @@ class Peer:
     resync: Resync | None
     #: Why the last connection, or the last attempt to connect, failed.
     last_failure: str = ""
+    #: None if the daemon does not say.
+    is_encrypted: bool | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -200,6 +203,14 @@ class Services:
 
 
 @dataclass(frozen=True, slots=True)
+class Attachment:
+    """A volume's block device on this node."""
+
+    device: str
+    mount_points: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Volume:
     name: str
     size_bytes: int | None
@@ -235,6 +246,9 @@ class Volume:
     forwarding: Forwarding | None = None
     #: The disk I/O in effect and why, if it is not what was configured; else "".
     io_fallback: str = ""
+    #: "starting", "restarting" or "stopping" while the worker does that; else "".
+    worker_transition: str = ""
+    attachment: Attachment | None = None
 
     @property
     def is_forwarding(self) -> bool:
@@ -322,7 +336,23 @@ def _volume(volume: VolumeStatus) -> Volume:
         services=_services(volume),
         forwarding=_forwarding(volume),
         io_fallback=_io_fallback(volume),
+        worker_transition=_worker_transition(volume, code),
+        attachment=_attachment(volume),
     )
+
+
+def _worker_transition(volume: VolumeStatus, problem_code: str) -> str:
+    state = volume.get("worker_state", "")
+    if state in ("starting", "restarting", "stopping") and problem_code == "WORKER_SILENT":
+        return state
+    is_opening = state == "running" and volume.get("disk_state") == "diskless" and not problem_code
+    return "starting" if is_opening else ""
+
+
+def _attachment(volume: VolumeStatus) -> Attachment | None:
+    if (found := volume.get("attachment")) is None:
+        return None
+    return Attachment(found.get("device") or UNKNOWN, tuple(found.get("mount_points", ())))
 
 
 def _io_fallback(volume: VolumeStatus) -> str:
@@ -401,7 +431,12 @@ def _problem(volume: VolumeStatus) -> Problem | None:
 def _promotable(volume: VolumeStatus) -> Promotable | None:
     if (found := volume.get("promotable")) is None:
         return None
-    return Promotable(found.get("ok", False), found.get("reason", ""), found.get("next", ""))
+    return Promotable(
+        found.get("ok", False),
+        found.get("reason", ""),
+        found.get("next", ""),
+        found.get("code", ""),
+    )
 
 
 def _permit_wait(volume: VolumeStatus) -> PermitWait | None:
@@ -447,6 +482,7 @@ def _peer(peer: PeerStatus) -> Peer:
         is_split_brain=connection_state == "split-brain" or peer.get("split_brain", False),
         resync=_resync(peer),
         last_failure=peer.get("last_failure", ""),
+        is_encrypted=peer.get("encrypted"),
     )
 
 

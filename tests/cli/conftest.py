@@ -43,6 +43,17 @@ class Operator:
         return Result(exit_status, out, err)
 
 
+def labelled(text: str) -> dict[str, str]:
+    """Return the indented lines of a status by their first word, with single spaces."""
+    rows = [line.split() for line in text.splitlines() if line.startswith("   ")]
+    return {label: " ".join(words) for label, *words in rows}
+
+
+@pytest.fixture(autouse=True)
+def no_width(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("COLUMNS", raising=False)
+
+
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
     with FakeDaemon(tmp_path) as opened:

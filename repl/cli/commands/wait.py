@@ -18,11 +18,12 @@ import click
 from repl import units
 from repl.api import health
 from repl.api.client import READ_TIMEOUT_S
+from repl.api.progress import describe
 from repl.api.status import Volume, read_volume
 from repl.cli import names
 from repl.cli.output import Session, pass_session, write
 from repl.cli.render import progress
-from repl.cli.render.status import is_unicode
+from repl.cli.render.page import is_unicode
 from repl.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
 from repl.sanitize import one_line
 
@@ -201,7 +202,7 @@ class _ProgressLine:
             self._redraw(f"{volume.name}  {words}")
         elif time.monotonic() >= self._next_plain_s:
             self._next_plain_s = time.monotonic() + PROGRESS_INTERVAL_S
-            write(self._stream, f"{volume.name}  {one_line(progress.describe(peer, resync))}")
+            write(self._stream, f"{volume.name}  {one_line(describe(peer, resync))}")
             self._stream.flush()
 
     def _redraw(self, text: str) -> None:

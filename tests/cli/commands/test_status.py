@@ -9,55 +9,88 @@ from typing import Any
 
 import pytest
 
+from repl.api.placeholders import unanswered_volume, unknown_volume
 from repl.api.status import read_node
 from repl.cli.output import write_data
 from repl.cli.render.status import render_status
+from repl.errors import TimedOut
 from tests.cli import recorded
-from tests.cli.conftest import Operator
+from tests.cli.conftest import Operator, labelled
 from tests.cli.fake_daemon import FakeDaemon
 
 
-def test_picture_of_a_resync(daemon: FakeDaemon, replctl: Operator) -> None:
-    daemon.serve_status(recorded.status(recorded.resyncing(), recorded.secondary()))
+def test_picture_of_a_resync(daemon: FakeDaemon, replctl: Operator, monkeypatch) -> None:
+    monkeypatch.setenv("LC_ALL", "C.UTF-8")
+    mounted = recorded.resyncing()
+    mounted["attachment"] = {"device": "/dev/nbd0", "mount_points": ["/srv/data"]}
+    mounted["peers"][0] |= {"encrypted": True, "round_trip_s": 0.00042}
+    plain = recorded.secondary(peers=[recorded.peer(role="primary", encrypted=False)])
+    daemon.serve_status(recorded.status(mounted, plain))
     result = replctl("status")
-    assert result.exit_status == 0
-    assert result.err == ""
+    assert (result.exit_status, result.err) == (0, "")
     assert result.out.splitlines() == [
-        " DEGRADED  1 of 2 volumes has lost redundancy; service is up.             node alpha",
-        " VOLUME  ROLE       SERVICE  REDUNDANCY         SIZE  PEER  LINK  STATE       BEHIND",
-        " r0      primary    serving  1 of 2 replicas  40 GiB  beta  up    resyncing  6.1 GiB",
-        "   ██████████████████▋───────────  62.1 %   6.1 GiB left   212 MB/s   about 33 s left",
-        " r1      secondary  standby  2 of 2 replicas  40 GiB  beta  up    in sync        0 B",
-        " Why   r0: beta was away 4 min 10 s; only changed blocks are copied.",
-        " Next  r0: nothing to do. To wait for it:  replctl wait r0 --for in-sync",
+        " DEGRADED  1 of 2 volumes has lost redundancy; service is up.        node alpha",
+        "",
+        " r0  40 GiB, 1 of 2 replicas up-to-date",
+        "   alpha     primary    up-to-date    serving",
+        "   beta      secondary  inconsistent  resyncing",
+        "   Resync    ██████████████████▋───────────  to beta",
+        "             62.1 %   6.1 GiB left   212 MB/s   about 33 s left",
+        "   Link      up 0.4 ms, encrypted",
+        "   Device    /dev/nbd0, mounted on /srv/data",
+        "   Failover  manual, not ready: beta is not in sync",
+        "   Why       beta was away 4 min 10 s; only changed blocks are copied.",
+        "   Next      nothing to do. To wait for it:  replctl wait r0 --for in-sync",
+        "",
+        " r1  40 GiB, 2 of 2 replicas up-to-date",
+        "   alpha     secondary  up-to-date    standby",
+        "   beta      primary    up-to-date    in sync",
+        "   Link      up, not encrypted",
+        "   Failover  manual, ready: this node has every write",
     ]
 
 
 def test_problem_is_shown_with_code_why_and_next(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.serve_status(recorded.status(recorded.closed()))
-    lines = replctl("status").out.splitlines()
-    assert lines[0].startswith(
-        " CRITICAL  r0: not usable: The backing /srv/repl/r0.img is missing."
+    out = replctl("status").out
+    assert out.startswith(" CRITICAL  r0: not usable: The backing /srv/repl/r0.img is missing.")
+    assert (
+        labelled(out).items()
+        >= {
+            "alpha": "secondary diskless closed",
+            "What": "The backing /srv/repl/r0.img is missing. [BACKING_MISSING]",
+            "Why": "metadata exists, so nothing is created in its place",
+            "Next": "mount the filesystem that holds it",
+        }.items()
     )
-    assert lines[2].split()[:3] == ["r0", "secondary", "closed"]
-    assert lines[3:] == [
-        " What  The backing /srv/repl/r0.img is missing.  [BACKING_MISSING]",
-        " Why   metadata exists, so nothing is created in its place",
-        " Next  mount the filesystem that holds it",
-    ]
 
 
 def test_cut_off_secondary_is_told_what_its_promotion_needs(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     daemon.serve_status(recorded.status(recorded.cut_off()))
-    lines = replctl("status").out.splitlines()
-    row = " ".join(lines[2].split())
-    assert row == "r0 secondary standby unknown 40 GiB beta connecting off unknown"
-    assert lines[3].startswith(
-        " Why   not connected to beta (connecting); contact with beta was lost at 2026-09-21 "
-    )
-    assert lines[4] == " Next  if beta is stopped:  replctl promote r0 --peer-dead beta"
+    lines = labelled(replctl("status").out)
+    assert "contact with beta was lost at 2026-09-21 " in lines["Why"]
+    assert lines["Next"] == "if beta is stopped: replctl promote r0 --peer-dead beta"
+
+
+@pytest.mark.parametrize(
+    ("volume", "answer"),
+    [
+        (recorded.volume(), "manual, ready:"),
+        (recorded.alone(), "manual, not ready:"),
+        (recorded.split_brain(), "manual, not ready:"),
+        (recorded.cut_off() | {"promotable": {"ok": True}}, "manual, ready:"),
+        (recorded.cut_off() | {"promotable": {"code": "PROMOTE_OUTDATED"}}, "manual, not ready:"),
+        (
+            recorded.cut_off() | {"promotable": {"code": "PROMOTE_NO_EVIDENCE"}},
+            "manual, ready once",
+        ),
+    ],
+)
+def test_status_says_whether_a_manual_failover_would_work(daemon, replctl, volume, answer) -> None:
+    daemon.serve_status(recorded.status(volume))
+    assert labelled(replctl("status").out)["Failover"].startswith(answer)
 
 
 @pytest.mark.parametrize("make", [recorded.volume, recorded.secondary])
@@ -70,7 +103,7 @@ def test_little_space_is_made_on_the_node_that_lacks_it(
     daemon.serve_status(recorded.status(make("r0", promotable=promotable, space=space)))
     out = replctl("status").out
     assert "little space under its backing" in out and "demote" not in out
-    assert out.splitlines()[-1] == " Next  free some space under the backing of r0 on this node"
+    assert labelled(out)["Next"] == "free some space under the backing of r0 on this node"
 
 
 @pytest.mark.parametrize(
@@ -89,8 +122,7 @@ def test_service_is_a_word(
     daemon: FakeDaemon, replctl: Operator, changed: dict[str, object], service: str
 ) -> None:
     daemon.serve_status(recorded.status(recorded.secondary("r0", **changed)))
-    row = replctl("status").out.splitlines()[2]
-    assert f"  {service}  " in row
+    assert labelled(replctl("status").out)["alpha"].endswith(f"up-to-date {service}")
 
 
 def test_silent_worker_is_explained_once(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -98,17 +130,21 @@ def test_silent_worker_is_explained_once(daemon: FakeDaemon, replctl: Operator) 
     fields["why"] = fields["problem"]["what"]
     fields["problem"]["why"] = ""
     daemon.serve_status(recorded.status(fields))
-    lines = replctl("status").out.splitlines()
-    assert " no response " in lines[2]
-    assert [line.split()[0] for line in lines[3:]] == ["What", "Next"]
+    lines = labelled(replctl("status").out)
+    assert lines["alpha"].endswith(" no response")
+    assert "What" in lines and "Next" in lines and "Why" not in lines
 
 
-def test_volume_with_two_peers_takes_two_lines(daemon: FakeDaemon, replctl: Operator) -> None:
-    peers = [recorded.peer(), recorded.peer(name="gamma", connection_state="disconnected")]
-    daemon.serve_status(recorded.status(recorded.volume(peers=peers)))
-    lines = replctl("status").out.splitlines()
-    assert "2 of 3 replicas" in lines[2]
-    assert lines[3].split()[:2] == ["gamma", "disconnected"]
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+@pytest.mark.parametrize("state", ["starting", "restarting", "stopping"])
+def test_worker_in_transition_is_not_called_silent(daemon, replctl, role, state) -> None:
+    error = TimedOut(f"r0: its worker is {state}", "it does not respond", code="WORKER_SILENT")
+    volume = unanswered_volume(unknown_volume("r0", 1 << 30, ["beta"]), error)
+    daemon.serve_status(recorded.status(volume | {"role": role, "worker_state": state}))
+    out, check = replctl("status").out, replctl("status", "--check")
+    assert labelled(out)["alpha"].endswith(state)
+    assert "respon" not in out + check.out
+    assert check.exit_status == (11 if role == "primary" else 10)
 
 
 def test_hostile_fields_are_shown_harmlessly(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -127,17 +163,23 @@ def test_ascii_terminal_gets_ascii_bars_and_no_crash(monkeypatch: pytest.MonkeyP
     fields["why"] = "größer"
     write_data(render_status(read_node(recorded.status(fields)), stream))
     text = stream.buffer.getvalue().decode("ascii")
-    assert "[##################------------]  62.1 %" in text
+    assert "[##################------------]" in text
     assert "gr??er" in text
 
 
-def test_very_long_names_and_reasons_stay_on_their_line(
-    daemon: FakeDaemon, replctl: Operator
-) -> None:
-    daemon.serve_status(recorded.status(recorded.volume("v" * 63, why="because " * 60)))
-    lines = replctl("status").out.splitlines()
-    assert len(lines) == 4
-    assert "v" * 63 in lines[2]
+def test_only_a_known_width_wraps_and_it_keeps_commands_whole(daemon, replctl, monkeypatch) -> None:
+    command = "replctl promote r0 --peer-dead beta"
+    long = recorded.volume("v" * 63, why="because " * 60, next=f"{'first ' * 8}run:  {command}")
+    long["peers"][0]["name"] = "n" * 63
+    states = [recorded.resyncing(), recorded.alone(), recorded.cut_off(), recorded.closed()]
+    daemon.serve_status(recorded.status(long, *states))
+    piped = replctl("status").out
+    assert ("because " * 60).strip() in piped
+    monkeypatch.setenv("COLUMNS", "80")
+    wrapped = replctl("status").out
+    assert max(map(len, wrapped.splitlines())) <= 80
+    assert wrapped.split() == piped.split()
+    assert wrapped.count(command) == 2
 
 
 def test_no_volumes_is_said(daemon: FakeDaemon, replctl: Operator) -> None:

@@ -52,7 +52,7 @@ def test_status_says_where_requests_go_and_why_they_wait(
 
 def test_silent_worker_forwards_nothing():
     volume = recorded.forwarding() | {"export": {}}
-    assert " forwarding " in shown(volume)
+    assert " forwarding\n" in shown(volume)
     silent = unanswered_volume(volume, ReplError("silent", "", "", code="WORKER_SILENT"))
     assert "forward" not in shown(silent)
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.api.progress import describe, percent
 from repl.api.status import Peer, Resync, read_volume
 from repl.cli.render import progress
 from tests.cli import recorded
@@ -33,7 +34,7 @@ def resyncing_peer(**fields: Any) -> tuple[Peer, Resync]:
 )
 def test_progress_is_at_least_zero_and_below_a_hundred(unicode: bool, **fields: Any) -> None:
     peer, resync = resyncing_peer(**fields)
-    share = progress.percent(resync)
+    share = percent(resync)
     assert 0 <= share < 100
     text = progress.line(peer, resync, unicode)
     assert "100.0 %" not in text
@@ -45,7 +46,7 @@ def test_progress_is_at_least_zero_and_below_a_hundred(unicode: bool, **fields: 
 def test_unfinished_bar_always_has_room_left(done_bytes: int, remaining_bytes: int) -> None:
     _, resync = resyncing_peer(done_bytes=done_bytes, remaining_bytes=remaining_bytes)
     for unicode in (True, False):
-        drawn = progress.bar(progress.percent(resync), unicode)
+        drawn = progress.bar(percent(resync), unicode)
         assert drawn != progress.bar(100.0, unicode)
         assert len(drawn) == progress.BAR_CELLS + (0 if unicode else 2)
         assert unicode or drawn.isascii()
@@ -54,8 +55,7 @@ def test_unfinished_bar_always_has_room_left(done_bytes: int, remaining_bytes: i
 @given(st.lists(st.integers(0, 2**50), min_size=2, max_size=20))
 def test_more_done_never_shows_less(done: list[int]) -> None:
     shares = [
-        progress.percent(resyncing_peer(done_bytes=d, remaining_bytes=2**50 - d)[1])
-        for d in sorted(done)
+        percent(resyncing_peer(done_bytes=d, remaining_bytes=2**50 - d)[1]) for d in sorted(done)
     ]
     assert shares == sorted(shares)
 
@@ -73,7 +73,7 @@ def test_more_done_never_shows_less(done: list[int]) -> None:
     ],
 )
 def test_words_of_progress(fields: dict[str, Any], words: str) -> None:
-    assert progress.describe(*resyncing_peer(**fields)).startswith(words)
+    assert describe(*resyncing_peer(**fields)).startswith(words)
 
 
 def test_paused_resync_says_so() -> None:
@@ -81,4 +81,4 @@ def test_paused_resync_says_so() -> None:
     fields["peers"][0]["replication_state"] = "paused"
     peer = read_volume(fields).peers[0]
     assert peer.resync is not None
-    assert progress.describe(peer, peer.resync).endswith("left   paused")
+    assert describe(peer, peer.resync).endswith("left   paused")

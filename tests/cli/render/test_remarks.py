@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.api.remarks import ago, moment, permits, remarks
 from repl.api.status import read_volume
-from repl.cli.render.remarks import ago, moment, permits, remarks
 from tests.cli import recorded
-from tests.cli.conftest import Operator
+from tests.cli.conftest import Operator, labelled
 from tests.cli.fake_daemon import FakeDaemon
 
 NOW_S = datetime.datetime(2026, 11, 22, 12, 0, 0).timestamp()
@@ -130,9 +130,9 @@ def test_picture_of_a_frozen_volume(daemon: FakeDaemon, replctl: Operator) -> No
     daemon.serve_status({**recorded.status(fields), "uptime_s": 3 * 86_400.0})
     lines = replctl("status").out.splitlines()
     assert lines[0].startswith(" CRITICAL  r0: frozen for 12 s: beta ")
-    assert lines[0].endswith("node alpha, up 3 d")
-    assert "  frozen  " in lines[2]
-    assert lines[-1] == " Next  bring beta back; or continue without it:  replctl continue r0"
+    assert lines[1].endswith("node alpha, up 3 d")
+    assert labelled("\n".join(lines))["alpha"].endswith(" frozen")
+    assert lines[-1].endswith(fields["next"])
     assert replctl("status", "--check").exit_status == 11
 
 
@@ -141,14 +141,8 @@ def test_picture_of_a_slow_peer(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.serve_status(recorded.status(recorded.volume(peers=[slow])))
     lines = replctl("status").out.splitlines()
     assert lines[0].startswith(" DEGRADED  r0: beta is slow: it has sent nothing for 2s; it is")
-    assert "  slow 2.0 s  " in lines[2] and "2 of 2 replicas" in lines[2]
+    assert labelled("\n".join(lines))["Link"] == "slow 2.0 s"
     assert replctl("status", "--check").exit_status == 10
-
-
-def test_picture_of_a_link_shows_its_round_trip(daemon: FakeDaemon, replctl: Operator) -> None:
-    peers = [recorded.peer(round_trip_s=0.00042)]
-    daemon.serve_status(recorded.status(recorded.volume(peers=peers)))
-    assert "  up 0.4 ms  " in replctl("status").out
 
 
 def test_picture_of_a_paused_and_limited_resync(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -156,12 +150,10 @@ def test_picture_of_a_paused_and_limited_resync(daemon: FakeDaemon, replctl: Ope
     fields = recorded.resyncing(stalled=paused)
     fields["peers"][0]["replication_state"] = "paused"
     daemon.serve_status(recorded.status(fields))
-    lines = replctl("status").out.splitlines()
-    assert lines[3].endswith(f"6.1 GiB left   {paused}")
+    assert f"6.1 GiB left   {paused}" in replctl("status").out
     fields = recorded.resyncing(rate_limit_bytes_per_s=250_000_000)
     daemon.serve_status(recorded.status(fields))
-    lines = replctl("status").out.splitlines()
-    assert lines[3].endswith("212 MB/s (limit 250 MB/s)   about 33 s left")
+    assert "212 MB/s (limit 250 MB/s)   about 33 s left" in replctl("status").out
 
 
 @pytest.mark.parametrize("kind", ["alone", "peer-dead", "data-lost"])
@@ -170,7 +162,7 @@ def test_picture_shows_the_permits_that_matter(
 ) -> None:
     fields = recorded.volume(permits=[{"kind": kind, "at_s": 1_790_000_000, "permit": "by uid 0"}])
     daemon.serve_status(recorded.status(fields))
-    [shown] = [line for line in replctl("status").out.splitlines() if line.startswith(" Given ")]
+    shown = labelled(replctl("status").out)["Given"]
     assert shown.endswith("(by uid 0)") and "2026-09-2" in shown
 
 

@@ -51,12 +51,15 @@ def test_verdict_and_advice_follow_the_services_of_the_primary(volume, level, ne
     assert judge_volume(read_volume(volume)).level is level
     text = text_of(volume)
     assert "unit:app" in text
-    assert f"Next  {next_step}" in text if next_step else "Next" not in text
+    assert f"Next      {next_step}" in text if next_step else "Next" not in text
 
 
 @pytest.mark.parametrize(
     ("blockers", "words"),
-    [([], ["etcd, ready"]), ([blocker("beta"), blocker("x")], ["beta broke", "Next  fix beta"])],
+    [
+        ([], ["etcd, ready"]),
+        ([blocker("beta"), blocker("x")], ["beta broke", "Next      fix beta"]),
+    ],
 )
 def test_failover_line_has_the_engine_and_the_first_blocker(blockers, words):
     text = text_of(recorded.volume(failover={"engine": "etcd", "blockers": blockers}))

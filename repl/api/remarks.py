@@ -1,4 +1,4 @@
-"""The remarks below the status table: failover, services, clients, absences, throttles and permits.
+"""The remarks about a volume in the status: services, clients, absences, throttles and permits.
 
 Each remark is a clause without a full stop. Times are shown in local time. They come from a daemon
 and may have any value, so one that is out of range is treated as unknown.
@@ -48,17 +48,6 @@ def permits(volume: Volume, now_s: float | None = None) -> Iterator[str]:
         when = moment(permit.at_s, now_s) or "at an unknown time"
         kind = _KINDS.get(permit.kind, permit.kind)
         yield f"{when}: {kind}" + (f" ({permit.source})" if permit.source else "")
-
-
-def failover(volume: Volume) -> str:
-    """Return the engine and whether a failover would work now; "" if failover is manual."""
-    if volume.failover is None or volume.worker_silent:
-        return ""
-    engine, blockers = volume.failover.engine, volume.failover.blockers
-    if not blockers:
-        return f"{engine}, ready"
-    more = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
-    return f"{engine}, blocked by {blockers[0].code}{more}: {blockers[0].why}"
 
 
 def services(volume: Volume) -> str:

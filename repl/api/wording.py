@@ -1,0 +1,181 @@
+"""The words in which `replctl status` and the web page describe a node and its volumes.
+
+A `Line` is a label, such as "Why", and its text. The text may come from a peer or a client, and is
+not escaped here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from repl.api import health, remarks
+from repl.api.health import Level
+from repl.api.status import Node, Peer, Volume
+
+Line = tuple[str, str]
+
+_REPLICATION_WORDS = {
+    "established": "in sync",
+    "settling": "comparing",
+    "sync-source": "resyncing",
+    "sync-target": "resyncing",
+}
+
+
+def service(volume: Volume) -> str:
+    """Return what this node does for the volume's clients: "serving", "standby"..."""
+    if volume.serving:
+        return "frozen" if volume.frozen else "serving"
+    if volume.worker_transition:
+        return volume.worker_transition
+    if volume.worker_silent:
+        return "no response"
+    if volume.problem is not None:
+        return "stopped" if volume.is_stopped else "closed"
+    if volume.is_forwarding:
+        return "forwarding"
+    if volume.resume_pending:
+        return "resuming"
+    return "not serving" if volume.role == "primary" else "standby"
+
+
+def redundancy(volume: Volume) -> str:
+    """Return how many replicas are known to be up-to-date now: "2 of 2 replicas" or "unknown"."""
+    linked = [peer for peer in volume.peers if peer.connection_state == "connected"]
+    good = (volume.disk_state == "up-to-date") + sum(
+        peer.disk_state == "up-to-date" for peer in linked
+    )
+    total = 1 + len(volume.peers)
+    if not good:
+        return "unknown"
+    return f"{good} of {total} " + ("replica" if total == 1 else "replicas")
+
+
+def peer_state(peer: Peer) -> str:
+    """Return the state of the replication with a peer: "in sync", "resyncing"..."""
+    if peer.replication_state == "established" and peer.disk_state != "up-to-date":
+        return f"replica is {peer.disk_state}"
+    return _REPLICATION_WORDS.get(peer.replication_state, peer.replication_state)
+
+
+def out_of_sync_bytes(volume: Volume, peer: Peer) -> int | None:
+    """Return the bytes that are out of sync with a peer; None if this node cannot know."""
+    # A disconnected node that is not up-to-date itself cannot know what its peer has.
+    can_know = peer.connection_state == "connected" or volume.disk_state == "up-to-date"
+    return peer.out_of_sync_bytes if can_know else None
+
+
+def link(peer: Peer) -> str:
+    """Return the state of the connection, and whether it is encrypted: "up 0.4 ms, encrypted"."""
+    if peer.connection_state != "connected":
+        state = peer.connection_state
+    elif peer.slow is not None:
+        state = f"slow {peer.slow.for_s:.1f} s"
+    elif peer.round_trip_s is not None:
+        state = f"up {peer.round_trip_s * 1000:.1f} ms"
+    else:
+        state = "up"
+    if peer.is_encrypted is None:
+        return state
+    return f"{state}, {'encrypted' if peer.is_encrypted else 'not encrypted'}"
+
+
+def device(volume: Volume) -> str:
+    """Return the volume's block device on this node and its mount points; "" without one."""
+    if (found := volume.attachment) is None:
+        return ""
+    points = ", ".join(found.mount_points)
+    return f"{found.device}, " + (f"mounted on {points}" if points else "not mounted")
+
+
+def failover(volume: Volume) -> str:
+    """Return the engine and whether a failover would work now; "" if that has no answer."""
+    if volume.worker_silent or volume.worker_transition:
+        return ""
+    if volume.failover is None:
+        return f"manual, {_manual_failover(volume)}" if volume.peers and not volume.problem else ""
+    engine, blockers = volume.failover.engine, volume.failover.blockers
+    if not blockers:
+        return f"{engine}, ready"
+    more = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
+    return f"{engine}, blocked by {blockers[0].code}{more}: {blockers[0].why}"
+
+
+def _manual_failover(volume: Volume) -> str:
+    """Return whether an operator could promote the secondary without losing a write."""
+    is_primary, promotable = volume.role == "primary", volume.promotable
+    standby = volume.peers[0].name if is_primary else "this node"
+    if volume.is_in_sync:
+        return f"ready: {standby} has every write"
+    if any(peer.is_split_brain for peer in volume.peers):
+        return "not ready: the replicas have diverged"
+    if not is_primary and promotable is not None and promotable.ok:
+        return "ready: this node can be promoted"
+    if not is_primary and promotable is not None and promotable.code == "PROMOTE_NO_EVIDENCE":
+        return f"ready once you confirm that {volume.peers[0].name} is down"
+    return f"not ready: {standby} is not in sync"
+
+
+def summaries(volume: Volume) -> Iterator[Line]:
+    """Yield the state of the volume's device, failover, services and clients, if it has them."""
+    for label, summary in (
+        ("Device", device),
+        ("Failover", failover),
+        ("Services", remarks.services),
+        ("Clients", remarks.clients),
+    ):
+        if text := summary(volume):
+            yield label, text
+
+
+def node_explanations(node: Node) -> Iterator[Line]:
+    """Yield what is wrong with the node apart from its volumes, and what to run."""
+    for listener in node.waiting_listeners:
+        yield "Why", f"{listener.why}."
+        yield "Next", listener.next_step
+
+
+def explanations(volume: Volume) -> Iterator[Line]:
+    """Yield what is wrong with a volume, why, and what to run."""
+    finding, problem = health.judge_volume(volume), volume.problem
+    why, next_step = volume.why, volume.next_step
+    if volume.worker_transition:
+        # The daemon's `problem` is the error that a command would get, which says less.
+        yield "Why", f"{problem.what if problem else finding.sentence}."
+        yield "Next", f"wait; if it lasts:  replctl events {volume.name}"
+        return
+    if problem is not None:
+        yield "What", f"{problem.what}  [{problem.code}]"
+        why = problem.why or (why if why != problem.what else "")
+        next_step = problem.next_step or next_step
+    elif (blocker := health.services_blocker(volume)) and blocker.why == finding.sentence:
+        why = f"{blocker.why}; {why}" if why else f"{blocker.why}."
+        next_step = blocker.next_step
+    elif not why and finding.level is not Level.OK:
+        why = f"{finding.sentence}."
+    if not next_step and finding.level is not Level.OK:
+        next_step = _default_next_step(volume)
+    notes = [] if volume.is_stopped else list(remarks.remarks(volume))
+    if why:
+        more = "".join(f"; {note}" for note in notes)
+        yield "Why", f"{why.rstrip('.')}{more}." if more else why
+    else:
+        yield from (("Note", f"{note}.") for note in notes)
+    yield from (("Given", words) for words in remarks.permits(volume))
+    if next_step:
+        yield "Next", next_step
+
+
+def _default_next_step(volume: Volume) -> str:
+    """Return the next step for a volume for which the daemon gives none."""
+    connected = all(peer.connection_state == "connected" for peer in volume.peers)
+    if volume.role == "secondary" and not connected and volume.promotable is not None:
+        # For a disconnected secondary, show what its promotion would need.
+        return volume.promotable.next_step
+    if volume.space_low_bytes is not None:
+        return f"free some space under the backing of {volume.name} on this node"
+    if volume.is_in_sync and volume.failover is not None and volume.failover.blockers:
+        return volume.failover.blockers[0].next_step
+    if volume.forwarding is not None and volume.forwarding.refusal is not None:
+        return volume.forwarding.refusal.next_step
+    return ""
