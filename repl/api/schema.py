@@ -218,6 +218,28 @@ class VolumeNbdStatus(TypedDict):
     bytes_held: Annotated[int, "The bytes that count against `total_bytes` now."]
 
 
+class HistogramStatus(TypedDict):
+    """How long the operations of one kind took."""
+
+    counts: Annotated[
+        list[int], "The operations in each bucket, not cumulative. The last has no upper bound."
+    ]
+    sum_s: Annotated[float, "The sum of their durations."]
+
+
+class LatencyStatus(TypedDict):
+    """A volume's histograms of latency. They restart at zero with the worker."""
+
+    clock_s: Annotated[float, "When they and `nbd` were read, in seconds since boot."]
+    bounds_s: Annotated[list[float], "The upper bounds of the buckets."]
+    read: Annotated[HistogramStatus, "Reads of this node's clients, from arrival to reply."]
+    write: Annotated[HistogramStatus, "Their writes."]
+    flush: Annotated[HistogramStatus, "Their flushes."]
+    other: Annotated[HistogramStatus, "Their other requests, such as trims and zeroings."]
+    peer: Annotated[HistogramStatus, "Writes, from being sent to the peer's acknowledgement."]
+    sync: Annotated[HistogramStatus, "Syncs of this node's backing."]
+
+
 class ClientStatus(TypedDict):
     """An NBD client that is connected to this node."""
 
@@ -376,6 +398,7 @@ class VolumeStatus(TypedDict):
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]
     nbd: NotRequired[Annotated[VolumeNbdStatus, "The counters of its NBD clients."]]
+    latency: NotRequired[Annotated[LatencyStatus, "Its histograms of latency."]]
     forwarding: NotRequired[Annotated[ForwardingStatus | None, 'Null unless `export = "any"`.']]
 
     # The supervisor adds these. They are not in the `volume` of a command's result.
@@ -417,7 +440,7 @@ class NodeNbdStatus(NegotiationStatus):
 
 
 class ListenerStatus(TypedDict):
-    """One of `[node] listen`, `[node] metrics` and `[nbd] listen`, if it is set."""
+    """One of `[node] listen`, `[node] metrics`, `[node] web` and `[nbd] listen`, if it is set."""
 
     setting: Annotated[str, "The configuration key."]
     address: Annotated[str, "Its value."]
@@ -425,6 +448,25 @@ class ListenerStatus(TypedDict):
     waiting: Annotated[bool, "True while there is none. The node is then degraded."]
     why: Annotated[str, "Why it waits; empty unless it does."]
     next: Annotated[str, "What to run; empty unless it waits."]
+
+
+class VoterStatus(TypedDict):
+    """A voter of etcd, as this node sees it."""
+
+    endpoint: Annotated[str, "Its entry in `[failover] endpoints`."]
+    name: Annotated[str, "Its name in etcd; empty until a voter has answered."]
+    usable: Annotated[bool, "True while it answers and has a leader."]
+    why: Annotated[str, "Why it is not usable; empty if it is."]
+
+
+class HookStatus(TypedDict):
+    """The runs of the `[hook]` command since the daemon started."""
+
+    succeeded: Annotated[int, "Runs that ended with exit status 0."]
+    failed: Annotated[int, "Runs that ended otherwise, or could not start."]
+    timed_out: Annotated[int, "Runs that were killed after `timeout_s`."]
+    dropped: Annotated[int, "Events for which it did not run, because too many were waiting."]
+    last_failure: Annotated[str, "What went wrong in the last run; empty if it succeeded."]
 
 
 class EventCounts(TypedDict):
@@ -451,6 +493,8 @@ class NodeStatus(TypedDict):
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
+    hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]
 
 
