@@ -166,6 +166,7 @@ class PeerStatus(TypedDict):
         Annotated[str, "While disconnected: why the last connection or attempt failed."]
     ]
     enabled: NotRequired[Annotated[bool, "While disconnected: false after `replctl disconnect`."]]
+    encrypted: NotRequired[Annotated[bool, "True if every connection to it uses TLS."]]
 
 
 class ExportStatus(TypedDict):
@@ -349,6 +350,13 @@ class ServicesStatus(TypedDict):
     blockers: Annotated[list[BlockerStatus], "Why they fail or would fail, on either node."]
 
 
+class AttachmentStatus(TypedDict):
+    """A volume's block device on this node."""
+
+    device: Annotated[str, "The device's path."]
+    mount_points: Annotated[list[str], "Where the device or one of its partitions is mounted."]
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
@@ -410,6 +418,7 @@ class VolumeStatus(TypedDict):
         Annotated[WaitingClientsStatus | None, "Null while no client on this node waits for it."]
     ]
     services: NotRequired[Annotated[ServicesStatus | None, "Null if neither node has any."]]
+    attachment: NotRequired[Annotated[AttachmentStatus | None, "Null unless it is attached here."]]
     health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
 
 
