@@ -17,9 +17,12 @@ from nbdserver.buffers import ByteBudget
 from nbdserver.connection import Connection
 from nbdserver.counters import TransmissionCounters
 from nbdserver.export import Backend, ExportInfo, Writers
+from nbdserver.latency import BOUNDS_S, Histogram, RequestLatency
 from nbdserver.limits import Limits
 from nbdserver.terms import Terms
-from repl.api.schema import VolumeNbdStatus
+from repl.api.schema import HistogramStatus, LatencyStatus, VolumeNbdStatus
+from repl.node.clock import volume_now_s
+from repl.node.worker.datapath.latency import IS_MEASURED, ReplicaLatency
 
 _COUNTERS: Final = tuple(field.name for field in dataclasses.fields(TransmissionCounters))
 #: A client is stalled when it has had requests in flight this long, and none has completed.
@@ -63,6 +66,7 @@ class VolumeClients:
         self._loop = loop
         self._budget = ByteBudget(self.limits.total_bytes)
         self._counters = TransmissionCounters()
+        self._latency = RequestLatency()
         self._stalled = StalledClients()
         #: The number of clients refused because the `clients` limit was reached.
         self._over_limit = 0
@@ -82,7 +86,7 @@ class VolumeClients:
             client.close()
             return None
         export, terms = client.agreed
-        return Connection(
+        connection = Connection(
             self._loop,
             client.sock,
             dataclasses.replace(export, writers=self.writers),
@@ -95,6 +99,21 @@ class VolumeClients:
             self._counters,
             client.wire,
         )
+        connection.latency = self._latency if IS_MEASURED else None
+        return connection
+
+    def latency(self, replicas: ReplicaLatency) -> LatencyStatus:
+        """Return the histograms of the clients' requests, together with those of the replicas."""
+        return {
+            "clock_s": volume_now_s(),
+            "bounds_s": BOUNDS_S,
+            "read": _histogram(self._latency.read),
+            "write": _histogram(self._latency.write),
+            "flush": _histogram(self._latency.flush),
+            "other": _histogram(self._latency.other),
+            "peer": _histogram(replicas.peer),
+            "sync": _histogram(replicas.sync),
+        }
 
     def totals(self, connections: Collection[Connection]) -> VolumeNbdStatus:
         """Return the counters, including those of open connections, and the bytes held now."""
@@ -108,6 +127,10 @@ class VolumeClients:
             "stalled_clients": self._stalled.count(connections),
             "bytes_held": self._budget.used_bytes,
         }
+
+
+def _histogram(histogram: Histogram) -> HistogramStatus:
+    return {"counts": histogram.counts(), "sum_s": histogram.sum_s}
 
 
 class StalledClients:
