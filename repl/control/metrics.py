@@ -10,6 +10,7 @@ possible value, and labels are kept few.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -18,19 +19,31 @@ from typing import Final, Generic, Literal, TypeVar, get_args
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
 
+from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.commands import Backend
 from repl.api.schema import (
     EventCounts,
     FailoverStatus,
     ForwardingStatus,
+    HistogramStatus,
+    HookStatus,
+    LatencyStatus,
     NegotiationStatus,
     NodeStatus,
     PeerStatus,
+    ServicesStatus,
+    SpaceStatus,
     VolumeNbdStatus,
     VolumeStatus,
 )
@@ -45,6 +58,17 @@ DISK_STATES: Final = (
     "up-to-date",
 )
 CONNECTION_STATES: Final = ("disconnected", "connecting", "connected", "split-brain", "refused")
+LEVELS: Final = ("ok", "degraded", "critical")
+SERVICES_STATES: Final = (
+    "stopped",
+    "starting",
+    "running",
+    "stopping",
+    "failed",
+    "unformatted",
+    "held",
+    "none",
+)
 ROUTES: Final = ("here", "peer", "waiting")
 #: The names of the counters for the ways in which an NBD handshake or connection can end.
 HandshakeOutcome = Literal["agreed", "ended", "dropped", "timed_out", "over_limit", "tls_refused"]
@@ -68,22 +92,60 @@ PAGE_S: Final = 0.2
 
 Part = TypeVar("Part")
 Labels = tuple[str, ...]
-#: One number, a number for each value of an extra label, or None for no sample.
-Value = float | Mapping[str, float] | None
+MetricType = Literal["gauge", "counter", "histogram"]
+
+
+@dataclass(frozen=True, slots=True)
+class Buckets:
+    """The value of a histogram."""
+
+    bounds_s: list[float]
+    histogram: HistogramStatus
+
+    def cumulative(self) -> list[tuple[str, float]]:
+        """Return each value of the label `le` with its count."""
+        bounds = [*map(floatToGoString, self.bounds_s), "+Inf"]
+        return list(zip(bounds, itertools.accumulate(self.histogram["counts"]), strict=True))
+
+
+Sample = float | Buckets
+#: One sample, a sample for each value of an extra label, or None for no sample.
+Value = Sample | Mapping[str, Sample] | None
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """One metric. It is a counter if its name ends in `_total`, and a gauge otherwise."""
+    """One metric. The end of its name decides its type."""
 
     name: str
     description: str
     labels: Labels
-    samples: Callable[[NodeStatus], Iterable[tuple[Labels, float]]]
+    samples: Callable[[NodeStatus], Iterable[tuple[Labels, Sample]]]
+
+    @property
+    def type(self) -> MetricType:
+        if self.name.endswith("_duration_seconds"):
+            return "histogram"
+        return "counter" if self.name.endswith("_total") else "gauge"
 
     @property
     def is_counter(self) -> bool:
-        return self.name.endswith("_total")
+        return self.type == "counter"
+
+    def family(self, status: NodeStatus) -> Metric:
+        """Return the metric with its samples."""
+        if self.type == "histogram":
+            histograms = HistogramMetricFamily(self.name, self.description, labels=self.labels)
+            for labels, value in self.samples(status):
+                assert isinstance(value, Buckets)
+                histograms.add_metric(labels, value.cumulative(), value.histogram["sum_s"])
+            return histograms
+        kind = CounterMetricFamily if self.type == "counter" else GaugeMetricFamily
+        numbers = kind(self.name, self.description, labels=self.labels)
+        for labels, value in self.samples(status):
+            assert not isinstance(value, Buckets)
+            numbers.add_metric(labels, value)
+        return numbers
 
 
 @dataclass(frozen=True)
@@ -98,7 +160,7 @@ class Scope(Generic[Part]):
     ) -> Definition:
         """Define a metric with a sample for each part. `by` is the extra label of a mapping."""
 
-        def samples(status: NodeStatus) -> Iterator[tuple[Labels, float]]:
+        def samples(status: NodeStatus) -> Iterator[tuple[Labels, Sample]]:
             for labels, part in self.parts(status):
                 found = value(part)
                 if isinstance(found, Mapping):
@@ -107,6 +169,13 @@ class Scope(Generic[Part]):
                     yield labels, found
 
         return Definition(name, description, (*self.labels, by) if by else self.labels, samples)
+
+
+def _of_volumes(part: Callable[[VolumeStatus], Part | None]) -> Scope[Part]:
+    """Return the scope of a part that only some volumes have."""
+    return Scope(
+        ("volume",), lambda s: [((v["name"],), found) for v in s["volumes"] if (found := part(v))]
+    )
 
 
 _BUILD: Scope[None] = Scope(("build", "version"), lambda s: [((s["build"], s["version"]), None)])
@@ -119,23 +188,30 @@ _PEER: Scope[PeerStatus] = Scope(
     ("volume", "peer"),
     lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in v["peers"]],
 )
-_FAILOVER: Scope[FailoverStatus] = Scope(
-    ("volume",), lambda s: [((v["name"],), f) for v in s["volumes"] if (f := v.get("failover"))]
-)
-_FORWARDING: Scope[ForwardingStatus] = Scope(
-    ("volume",), lambda s: [((v["name"],), f) for v in s["volumes"] if (f := v.get("forwarding"))]
-)
+_FAILOVER: Scope[FailoverStatus] = _of_volumes(lambda volume: volume.get("failover"))
+_FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("forwarding"))
+_LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
+_SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
+_SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
+_HOOK: Scope[HookStatus] = Scope((), lambda s: [((), hook)] if (hook := s.get("hook")) else [])
 # Either set of NBD counters is absent until counting has begun.
 _NBD: Scope[NegotiationStatus] = Scope(
     (), lambda s: [((), s["nbd"])] if "accepted" in s["nbd"] else []
 )
-_VOLUME_NBD: Scope[VolumeNbdStatus] = Scope(
-    ("volume",), lambda s: [((v["name"],), v["nbd"]) for v in s["volumes"] if "nbd" in v]
-)
+_VOLUME_NBD: Scope[VolumeNbdStatus] = _of_volumes(lambda volume: volume.get("nbd"))
 
 
 def _one_of(states: Iterable[str], current: str) -> dict[str, float]:
     return {state: state == current for state in states}
+
+
+def _health(of: NodeStatus | VolumeStatus) -> Value:
+    return _one_of(LEVELS, of["health"]["level"]) if "health" in of else None
+
+
+def _request_durations(latency: LatencyStatus) -> Value:
+    kinds: tuple[Kind, ...] = ("read", "write", "flush", "other")
+    return {str(kind): Buckets(latency["bounds_s"], latency[kind]) for kind in kinds}
 
 
 def _waiting_clients(volume: VolumeStatus) -> dict[str, float]:
@@ -166,6 +242,8 @@ METRICS: Final = (
         "Always 1. `build` is that of the hot path: `compiled` or `interpreted`.",
         lambda _: 1,
     ),
+    _NODE.metric("repl_health", "The verdict of `replctl status`.", _health, by="level"),
+    _VOLUME.metric("repl_volume_health", "The verdict on one volume.", _health, by="level"),
     _VOLUME.metric(
         "repl_volume_role",
         "Role of the volume on this node.",
@@ -186,6 +264,33 @@ METRICS: Final = (
     ),
     _VOLUME.metric(
         "repl_volume_clients", "Connected NBD clients.", lambda volume: volume["clients"]
+    ),
+    _LATENCY.metric(
+        "repl_volume_request_duration_seconds",
+        "Requests of this node's NBD clients, from arrival to reply: `read`, `write`, `flush`, or "
+        "`other` such as trims.",
+        _request_durations,
+        by="op",
+    ),
+    _LATENCY.metric(
+        "repl_volume_peer_duration_seconds",
+        "Writes, from being sent to the peer's acknowledgement.",
+        lambda latency: Buckets(latency["bounds_s"], latency["peer"]),
+    ),
+    _LATENCY.metric(
+        "repl_volume_sync_duration_seconds",
+        "Syncs of this node's backing.",
+        lambda latency: Buckets(latency["bounds_s"], latency["sync"]),
+    ),
+    _SPACE.metric(
+        "repl_volume_free_bytes",
+        "Free space in the filesystem of a backing file. Absent for a block device.",
+        lambda space: space["free_bytes"],
+    ),
+    _SPACE.metric(
+        "repl_volume_space_low",
+        "1 while the backing file may soon run out of space.",
+        lambda space: space["low"],
     ),
     _VOLUME.metric(
         "repl_volume_intent_bytes",
@@ -293,6 +398,29 @@ METRICS: Final = (
         "1 while an operator has paused the volume's failover. Absent without an engine.",
         lambda failover: failover["paused"],
     ),
+    _NODE.metric(
+        "repl_voter_usable",
+        "1 while an etcd voter answers this node and has a leader.",
+        lambda node: {voter["endpoint"]: voter["usable"] for voter in node.get("voters", ())},
+        by="endpoint",
+    ),
+    _SERVICES.metric(
+        "repl_services_state",
+        "State of the volume's services on this node. Absent if neither node has a `start` list.",
+        lambda services: _one_of(SERVICES_STATES, services["state"]),
+        by="state",
+    ),
+    _SERVICES.metric(
+        "repl_services_blocked",
+        "1 while they fail or would fail, on either node; status gives the reason.",
+        lambda services: bool(services["blockers"]),
+    ),
+    _SERVICES.metric(
+        "repl_service_running",
+        "1 while an entry of the `start` list runs on this node.",
+        lambda services: {e["service"]: e["state"] == "running" for e in services["entries"]},
+        by="service",
+    ),
     _VOLUME.metric(
         "repl_resync_paused",
         "1 while an operator has paused resyncs on this node.",
@@ -315,6 +443,16 @@ METRICS: Final = (
         "State of the connection to the peer.",
         lambda peer: _one_of(CONNECTION_STATES, peer["connection_state"]),
         by="connection_state",
+    ),
+    _PEER.metric(
+        "repl_peer_in_sync",
+        "1 while the peer is connected, and both replicas have every write.",
+        lambda peer: peer["connection_state"] == "connected" and peer.get("in_sync", False),
+    ),
+    _PEER.metric(
+        "repl_peer_split_brain",
+        "1 while a split-brain is unresolved, even if the peer is not connected.",
+        lambda peer: peer.get("split_brain", False),
     ),
     _PEER.metric(
         "repl_peer_out_of_sync_bytes",
@@ -380,6 +518,17 @@ METRICS: Final = (
         "repl_event_followers",
         "Clients that follow the events.",
         lambda counts: counts["followers"],
+    ),
+    _HOOK.metric(
+        "repl_hook_runs_total",
+        "Runs of the `[hook]` command: `succeeded`, `failed`, `timed_out`, or `dropped` unstarted.",
+        lambda hook: {
+            "succeeded": hook["succeeded"],
+            "failed": hook["failed"],
+            "timed_out": hook["timed_out"],
+            "dropped": hook["dropped"],
+        },
+        by="outcome",
     ),
     _NBD.metric(
         "repl_nbd_accepted_total", "NBD connections accepted.", lambda nbd: nbd["accepted"]
@@ -470,12 +619,7 @@ class VolumeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         status = self._backend.last_status()
-        for metric in METRICS:
-            kind = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
-            family = kind(metric.name, metric.description, labels=metric.labels)
-            for labels, value in metric.samples(status):
-                family.add_metric(labels, value)
-            yield family
+        return [metric.family(status) for metric in METRICS]
 
 
 class MetricsServer:

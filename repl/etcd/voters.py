@@ -13,9 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from repl.api.schema import VoterStatus
 from repl.config.failover import VOTERS_MIN, FailoverSettings
 from repl.core.model.failover import Blocker
 from repl.etcd.client import EtcdClient, EtcdError
+from repl.sanitize import escaped
 
 POLL_INTERVAL_S: Final = 2.0
 #: The interval for a voter whose last poll failed.
@@ -100,6 +102,18 @@ class VoterWatch:
             self._emit("VOTER_LOST", f"A voter cannot be used: {why}.", endpoint=endpoint)
         if endpoint not in self._views:
             self._why_down[endpoint] = why
+
+    def voters(self) -> list[VoterStatus]:
+        """Return the last known state of each voter."""
+        return [
+            {
+                "endpoint": each,
+                "name": self._names.get(each, ""),
+                "usable": each in self._views,
+                "why": escaped(str(self._why_down.get(each, ""))),
+            }
+            for each in self._endpoints
+        ]
 
     def blockers(self) -> list[Blocker]:
         """Return the reasons why etcd could not grant a claim after the loss of a machine."""
