@@ -1,0 +1,81 @@
+"""What the open pages receive: the node's view and the points of the charts, once a second.
+
+Both come from the status that each worker last pushed, so a page never queries or delays a worker.
+The view is built once for all pages, and not at all while none is open.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from repl.api.commands import JsonObject
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.control.events import EventSource
+from repl.control.web.history import History
+from repl.control.web.view import view_of
+
+EVENTS_SHOWN: Final = 40
+#: Building views may take this share of the time. With very many volumes, updates get rarer.
+BUILD_SHARE_MAX: Final = 0.05
+_EVERY_EVENT: Final = 1 << 30
+
+
+class Feed:
+    """The lines of `GET /live`. `volumes` returns the workers' statuses, and is cheap."""
+
+    def __init__(
+        self,
+        status: Callable[[], NodeStatus],
+        volumes: Callable[[], Iterable[VolumeStatus]],
+        events: EventSource,
+    ) -> None:
+        self._status = status
+        self._volumes = volumes
+        self._source = events
+        self._events: deque[JsonObject] = deque(maxlen=EVENTS_SHOWN)
+        self._cursor = 0
+        self._history = History()
+        #: When the last sample was taken, on the monotonic clock.
+        self.sampled_s = 0.0
+        self._view = b""
+        self._view_sampled_s = self._next_build_s = -1.0
+        self._names: list[str] = []
+
+    def sample(self) -> None:
+        """Add a point to the history of each volume."""
+        self.sampled_s = round(time.monotonic(), 2)
+        self._history.sample(self._volumes(), self.sampled_s)
+
+    def view_line(self) -> bytes:
+        """Return the line with the current view."""
+        if self._view_sampled_s != self.sampled_s and time.monotonic() >= self._next_build_s:
+            begun_s = time.thread_time()
+            view = view_of(self._status(), self._recent_events())
+            self._view, self._view_sampled_s = _line({"view": view}), self.sampled_s
+            self._names = [volume["name"] for volume in view["volumes"]]
+            cost_s = time.thread_time() - begun_s
+            self._next_build_s = time.monotonic() + cost_s / BUILD_SHARE_MAX
+        return self._view
+
+    def charted(self, wanted: str) -> str:
+        """Return the volume for a page's charts: `wanted` if it is in the view, else the first."""
+        return wanted if wanted in self._names else next(iter(self._names), "")
+
+    def points_line(self, volume: str, after_s: float) -> bytes:
+        """Return the line with a volume's points after `after_s`."""
+        points = self._history.after(volume, after_s)
+        return _line({"charts": {"volume": volume, "now_s": self.sampled_s, "points": points}})
+
+    def _recent_events(self) -> list[JsonObject]:
+        if self._cursor != self._source.last_number:
+            self._events.extend(self._source.after(self._cursor, None, _EVERY_EVENT).events)
+            self._cursor = self._source.last_number
+        return list(reversed(self._events))
+
+
+def _line(message: JsonObject) -> bytes:
+    return json.dumps(message, separators=(",", ":")).encode() + b"\n"

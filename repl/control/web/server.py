@@ -1,0 +1,183 @@
+"""The page's HTTP server. It has no route that changes anything.
+
+GET /, and the files in `static/`
+GET /live[?volume=NAME]     endless NDJSON; repl.control.web.feed
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import socket
+import time
+from collections.abc import Callable, Mapping
+from importlib import resources
+from typing import Final
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from repl.background import spawn
+from repl.control.server import Handler
+from repl.control.web.access import Access
+from repl.control.web.connections import CONNECTIONS_MAX, Connections
+from repl.control.web.feed import Feed
+
+#: The most pages that get updates at once. A further page says so, and keeps trying.
+PAGES_MAX: Final = 50
+TICK_S: Final = 1.0
+#: The shortest time between two events about the limits.
+CROWDED_INTERVAL_S: Final = 60.0
+CLOSE_TIMEOUT_S: Final = 0.2
+HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "Server": "repld",
+    "X-Content-Type-Options": "nosniff",
+}
+_TYPES: Final = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "svg": "image/svg+xml",
+}
+
+_log = logging.getLogger("repl.web")
+# aiohttp logs a traceback for each malformed request, so any visitor could flood the log.
+_log.addFilter(lambda entry: not isinstance((entry.exc_info or (0, 0))[1], HttpProcessingError))
+
+
+def read_files() -> dict[str, bytes]:
+    """Return the page's files by name. Blocks."""
+    folder = resources.files("repl.control.web") / "static"
+    found = (file for file in folder.iterdir() if file.name.rpartition(".")[2] in _TYPES)
+    return {file.name: file.read_bytes() for file in found}
+
+
+class WebServer:
+    """The page's server. Call `start`, `serve` for each socket, then `close`.
+
+    `emit(code, text, **fields)` emits an event.
+    """
+
+    def __init__(
+        self, feed: Feed, files: Mapping[str, bytes], access: Access, emit: Callable[..., None]
+    ) -> None:
+        self._feed = feed
+        self._files = files
+        #: May be replaced at any time. An open page is checked again with each update.
+        self.access = access
+        self._emit = emit
+        application = web.Application(middlewares=[self._guard])
+        application.on_response_prepare.append(_add_headers)
+        application.router.add_get("/live", self._live, allow_head=False)
+        application.router.add_get("/{name:[^/]*}", self._file)
+        self._runner = web.AppRunner(
+            application,
+            access_log=None,
+            logger=_log,
+            handler_cancellation=True,
+            shutdown_timeout=CLOSE_TIMEOUT_S,
+        )
+        self._connections = Connections(
+            self._protocol,
+            lambda: self.access.context,
+            lambda: self._on_crowded(f"{CONNECTIONS_MAX} connections; idle ones are closed"),
+        )
+        self._pages = 0
+        self._crowded_s = -math.inf
+        self._ticked = asyncio.Event()
+        self._ticking: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        await self._runner.setup()
+        self._feed.sample()
+        self._ticking = spawn(asyncio.get_running_loop(), self._tick(), "sample for the page")
+
+    async def serve(self, listening: socket.socket) -> None:
+        """Accept browsers on a listening socket until cancelled, then close the connections."""
+        try:
+            await self._connections.serve(listening)
+        finally:
+            # A reload has moved or removed the address, and its pages must not outlive that.
+            self._connections.close_all()
+
+    async def close(self) -> None:
+        """Stop sampling. Cancel `serve` first. Idempotent."""
+        if self._ticking is not None:
+            self._ticking.cancel()
+        await self._runner.cleanup()
+
+    def _protocol(self) -> asyncio.Protocol:
+        assert self._runner.server is not None, "call `start` first"
+        return self._runner.server()
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._feed.sample()
+            self._connections.close_idle()
+            self._ticked.set()
+            self._ticked.clear()
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if (refusal := self._refusal(request)) is not None:
+            raise refusal
+        self._connections.on_used(request.transport)
+        return await handler(request)
+
+    def _refusal(self, request: web.Request) -> web.HTTPException | None:
+        return self.access.refusal(request.headers, request.secure)
+
+    async def _file(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"] or "index.html"
+        if name not in self._files:
+            raise web.HTTPNotFound
+        kind = _TYPES[name.rpartition(".")[2]]
+        return web.Response(body=self._files[name], content_type=kind, charset="utf-8")
+
+    async def _live(self, request: web.Request) -> web.StreamResponse:
+        if self._pages >= PAGES_MAX:
+            self._on_crowded(f"{PAGES_MAX} open pages; one from {request.remote} has to wait")
+            refusal = web.Response(status=503, text=f"{PAGES_MAX} pages are open already.\n")
+            refusal.force_close()
+            return refusal
+        # Without the second header, nginx would hold the updates back.
+        headers = {"Content-Type": "application/x-ndjson", "X-Accel-Buffering": "no"}
+        response = web.StreamResponse(headers=headers)
+        self._pages += 1
+        try:
+            with contextlib.suppress(ConnectionError):
+                await response.prepare(request)
+                await self._send_updates(request, response)
+        finally:
+            self._pages -= 1
+        return response
+
+    async def _send_updates(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Send updates while the page may have them. If it reads none, it is closed as idle."""
+        feed, volume, sent_s = self._feed, request.query.get("volume", ""), -math.inf
+        while self._refusal(request) is None:
+            view = feed.view_line()
+            if (charted := feed.charted(volume)) != volume:
+                volume, sent_s = charted, -math.inf
+            points, sent_s = feed.points_line(volume, sent_s), feed.sampled_s
+            await response.write(view + points)
+            self._connections.on_used(request.transport)
+            await self._ticked.wait()
+
+    def _on_crowded(self, limit: str) -> None:
+        if time.monotonic() - self._crowded_s >= CROWDED_INTERVAL_S:
+            self._crowded_s = time.monotonic()
+            self._emit("WEB_CROWDED", f"the web page is at its limit of {limit}")
+
+
+async def _add_headers(_request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(HEADERS)

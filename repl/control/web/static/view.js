@@ -1,0 +1,108 @@
+// Draws the view that `repl/control/web/view.py` builds. The daemon words every state.
+
+import { html, icon, show } from "./dom.js";
+
+const LEVELS = { ok: "Healthy", degraded: "Degraded", critical: "Critical" };
+const SEVERITIES = { info: "info", warning: "degraded", error: "critical" };
+// A command in a next step ends at two spaces, a semicolon or a remark in brackets.
+const COMMAND =
+  /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) \S+(?: (?!\()\S+)*?)(?=[;,]?(?: {2}| \(|$)|[;,] )/;
+
+export function showView(view) {
+  const { level } = view.verdict;
+  document.title = `${LEVELS[level]} · ${view.node} · repl`;
+  show("node", view.node);
+  show("verdict", verdict(view));
+  show("nodes", nodes(view));
+  show("volumes", view.volumes.length ? view.volumes.map(volume) : empty("No volume is configured."));
+  show("events", view.events.length ? view.events.map(event) : html("li", { class: "empty" }, "None yet."));
+  show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · this page is read-only`);
+}
+
+function empty(words) {
+  return html("p", { class: "card empty" }, words);
+}
+
+function state({ level, words }) {
+  return html("span", { class: `state ${level}` }, icon(level), html("span", {}, words));
+}
+
+function verdict({ verdict: { level, sentence }, advice }) {
+  return html("div", { class: `verdict card ${level}` },
+    html("div", { class: "headline", role: "status" }, icon(level),
+      html("div", {}, html("h1", {}, LEVELS[level]), html("p", {}, sentence))),
+    lines(advice));
+}
+
+// Pairs such as ["Why", "..."] and ["Next", "..."].
+function lines(pairs) {
+  return pairs.length > 0 && html("dl", { class: "lines" }, pairs.map(([word, sentence]) => [
+    html("dt", {}, word),
+    html("dd", {}, word === "Next" ? withCommands(sentence) : sentence),
+  ]));
+}
+
+function withCommands(sentence) {
+  return sentence.split(COMMAND).map((part, index) => (index % 2 ? html("code", {}, part) : part));
+}
+
+function nodes({ here, links, witness }) {
+  const pairs = links.map((link) =>
+    html("div", { class: "pair" }, machine(here, true), wire(link), machine(link.peer, false)));
+  return [pairs.length ? pairs : html("div", { class: "pair" }, machine(here, true)), arbiter(witness)];
+}
+
+function machine({ name, words, is_primary, is_reachable }, isHere) {
+  const kinds = `${is_primary ? "primary" : ""} ${is_reachable ? "" : "unreachable"}`;
+  return html("div", { class: `machine ${kinds}` }, icon("node"),
+    html("div", {},
+      html("p", { class: "name" }, html("b", {}, name), isHere && html("small", {}, "this node")),
+      html("p", { class: "role" }, words)));
+}
+
+function wire(link) {
+  return html("div", { class: `wire ${link.state.level}` },
+    state(link.state), html("hr", {}), html("small", {}, link.detail));
+}
+
+function arbiter({ title, state: overall, voters }) {
+  return html("div", { class: "witness" },
+    html("p", {}, html("b", {}, title), state(overall)),
+    voters.length > 0 && html("ul", { "aria-label": "Voters" },
+      voters.map((voter) => html("li", { title: voter.detail }, state(voter)))));
+}
+
+function volume(each) {
+  return html("article", { class: "volume card", "data-name": each.name },
+    html("div", { class: "title" },
+      html("h3", {}, each.name), html("span", { class: "summary" }, each.summary), state(each.state)),
+    html("div", { class: "replicas" }, each.replicas.map(replica)),
+    each.progress.map(progress),
+    lines(each.facts));
+}
+
+function replica({ node, role, disk, level, detail }) {
+  return html("div", { class: "replica", "data-node": node },
+    html("p", {}, html("b", {}, node), html("span", { class: `tag ${role}` }, role)),
+    html("p", {}, state({ level, words: disk }), detail && html("small", {}, detail)));
+}
+
+function progress({ title, percent, detail }) {
+  return html("div", { class: "progress" },
+    html("p", {}, html("b", {}, title), html("span", {}, `${percent.toFixed(1)} %`)),
+    html("progress", { max: 100, value: percent, "aria-label": title }),
+    html("small", {}, detail));
+}
+
+function event({ time_s, severity, code, volume: name, text }) {
+  const level = SEVERITIES[severity];
+  const time = new Date(time_s * 1000);
+  const isToday = time.toDateString() === new Date().toDateString();
+  const day = isToday ? "" : `${time.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} `;
+  return html("li", { class: level },
+    html("span", { role: "img", "aria-label": severity }, icon(level)),
+    html("div", {},
+      html("p", { class: "meta" }, html("b", {}, code), name && html("span", {}, name),
+        html("time", {}, day + time.toLocaleTimeString("en-GB"))),
+      html("p", {}, text)));
+}

@@ -1,0 +1,173 @@
+"""The page's content as JSON, built from the node's status. `static/view.js` draws it.
+
+The verdicts and explanations are those of `replctl status`. A *state* is a level, which picks an
+icon and a colour, and the words beside it. The JSON is private to the page, and may change.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from repl import units
+from repl.api import health, progress, wording
+from repl.api.commands import JsonObject
+from repl.api.health import Level
+from repl.api.schema import NodeStatus, VoterStatus
+from repl.api.status import UNKNOWN, Peer, Volume, read_node
+
+_DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
+_EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
+
+
+def view_of(status: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
+    """Return the view of a node. `events` are the ones to show, newest first."""
+    node = read_node(status)
+    verdict = health.judge_node(node)
+    volumes = sorted(node.volumes, key=lambda volume: -health.judge_volume(volume).level.value)
+    # The worst volume is explained under the verdict, and every other one in its own card.
+    worst = next((v for v in volumes if health.judge_volume(v).level is not Level.OK), None)
+    advice = list(wording.explanations(worst)) if worst is not None else []
+    if worst is not None and len(volumes) > 1:
+        advice.insert(0, ("Volume", worst.name))
+    peer_names = dict.fromkeys(peer.name for volume in node.volumes for peer in volume.peers)
+    return {
+        "node": node.name,
+        "version": status["version"],
+        "build": status["build"],
+        "uptime": units.describe_duration(status["uptime_s"]),
+        "verdict": {"level": verdict.level.name.lower(), "sentence": verdict.sentence},
+        "advice": [*advice, *wording.node_explanations(node)],
+        "here": _machine(node.name, [volume.role for volume in volumes]),
+        "links": [_link(name, volumes) for name in peer_names],
+        "witness": _witness(volumes, status.get("voters", [])),
+        "volumes": [_volume(node.name, volume, volume is worst) for volume in volumes],
+        "events": [{key: event[key] for key in _EVENT_KEYS} for event in events],
+    }
+
+
+def _state(level: str, words: str) -> JsonObject:
+    return {"level": level, "words": words}
+
+
+def _machine(name: str, roles: list[str]) -> JsonObject:
+    """Describe a node by its role in each volume."""
+    counts = Counter(roles)
+    if len(counts) > 1:
+        words = ", ".join(f"{role} of {count}" for role, count in sorted(counts.items()))
+    else:
+        words = roles[0] if roles else "no volumes"
+    return {"name": name, "words": words, "is_primary": "primary" in counts, "is_reachable": True}
+
+
+def _link(name: str, volumes: Sequence[Volume]) -> JsonObject:
+    """Describe a peer, and the connections of all volumes to it as one link."""
+    peers = [peer for volume in volumes for peer in volume.peers if peer.name == name]
+    up = [peer for peer in peers if peer.connection_state == "connected"]
+    answering = [peer for peer in peers if peer in up or peer.connection_state == "split-brain"]
+    if any(peer.is_split_brain for peer in peers):
+        state = _state("critical", "split-brain")
+    elif not up:
+        is_refused = any(peer.connection_state == "refused" for peer in peers)
+        state = _state("degraded", "refused" if is_refused else "not connected")
+    elif len(up) < len(peers):
+        state = _state("degraded", f"{len(up)} of {len(peers)} connected")
+    elif any(peer.slow is not None for peer in up):
+        state = _state("degraded", "slow")
+    else:
+        state = _state("ok", "connected")
+    machine = _machine(name, [peer.role for peer in answering])
+    if not answering:
+        machine |= {"words": "state unknown", "is_reachable": False}
+    return {"peer": machine, "state": state, "detail": " · ".join(_link_facts(up))}
+
+
+def _link_facts(up: Sequence[Peer]) -> Iterator[str]:
+    if trips_s := [peer.round_trip_s for peer in up if peer.round_trip_s is not None]:
+        yield f"{min(trips_s) * 1000:.1f} ms"
+    if up and up[0].is_encrypted is not None:
+        yield "encrypted" if up[0].is_encrypted else "not encrypted"
+
+
+def _witness(volumes: Sequence[Volume], voters: Sequence[VoterStatus]) -> JsonObject:
+    """Describe what breaks a tie between the nodes."""
+    failovers = [volume.failover for volume in volumes if volume.failover is not None]
+    if voters:
+        usable = sum(voter["usable"] for voter in voters)
+        level = "degraded" if 2 * usable > len(voters) else "critical"
+        words = f"{usable} of {len(voters)} etcd voters"
+        state = _state("ok" if usable == len(voters) else level, words)
+    elif any(failover.engine == "pacemaker" for failover in failovers):
+        codes = {blocker.code for failover in failovers for blocker in failover.blockers}
+        if "ARBITER_UNREACHABLE" in codes:
+            state = _state("degraded", "Pacemaker does not answer")
+        else:
+            state = _state("info", "Pacemaker decides")
+    elif any(volume.problem is None for volume in volumes):
+        state = _state("info", "none; an operator decides on a failover")
+    else:
+        state = _state("unknown", "unknown while no volume is open")
+    return {"title": "Witness", "state": state, "voters": [_voter(voter) for voter in voters]}
+
+
+def _voter(voter: VoterStatus) -> JsonObject:
+    name = voter["name"] or voter["endpoint"].partition("//")[2]
+    state = _state("ok", name) if voter["usable"] else _state("degraded", f"{name} lost")
+    return state | {"detail": voter["why"] or voter["endpoint"]}
+
+
+def _volume(node: str, volume: Volume, is_explained: bool) -> JsonObject:
+    level = health.judge_volume(volume).level
+    size = units.format_size(volume.size_bytes) if volume.size_bytes else "size unknown"
+    replicas = wording.redundancy(volume)
+    replicas = "redundancy unknown" if replicas == UNKNOWN else f"{replicas} up-to-date"
+    own = _replica(node, volume.role, volume.disk_state, wording.service(volume))
+    return {
+        "name": volume.name,
+        "summary": f"{size} · {replicas}",
+        "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
+        "replicas": [own, *(_peer_replica(volume, peer) for peer in volume.peers)],
+        "progress": list(_progress(volume)),
+        "facts": [
+            *wording.summaries(volume),
+            *(() if is_explained else wording.explanations(volume)),
+        ],
+        "idle": _why_idle(volume),
+    }
+
+
+def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
+    level = _DISK_LEVELS.get(disk, "degraded")
+    return {"node": node, "role": role, "disk": disk, "level": level, "detail": detail}
+
+
+def _peer_replica(volume: Volume, peer: Peer) -> JsonObject:
+    if peer.is_split_brain:
+        return _replica(peer.name, peer.role, "diverged", "") | {"level": "critical"}
+    if peer.connection_state == "connected":
+        return _replica(peer.name, peer.role, peer.disk_state, wording.peer_state(peer))
+    behind_bytes = wording.out_of_sync_bytes(volume, peer)
+    detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
+    return _replica(peer.name, UNKNOWN, UNKNOWN, detail)
+
+
+def _progress(volume: Volume) -> Iterator[JsonObject]:
+    for peer in volume.peers:
+        if peer.resync is not None:
+            way = {"sync-source": "to", "sync-target": "from"}.get(peer.replication_state, "with")
+            described = progress.describe(peer, peer.resync)
+            yield _bar(f"Resync {way} {peer.name}", progress.percent(peer.resync), described)
+
+
+def _bar(title: str, percent: float, described: str) -> JsonObject:
+    """`described` is the status's text, whose first part is the percentage."""
+    return {"title": title, "percent": percent, "detail": " · ".join(described.split("   ")[1:])}
+
+
+def _why_idle(volume: Volume) -> str:
+    """Return the words for a chart without values."""
+    primary = next((peer.name for peer in volume.peers if peer.role == "primary"), None)
+    if volume.serving or volume.is_forwarding or primary is None:
+        return "No requests"
+    return f"Clients use {primary}"

@@ -1,0 +1,1 @@
+"""The supervisor's parts for monitoring: the hook and the web page."""
