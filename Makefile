@@ -43,7 +43,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo lint test test-all bench-quick bench bench-full bench-scale \
-  bench-failover bench-micro sim torture fuzz clean
+  bench-failover bench-micro sim torture fuzz screenshot clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -77,7 +77,8 @@ test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS:%=--ignore %)"
 
-test-all: setup ## everything: about three hours on two quiet cores
+test-all: ## everything: about three hours on two quiet cores
+	@deploy/setup/setup.sh slow
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  "format" "ruff format --check ." \
@@ -91,6 +92,10 @@ test-all: setup ## everything: about three hours on two quiet cores
 	  "init system" "$(PYTHON) -m pytest -q $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
+
+screenshot: ## the README's picture of the web page, from real nodes: docs/web.png
+	@deploy/setup/setup.sh slow
+	@$(PYTHON) -m tests.e2e.web.screenshot docs/web.png
 
 bench-quick: ## the published table: the disk, PostgreSQL and the cache, beside QEMU; as root, 7 minutes
 	@deploy/setup/setup.sh bench

@@ -132,6 +132,9 @@ EVENTS: dict[str, tuple[str, str]] = {
     "FORWARDING_WAITS": (WARNING, "Requests have waited for a primary for 2 s."),
     "FORWARDING_REFUSED": (WARNING, "The peer takes no forwarded requests."),
     "CLIENTS_CLOSED": (WARNING, "Clients could not ride through safely, and were closed."),
+    "HOOK_FAILED": (WARNING, "The `[hook]` command failed, or was killed after its time limit."),
+    "HOOK_OVERLOADED": (WARNING, "Too many events wait for the hook, so it misses some."),
+    "WEB_CROWDED": (WARNING, "The web page is at a limit. At most one event a minute."),
     "EVENTS_LOST": (WARNING, "A gap in the stream: events that this client will not receive."),
 }
 

@@ -3,6 +3,7 @@
 #
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
 #   setup.sh         also the tests' packages; in .cache a kernel, Pacemaker and the recipes' servers
+#   setup.sh slow    also Chromium and its driver for Python; in .cache promtool
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh fuzz    also the coverage-guided fuzzer
 #
@@ -53,6 +54,12 @@ debootstrap     debootstrap
 gcc             gcc
 libc6-dev       /usr/include/stdlib.h
 python3-dev     /usr/include/python3*/Python.h
+"
+
+# What only slow tests use. The font is that of the README's picture.
+readonly SLOW_PACKAGES="
+chromium     chromium
+fonts-inter  /usr/share/fonts/*/inter
 "
 
 # What only the benchmarks use.
@@ -175,6 +182,11 @@ deploy/setup/fetch-etcd.sh .cache/etcd
 deploy/setup/fetch-services.sh .cache/services
 make_venv
 add_extra test || fail "pip could not install the tests' packages (above)"
+if [[ ${1-} == slow ]]; then
+    install_packages "$SLOW_PACKAGES"
+    deploy/setup/fetch-promtool.sh .cache/promtool
+    add_extra browser || fail "pip could not install the browser tests' packages (above)"
+fi
 if [[ ${1-} == bench ]]; then
     # In a subshell, so that a failure there ends only this.
     (install_packages "$BENCH_PACKAGES") || say "the benchmarks go on without these and name them"

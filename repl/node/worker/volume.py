@@ -584,6 +584,7 @@ class ServedVolume:
             "slow_turns": self._engine.slow_turns,
             "spun_s": self._engine.spin.spun_s,
             "nbd": self._clients.totals(self._connections()),
+            "latency": self._clients.latency(self._engine.latency),
         }
 
 

@@ -52,6 +52,7 @@ from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import Reader
 from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.open import Store
@@ -138,6 +139,7 @@ class DataPath:
         #: Counts demote commands. A waiting promotion is abandoned when this changes.
         self.demotions_requested = 0
         self.turns = self.slow_turns = 0
+        self.latency = ReplicaLatency()
         self.closed = False
 
     # Lifecycle.
@@ -344,6 +346,7 @@ class DataPath:
         while self._arrived and not self._applier.orphans:
             name, peer = self._arrived.popitem()
             self._peers[name] = peer
+            self.latency.on_connected()
             self.volume.peer_up(name)
             peer.start()
             self.run()
@@ -364,6 +367,7 @@ class DataPath:
             return
         self._now()
         volume = self.volume
+        self.latency.on_received(frames, volume.now)
         try:
             volume.peer_frames(name, frames)
         except PeerError as error:
@@ -476,6 +480,7 @@ class DataPath:
         for name, jobs in box.send.items():
             if (peer := self._peers.get(name)) is not None:
                 send_frames(peer, jobs, self._resync_reader)
+                self.latency.on_sent(jobs, self.volume.now)
         if box.replies or box.reads:
             self._reply_to_clients(box)  # first, so that disk I/O cannot delay or fail the replies
         if box.disk:
@@ -545,9 +550,11 @@ class DataPath:
         self.run()
 
     def _sync(self, number: int) -> None:
+        self.latency.on_sync_started(number, self.volume.now)
         self.disk.sync(self._on_synced, number)
 
     def _on_synced(self, io: Io) -> None:
+        self.latency.on_sync_ended(cast(int, io.context), self.volume.now)
         if io.error is not None:
             self.volume.disk_failed(f"sync: {io.error}")
         else:
