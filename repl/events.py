@@ -18,6 +18,10 @@ SEVERITIES = (INFO, WARNING, ERROR)
 EVENTS: dict[str, tuple[str, str]] = {
     "DAEMON_STARTED": (INFO, "The daemon is up."),
     "DAEMON_STOPPED": (INFO, "The daemon was stopped cleanly."),
+    "CONFIG_RELOADED": (INFO, "The configuration was reloaded."),
+    "RELOAD_FAILED": (ERROR, "A reload changed nothing; the field `error` has the code."),
+    "VOLUME_ADDED": (INFO, "A reload added a volume."),
+    "VOLUME_REMOVED": (INFO, "A reload removed a volume."),
     "ADDRESS_WAITING": (WARNING, "The daemon cannot listen on a TCP address, and keeps trying."),
     "ADDRESS_READY": (INFO, "The daemon listens on a host name, or on an address it waited for."),
     "VOLUME_STARTED": (INFO, "Pacemaker or an operator started a volume that was stopped."),

@@ -40,6 +40,9 @@ class Backend(Protocol):
     async def volume(self, name: str) -> VolumeStatus:
         """Return one element of `volumes`. Raises NoSuchThing."""
 
+    async def reload(self, args: JsonObject) -> JsonObject:
+        """Reload the configuration with the fields of `RELOAD`. Raises any ReplError."""
+
     async def request(
         self,
         name: str,
@@ -154,6 +157,17 @@ VERBS: Final[Mapping[str, Verb]] = {
     ),
 }
 
+#: The one command for the whole node, `POST /v1/config/reload`.
+RELOAD: Final = Verb(
+    "reload",
+    120.0,
+    {
+        "dry_run": Field(bool, False, "true to return the plan without applying it"),
+        "create": Field(str, "", "an added volume that replaces any former one of its name"),
+        "delete_data": Field(str, "", "a removed volume whose backing file is deleted"),
+    },
+)
+
 #: Read-only queries, made with GET. The key is the last segment of the path.
 QUERIES: Final[Mapping[str, Verb]] = {
     "metadata": Verb("metadata-dump", 10.0),
@@ -200,7 +214,7 @@ def parse_body(verb_name: str, body: bytes) -> JsonObject:
     An empty body means `{}`. An unknown key is an error and is never ignored, because the caller
     may have relied on it to make the command safe.
     """
-    fields = VERBS[verb_name].fields
+    fields = (RELOAD if verb_name == "config reload" else VERBS[verb_name]).fields
     try:
         given = json.loads(body) if body.strip() else {}
     except RecursionError as error:

@@ -491,6 +491,39 @@ class EventCounts(TypedDict):
     followers_dropped: Annotated[int, "Followers whose stream ended because they were too slow."]
 
 
+class ChangeStatus(TypedDict):
+    """A key or table in which the files differ from the running configuration."""
+
+    key: Annotated[str, "Its full name, such as `volumes.r0.cache`."]
+    volume: Annotated[str, "The volume that it belongs to, or empty."]
+    effect: Annotated[str, "When it takes effect: `live`, `volume-restart` or `grow`."]
+    old: Annotated[str, "The running value as text; empty for none."]
+    new: Annotated[str, "The value in the files as text; empty for none."]
+    next: Annotated[str, "What makes it take effect; empty if the reload does."]
+
+
+class ConfigStatus(TypedDict):
+    """The configuration in use."""
+
+    file: Annotated[str, "The main file."]
+    loaded_s: Annotated[float, "The time of the start or of the last reload that succeeded."]
+    failure: Annotated[ErrorStatus | None, "Why the last reload failed; null if it did not."]
+    pending: Annotated[list[ChangeStatus], "The reloaded changes that are not in effect yet."]
+
+
+class ReloadResult(TypedDict):
+    """The plan of a reload: the result of `POST /v1/config/reload`."""
+
+    file: Annotated[str, "The main file."]
+    dry_run: Annotated[bool, "True if the plan was not applied."]
+    added: Annotated[list[str], "The volumes that are added."]
+    removed: Annotated[list[str], "The volumes that are removed."]
+    reopened: Annotated[list[str], "The changed volumes that were not open, and are tried again."]
+    changes: Annotated[list[ChangeStatus], "The changes that take effect now."]
+    pending: Annotated[list[ChangeStatus], "The changes that wait for an operator."]
+    notes: Annotated[list[str], "Remarks, such as why an added volume is not open."]
+
+
 class NodeStatus(TypedDict):
     """The node: the result of `GET /v1/status`."""
 
@@ -499,6 +532,7 @@ class NodeStatus(TypedDict):
     build: Annotated[str, "The build of the hot path: `compiled` or `interpreted`."]
     nbd: Annotated[NodeNbdStatus, "The NBD listener."]
     listeners: Annotated[list[ListenerStatus], "The TCP listeners."]
+    config: NotRequired[Annotated[ConfigStatus, "The configuration in use."]]
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]

@@ -466,6 +466,10 @@ class Volume:
         if self.parts.permits.give(number, by):
             self.parts.generations.look_for_losses()
 
+    def set_timeouts(self, timeouts: Timeouts) -> None:
+        """Use other timeouts from the next tick on. No lease depends on them."""
+        self.state.timeouts = timeouts
+
     def set_throttle(self, number: int, throttle_settings: ThrottleSettings) -> None:
         """Set this node's pause and rate limit for resyncs."""
         throttling.set_throttle(self.state, number, throttle_settings)

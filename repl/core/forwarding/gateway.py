@@ -139,6 +139,10 @@ class Gateway:
                 self._send(Generations(view.lineage))
         self._advance()
 
+    def set_timeouts(self, timeouts: Timeouts) -> None:
+        """Use other timeouts from the next tick on."""
+        self._timeouts = timeouts
+
     def tick(self, now_s: float) -> None:
         """Take the time. Call this several times a second."""
         if now_s - self._now_s > SHORT_PAUSE_S:

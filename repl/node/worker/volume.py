@@ -13,6 +13,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -36,6 +37,7 @@ from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClient
 from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
+from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker.resync_commands import RESYNC_COMMANDS
 from repl.node.worker_settings import WorkerSettings
@@ -94,6 +96,7 @@ class ServedVolume:
         self._stopping = False
         self._writeback_guard = WritebackGuard(bool(settings.volume.lost_writes), on_watch_fd)
         self._clients = VolumeClients(loop, settings.nbd_limits, settings.nbd_writers)
+        self._timeouts = LiveTimeouts(loop, settings, self._set_timeouts)
         self._tally = ClientTally(
             lambda text, fields: self._emit("CLIENTS_CHANGED", text, **fields)
         )
@@ -133,7 +136,6 @@ class ServedVolume:
         # record.
         for name in set(store.maps.dirty) - set(self._settings.peer_names):
             del store.maps.dirty[name]
-        timeouts = self._settings.timeouts
         core = Volume(
             self.name,
             self._node,
@@ -143,13 +145,7 @@ class ServedVolume:
             random_id=random_id,
             now_s=volume_now_s(),
             wall_clock_s=int(time.time()),
-            timeouts=Timeouts(
-                peer_timeout_s=timeouts.peer_timeout_s,
-                reconnect_grace_s=timeouts.reconnect_grace_s,
-                ping_interval_s=timeouts.ping_interval_s,
-                meeting_s=(timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s)
-                * self._address_count,
-            ),
+            timeouts=self._timeouts.current,
             throttle_settings=resync_commands.throttle_settings_of(self._settings.volume.to_json()),
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             discarded_id=discarded_id,
@@ -175,6 +171,23 @@ class ServedVolume:
         self._engine.start()
         self._start_link()
         self._on_change()
+
+    def reconfigure(self, settings: WorkerSettings) -> None:
+        """Take the settings of a reload. Only keys that can change live differ."""
+        before, self._settings = self._settings, settings
+        self._timeouts.reconfigure(settings)
+        self._clients.set_limits(settings.nbd_limits)
+        rate = settings.volume.resync_rate_bytes_max
+        if self._engine is not None and rate != before.volume.resync_rate_bytes_max:
+            core = self._engine.volume
+            throttle = replace(core.throttle_settings, rate_bytes_per_s=rate)
+            self._engine.ask(lambda number: core.set_throttle(number, throttle), lambda _: None)
+
+    def _set_timeouts(self, timeouts: Timeouts) -> None:
+        if self._engine is not None:
+            self._engine.volume.set_timeouts(timeouts)
+        if self._forwarding is not None:
+            self._forwarding.backend.set_timeouts(timeouts)
 
     def _start_forwarding(self, engine: DataPath) -> None:
         if self._forwarding is not None:
