@@ -26,7 +26,8 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
 # The emulated machine needs both cores: beside other tests, its commands time out.
-INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py
+INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py \
+  tests/e2e/test_debian_package.py
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -42,7 +43,7 @@ REPETITIONS ?=
 REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo lint test test-all bench-quick bench bench-full bench-scale \
+.PHONY: help setup demo deb lint test test-all bench-quick bench bench-full bench-scale \
   bench-failover bench-micro sim torture fuzz screenshot clean
 
 help: ## this list
@@ -54,6 +55,10 @@ setup: ## virtual environment, Python packages, Debian packages (quick when done
 demo: ## two nodes and etcd on this machine: kill the primary, watch the other take over
 	@deploy/setup/setup.sh demo
 	@$(PYTHON) deploy/demo/demo.py
+
+deb: ## the Debian package for this machine's release, in dist/ (docs/operations/install.md)
+	@deploy/setup/setup.sh deb
+	@deploy/debian/build.sh dist
 
 # The agents have no extension, and one has the package's name. So they need a run of their own.
 TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \

@@ -40,6 +40,7 @@ CODES: dict[str, str] = {
     "CLUSTER_BUSY": "Another cluster command is working in the same directory.",
     "CLUSTER_FILE": "A cluster command cannot read or write a file.",
     "CLUSTER_START_FAILED": "A unit could not be enabled, started or stopped.",
+    "REPORT_FILE": "The archive of `replctl report` cannot be written, or exists already.",
     "PERMISSION": "This user lacks the permission.",
     "ADDRESS_IN_USE": "Another process listens on the address or socket.",
     "STATE_DIR_IN_USE": "Another repld uses this state directory.",

@@ -5,6 +5,7 @@
 #   setup.sh         also the tests' packages; in .cache a kernel, Pacemaker and the recipes' servers
 #   setup.sh slow    also Chromium and its driver for Python; in .cache promtool
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
+#   setup.sh deb     only the tools that build the Debian package
 #   setup.sh fuzz    also the coverage-guided fuzzer
 #
 # Missing Debian packages are installed through apt, as root or with a sudo that needs no password.
@@ -51,6 +52,7 @@ nftables        nft
 libfaketime     /usr/lib/*/faketime/libfaketimeMT.so.1
 systemd         systemd-analyze
 debootstrap     debootstrap
+groff-base      groff
 gcc             gcc
 libc6-dev       /usr/include/stdlib.h
 python3-dev     /usr/include/python3*/Python.h
@@ -60,6 +62,13 @@ python3-dev     /usr/include/python3*/Python.h
 readonly SLOW_PACKAGES="
 chromium     chromium
 fonts-inter  /usr/share/fonts/*/inter
+"
+
+readonly DEB_PACKAGES="
+build-essential /usr/share/build-essential/list
+debhelper       dh
+python3-dev     /usr/include/python3*/Python.h
+python3-venv    /usr/lib/python3*/ensurepip/__init__.py
 "
 
 # What only the benchmarks use.
@@ -170,6 +179,10 @@ add_extra() {
     echo "$wanted" >"$stamp"
 }
 
+if [[ ${1-} == deb ]]; then
+    install_packages "$DEB_PACKAGES"
+    exit
+fi
 if [[ ${1-} == demo ]]; then
     install_packages "$DEMO_PACKAGES"
     deploy/setup/fetch-etcd.sh .cache/etcd
