@@ -137,6 +137,11 @@ class Server:
         self.sockets.append(sock)
         return self._start(self._accept(sock))
 
+    def set_limits(self, limits: Limits) -> None:
+        """Use other limits for the clients that connect from now on. TLS proxies keep theirs."""
+        self._limits = limits
+        self._slots.limit = limits.handshakes
+
     def client_gone(self) -> None:
         """Free a client's slot. Call this when a socket that `on_agreed` received is closed."""
         self.clients -= 1

@@ -28,7 +28,7 @@ class HandshakeSlots(Generic[Member]):
     """The clients that hold a handshake slot: at most `limit`, unless `reenter` added more."""
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.limit = limit
         #: Maps each origin to its members and their arrival times. Empty origins are removed.
         self._origins: dict[str, dict[Member, float]] = {}
         self._origin_of: dict[Member, str] = {}
@@ -39,7 +39,7 @@ class HandshakeSlots(Generic[Member]):
     def enter(self, member: Member, origin: str, now_s: float) -> Member | None:
         """Add a new client. Return the client to evict, which may be the new one, or None."""
         self.reenter(member, origin, now_s)
-        if len(self) <= self._limit:
+        if len(self) <= self.limit:
             return None
         most = max(map(len, self._origins.values()))
         largest = (members for members in self._origins.values() if len(members) == most)

@@ -21,6 +21,7 @@ from repl.core.forwarding import view as views
 from repl.core.forwarding.effects import Effects, Job, Reason
 from repl.core.forwarding.gateway import Gateway
 from repl.core.forwarding.messages import Forward, Message, Reply
+from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
 from repl.link.tls import TlsSocket
 from repl.node.clock import volume_now_s
@@ -97,6 +98,11 @@ class ForwardingBackend:
                 self._attempts = None
 
     # Clients.
+
+    def set_timeouts(self, timeouts: Timeouts) -> None:
+        """Take the timeouts of a reload."""
+        self._timeouts = timeouts
+        self.gateway.set_timeouts(timeouts)
 
     def add_client(self, connection: Connection, pinned: bool) -> None:
         """Serve a negotiated client, once no request of a closed connection can take effect."""
