@@ -71,6 +71,12 @@ class VolumeClients:
         #: The number of clients refused because the `clients` limit was reached.
         self._over_limit = 0
 
+    def set_limits(self, limits: Limits) -> None:
+        """Change the limits. A connected client keeps those that apply to it alone."""
+        self.limits = limits
+        self._budget.limit_bytes = limits.total_bytes
+        self._budget.give(0)  # a waiting client may fit now
+
     @property
     def can_multi_conn(self) -> bool:
         """Whether a client may spread its requests over several connections."""
