@@ -8,6 +8,8 @@ explains why a resync is not moving.
 
 from __future__ import annotations
 
+from repl.core.model.differences import Difference
+
 #: The shortest sampling interval. Bits are cleared in bursts, as the durable watermark advances.
 SAMPLE_S_MIN = 1.0
 #: Time constant of the rate's moving average. Until this much time has passed, the mean is used.
@@ -16,6 +18,8 @@ WINDOW_S = 10.0
 WATCHED_S_MIN = 5.0
 #: A resync without progress for this long is reported as stalled, with the reason.
 STALLED_AFTER_S = 10.0
+#: So many of the ranges that a resync finds to differ are kept for its report.
+DIFFERENCES_KEPT = 8
 
 
 class Progress:
@@ -28,12 +32,18 @@ class Progress:
         "_measured_s",
         "_moved_s",
         "_spread",
+        "compared_bytes",
+        "differences",
+        "differing_bytes",
         "done_bytes",
         "rate_bytes_per_s",
     )
 
     def __init__(self, now_s: float) -> None:
         self.done_bytes = 0
+        #: The bytes that were compared by digest, those that differed, and the first such ranges.
+        self.compared_bytes = self.differing_bytes = 0
+        self.differences: tuple[Difference, ...] = ()
         self.begin(now_s)
 
     def begin(self, now_s: float) -> None:
@@ -50,6 +60,14 @@ class Progress:
         self.done_bytes += count_bytes
         if count_bytes:
             self._moved_s = now_s
+
+    def compared(self, offset: int, length: int, differs: bool) -> None:
+        """Count a range that was compared by digest."""
+        self.compared_bytes += length
+        if differs:
+            self.differing_bytes += length
+            if len(self.differences) < DIFFERENCES_KEPT:
+                self.differences += (Difference(offset, offset + length, length),)
 
     def moved(self, now_s: float) -> None:
         """Record resync activity that finished no bytes, so that it does not count as a stall."""

@@ -387,6 +387,7 @@ class Source:
         for differs, first, last in runs_of(bits, blocks):
             start = offset + (first << shift)
             size = min(end, offset + (last << shift)) - start
+            self._peer.progress.compared(start, size, differs)
             if differs:
                 self._copy.mark(start, size)
                 differing += last - first
