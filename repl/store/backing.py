@@ -22,7 +22,7 @@ import stat
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from nbdserver.disk.direct import DirectIo, device_sector_bytes, known_size_bytes
 from nbdserver.linux import fallocate
@@ -71,6 +71,16 @@ def is_no_space(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in NO_SPACE
 
 
+class Saver(Protocol):
+    """A keeper of the backing's old content, which must see every change before it happens."""
+
+    def expect(self, offset: int, length: int) -> bool:
+        """Return whether a write needs `save` first. Does not block."""
+
+    def save(self, offset: int, length: int, zeroing: bool) -> None:
+        """Return when the range may change."""
+
+
 class Backing:
     """An open and locked backing. Use `open` or `create` to get one."""
 
@@ -110,6 +120,10 @@ class Backing:
         self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
         self._layers = layers_of(path)
         self._marker: TruncationMarker | None = None
+        #: The markers of smaller sizes. Another thread may still be looking at one.
+        self._old_markers: list[TruncationMarker] = []
+        #: Set while a discarded version is kept whole (docs/internals/undo.md).
+        self.saver: Saver | None = None
         #: The ranges, as (offset, length), that the next sync reads back from the disk.
         self._to_read_back: deque[tuple[int, int]] = deque()
 
@@ -168,6 +182,15 @@ class Backing:
         if self.kind is BackingKind.FILE:
             self._marker = TruncationMarker.place(self._fd, size_bytes)
 
+    def resize(self, size_bytes: int) -> None:
+        """Use the first `size_bytes` from now on. The backing must have them."""
+        assert size_bytes >= self.size_bytes
+        self.size_bytes = size_bytes
+        # A marker that is gone stays in place, as the evidence of a truncation.
+        if self._marker is not None and self._marker.is_intact():
+            self._old_markers.append(self._marker)
+            self._marker = TruncationMarker.place(self._fd, size_bytes)
+
     def use_direct_io(self) -> None:
         """Bypass the page cache from now on, or raise DirectRefused. No call may be running.
 
@@ -183,8 +206,9 @@ class Backing:
 
     def close(self) -> None:
         """Close the descriptor and release the lock. No thread may be inside another method."""
-        if self._marker is not None:
-            self._marker.close()
+        self.saver = None
+        for marker in filter(None, [*self._old_markers, self._marker]):
+            marker.close()
         self.lost.close()
         os.close(self._fd)
 
@@ -306,6 +330,8 @@ class Backing:
             self._refuse_old_data()  # `_refuse_to_fill_up`, inlined to save two calls per write
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
+        if (saver := self.saver) is not None:
+            saver.save(offset, length, False)
         self.written_offsets.append(offset)
         if os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
@@ -313,6 +339,16 @@ class Backing:
     def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
         """Write the buffers consecutively, starting at `offset`. Raises OSError."""
         length = sum(map(len, buffers))
+        if (saver := self.saver) is not None:
+            saver.save(offset, length, False)
+        self._write(buffers, offset, length)
+
+    def rewrite(self, buffer: Buffer, offset: int) -> None:
+        """Write the data that an unreadable range should hold. The next sync reads it back."""
+        self._write([buffer], offset, len(buffer))
+        self.read_back_at_sync(offset, len(buffer))
+
+    def _write(self, buffers: Sequence[Buffer], offset: int, length: int) -> None:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         self._refuse_to_fill_up(offset, length)
         if offset + length == self.size_bytes:
@@ -340,6 +376,8 @@ class Backing:
         if offset + length == self.size_bytes:
             return False
         if self.direct is None and self.lost.look_before_write(offset, length):
+            return False
+        if (saver := self.saver) is not None and saver.expect(offset, length):
             return False
         self.written_offsets.append(offset)
         return True
@@ -420,6 +458,7 @@ class Backing:
         assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
         start, end = self._aligned(offset, length)
         if start < end and self._can_punch and not self.keeps_space:
+            self._save_before_zeroing(offset, length)
             self._refuse_to_fill_up(offset, length)
             self._keep_what_is_there(start, end)
             self._can_punch = fallocate.punch_hole(self._fd, start, end - start)
@@ -432,6 +471,7 @@ class Backing:
     def zero(self, offset: int, length: int) -> None:
         """Zero exactly this range, and keep it allocated."""
         assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
+        self._save_before_zeroing(offset, length)
         self._refuse_to_fill_up(offset, length)
         start, end = self._aligned(offset, length)
         if start < end and self._can_zero:
@@ -441,6 +481,10 @@ class Backing:
                 self._write_zeroes(end, offset + length)
                 return
         self._write_zeroes(offset, offset + length)
+
+    def _save_before_zeroing(self, offset: int, length: int) -> None:
+        if (saver := self.saver) is not None:
+            saver.save(offset, length, True)
 
     def _zero_range(self, start: int, end: int) -> bool:
         """Zero a range with fallocate(2); return False if the caller must write the zeroes.
@@ -506,7 +550,7 @@ class Backing:
     def _write_zeroes(self, start: int, end: int) -> None:
         while start < end:
             count = min(ZERO_BYTES, end - start)
-            self.pwritev([_ZEROES if count == ZERO_BYTES else bytes(count)], start)
+            self._write([_ZEROES if count == ZERO_BYTES else bytes(count)], start, count)
             start += count
 
     def reserve(self, offset: int, length: int) -> bool:

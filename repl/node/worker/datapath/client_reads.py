@@ -67,6 +67,11 @@ class Reader:
         """Release the backing. No request may be served afterwards."""
         self._page_cache.close()
 
+    def on_resized(self) -> None:
+        """Serve the new space from the page cache too."""
+        self._page_cache.close()
+        self._page_cache = PageCache(self._backing.fileno(), self._backing.size_bytes)
+
     def forget_holes(self) -> None:
         """Forget the cached data ranges, because they may contain holes by now."""
         self._allocation.forget()

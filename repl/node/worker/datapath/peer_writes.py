@@ -70,7 +70,6 @@ class Applier:
         self._disk = disk
         self._cached = cached
         self._failed = failed
-        self._block_bytes = 1 << volume.maps.remaining.block_shift
         self._waiting: deque[ApplyJob] = deque()
         self._waiting_bytes = 0
         #: The operations that are started and not reported, in the order of their frames. The
@@ -272,7 +271,8 @@ class Applier:
 
     def _compare(self, data: bytearray | None, digests: object) -> bytes:
         """Return one bit per block, set where the local digest differs from the source's."""
-        mine = b"" if data is None else digests_of(data, self._block_bytes)
+        block_bytes = 1 << self._volume.maps.remaining.block_shift
+        mine = b"" if data is None else digests_of(data, block_bytes)
         theirs = bytes(digests)  # type: ignore[call-overload]
         blocks = len(theirs) // DIGEST_BYTES
         number = 0
