@@ -135,7 +135,7 @@ def _metrics() -> Iterator[str]:
         [
             (
                 f"`{metric.name}`",
-                "counter" if metric.is_counter else "gauge",
+                metric.type,
                 ", ".join(metric.labels) or "–",
                 metric.description,
             )
