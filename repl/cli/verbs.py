@@ -34,7 +34,6 @@ VERBS = {
     "explain": "explain:explain",
     "volume": "volume:volume",
     "volume grow": "grow:grow",
-    "volume rename": "rename:rename",
     "metadata": "metadata:metadata",
     "config": "config:config",
     "cluster": "cluster:cluster",

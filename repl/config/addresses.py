@@ -53,9 +53,13 @@ class Address:
         return self.port == other.port and (same_host or self._covers(other) or other._covers(self))
 
 
-def parse_address(text: str) -> Address:
-    """Parse "host:port" or "[v6]:port". Raises ValueError with a message for the user."""
-    host, colon, port = text.rpartition(":")
+def parse_address(text: str, default_port: int | None = None) -> Address:
+    """Parse "host:port" or "[v6]:port". Raises ValueError with a message for the user.
+
+    With `default_port`, the port may be left out.
+    """
+    whole = text if default_port is None else _with_port(text, default_port)
+    host, colon, port = whole.rpartition(":")
     form = f'{text!r} is not an address; write it like "10.0.0.2:7790" or "[fd00::2]:7790"'
     if not colon or not re.fullmatch(r"[0-9]{1,5}", port, re.ASCII):
         raise ValueError(form)
@@ -77,6 +81,15 @@ def parse_address(text: str) -> Address:
     if not 1 <= int(port) <= 65535:
         raise ValueError(f"{text!r}: the port must be 1 to 65535")
     return Address(host, int(port))
+
+
+def _with_port(text: str, port: int) -> str:
+    if ":" not in text or text.endswith("]"):
+        return f"{text}:{port}"
+    # "fd00::2:7790" is an IPv6 address too, but its end may be meant as a port.
+    if numeric_host(text) is not None and not re.search(r":[0-9]{4}$", text):
+        return f"[{text}]:{port}"
+    return text
 
 
 def numeric_host(host: str) -> IpAddress | None:

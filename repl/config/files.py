@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from repl.config import text
 from repl.errors import ConfigInvalid
 
 FILE_BYTES_MAX = 4 << 20
 """The size limit of a configuration file. A larger file is probably a disk image or a device."""
+
+#: No editor or package manager gives a backup one of these endings.
+_MEANT_TO_BE_READ = re.compile(r"\.(toml|toml\.txt|tml|conf|cfg|res)\s*$", re.IGNORECASE)
 
 KeyPath = tuple[str, ...]
 
@@ -72,8 +75,8 @@ def read_files(file: str) -> FileContents:
     broken: list[str] = []
     for part in files_of(file):
         try:
-            table = tomllib.loads(_read(part).decode("utf-8"))
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as failure:
+            table = text.parse(_read(part))
+        except ValueError as failure:
             broken.append(f"{part}: not valid TOML: {failure}")
         else:
             _merge(contents, contents.values, table, (), part)
@@ -88,10 +91,15 @@ def read_files(file: str) -> FileContents:
 
 def files_of(file: str) -> list[str]:
     """Return `file` and the files of `conf.d` beside it, in the order in which they are read."""
-    return [file, *_fragments(file)]
+    return [file, *(path for path in _conf_d(file) if path.endswith(".toml"))]
 
 
-def _fragments(file: str) -> list[str]:
+def misnamed_files(file: str) -> list[str]:
+    """Return the files of `conf.d` that are not read, although they seem meant to be."""
+    return [p for p in _conf_d(file) if not p.endswith(".toml") and _MEANT_TO_BE_READ.search(p)]
+
+
+def _conf_d(file: str) -> list[str]:
     folder = Path(file).parent / "conf.d"
     try:
         names = sorted(os.listdir(folder))
@@ -99,9 +107,7 @@ def _fragments(file: str) -> list[str]:
         return []
     except OSError as failure:
         raise _unreadable(str(folder), failure) from failure
-    return [
-        str(folder / name) for name in names if name.endswith(".toml") and not name.startswith(".")
-    ]
+    return [str(folder / name) for name in names if not name.startswith(".")]
 
 
 def _read(file: str) -> bytes:

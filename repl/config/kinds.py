@@ -21,6 +21,8 @@ SIZE_BYTES_MIN = 1 << 20
 SIZE_BYTES_MAX = 64 << 40
 BLOCK_BYTES = 4096
 RATE_BYTES_PER_S_MAX = 1 << 60
+PEER_PORT, METRICS_PORT, NBD_PORT = 7790, 9790, 10809
+_FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
 def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
@@ -30,9 +32,10 @@ def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
         return f"{', '.join(quoted[:-1])} or {quoted[-1]}"
 
     def parse(value: Any, _place: Place) -> Any:
-        if value not in words:
+        word = value.strip().lower() if isinstance(value, str) else value
+        if word not in words:
             raise ValueError(f"must be {listed([repr(w) for w in words])}, not {shown(value)}")
-        return convert(value)
+        return convert(word)
 
     return Kind(listed([f'`"{word}"`' for word in words]), parse)
 
@@ -42,6 +45,8 @@ def seconds(low_s: float, high_s: float) -> Kind:
     form = f"{low_s:g} to {high_s:g} seconds"
 
     def parse(value: Any, _place: Place) -> float:
+        if isinstance(value, str):
+            value = units.parse_duration("".join(value.split()))
         expect(value, (int, float), "a number")
         if not low_s <= value <= high_s:
             raise ValueError(f"must be {form}, not {value}")
@@ -56,6 +61,10 @@ def nbd_limit(name: str) -> Kind:
     def parse(value: Any, _place: Place) -> float:
         if type(value) not in (int, float, str):
             raise ValueError('must be a number, or text like "64MiB"')
+        if isinstance(value, str) and name.endswith("_bytes"):
+            value = units.parse_size(value)
+        elif isinstance(value, str) and not nbd_limits.is_count(name):
+            value = units.parse_duration("".join(value.split()))
         return nbd_limits.parse(name, str(value))
 
     if name.endswith("_bytes"):
@@ -64,6 +73,8 @@ def nbd_limit(name: str) -> Kind:
 
 
 def _flag(value: Any, _place: Place) -> bool:
+    if isinstance(value, str):
+        value = _FLAG_WORDS.get(value.strip().lower(), value)
     expect(value, bool, "true or false")
     return bool(value)
 
@@ -74,6 +85,8 @@ def _text(value: Any) -> str:
 
 
 def _texts(value: Any, _place: Place) -> tuple[str, ...]:
+    if isinstance(value, str):
+        return (value,)
     expect(value, list, "a list")
     if not all(isinstance(item, str) for item in value):
         raise ValueError(f"must be a list that holds only text in quotes, not {shown(value)}")
@@ -92,7 +105,10 @@ def _path(value: Any, place: Place) -> str:
     text = _text(value)
     if not text or "\0" in text:
         raise ValueError("must be a path, not empty and without NUL")
-    return os.fspath(place.contents.folder / text)
+    path = os.fspath(place.contents.folder / text)
+    if text != text.strip() or not text.isprintable() or text.startswith(("~", "$", "'", '"')):
+        place.note(f"{shown(text)} is taken literally, as the path {path!r}")
+    return path
 
 
 def _socket_path(value: Any, place: Place) -> str:
@@ -105,8 +121,15 @@ def _socket_path(value: Any, place: Place) -> str:
     return path
 
 
-def _address(value: Any, _place: Place) -> Address:
-    return parse_address(_text(value))
+def address(default_port: int | None) -> Kind:
+    """Return the kind whose value is a TCP address."""
+
+    def parse(value: Any, _place: Place) -> Address:
+        if type(value) is int:
+            raise ValueError(f'needs a host too, as in "127.0.0.1:{value}"')
+        return parse_address(_text(value).strip(), default_port)
+
+    return Kind(f"an address{f'; port {default_port} by default' if default_port else ''}", parse)
 
 
 def _addresses(value: Any, place: Place) -> tuple[Address, ...]:
@@ -116,18 +139,25 @@ def _addresses(value: Any, place: Place) -> tuple[Address, ...]:
     found = []
     for text in texts:
         try:
-            found.append(parse_address(text))
+            found.append(parse_address(text.strip(), PEER_PORT))
         except ValueError as problem:
             place.report(str(problem))
     return tuple(found)
 
 
-def _fingerprint(value: Any, place: Place) -> str:
-    """Return the fingerprint in lower case without colons, as `replctl tls show` prints it."""
-    plain = _text(value).replace(":", "").lower()
-    if plain and not re.fullmatch(r"[0-9a-f]{64}", plain):
+def _fingerprints(value: Any, place: Place) -> str:
+    """Return the fingerprints in lower case without colons, joined by commas."""
+    plain = [text.strip().replace(":", "").lower() for text in _texts(value, place)]
+    if plain != [""] and not (plain and all(re.fullmatch(r"[0-9a-f]{64}", p) for p in plain)):
         place.report("must be a SHA-256 of 64 hexadecimal digits; replctl tls show")
-    return plain
+    return ",".join(plain)
+
+
+def _group(value: Any, _place: Place) -> str:
+    group = str(value) if type(value) is int else _text(value).strip()
+    if not group or not group.isprintable():
+        raise ValueError("must be the name or the number of a group")
+    return group
 
 
 def volume_size(value: Any) -> tuple[int, str]:
@@ -170,10 +200,13 @@ NAME = Kind("a name", _name)
 NAMES = Kind("a list of names", _texts, placeholder=())
 PATH = Kind("a path", _path)
 SOCKET_PATH = Kind(f"a path of at most {UNIX_PATH_BYTES_MAX} bytes", _socket_path)
-ADDRESS = Kind("an address", _address)
-#: One address, read into a field that holds several.
-ONLY_ADDRESS = Kind("an address", lambda value, place: (_address(value, place),))
+GROUP = Kind("a group's name or number", _group)
+ADDRESS = address(None)
+#: One address of a peer, read into a field that holds several.
+ONLY_ADDRESS = Kind(address(PEER_PORT).form, _addresses)
 ADDRESSES = Kind(f"a list of 1 to {ADDRESSES_PER_PEER_MAX} addresses", _addresses)
-FINGERPRINT = Kind("64 hexadecimal digits, with or without colons", _fingerprint)
+FINGERPRINT = Kind("64 hexadecimal digits, with or without colons; or a list", _fingerprints)
+#: An amount of space, which may be 0.
+SPACE = Kind('bytes, or text like `"4G"`', lambda value, _place: units.parse_size(str(value)))
 SIZE = Kind('bytes, or text like `"10G"` or `"10GiB"`', _size, placeholder=0)
 RATE = Kind('text like `"100MB/s"` or `"200M"`', lambda value, _place: rate(_text(value)))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import MISSING, dataclass
 from typing import Any
 
@@ -109,14 +109,12 @@ class Table:
                     values[entry.field] = key.kind.parse(table[key.name], here)
                 except ValueError as problem:
                     here.report(str(problem))
-            elif key.example:
+            elif key.example and key.name not in map(str.lower, table):
                 here.report(f"required; add  {key.example}")
         known = [entry.key.name for entry in self.entries]
         for name in table:
             if name not in known:
-                close = difflib.get_close_matches(name, known, n=1)
-                hint = f"; did you mean '{close[0]}'?" if close else ""
-                place.below(name).report(f"unknown key{hint}")
+                place.below(name).report(f"unknown key{did_you_mean(name, known)}")
         return self.settings(**values, **other_fields)
 
     def _placeholders(self) -> dict[str, Any]:
@@ -156,6 +154,16 @@ class NamedTables:
 def setting(*keys: Key, default: Any = MISSING) -> Any:
     """Declare a dataclass field that is read from a key, or from one of several."""
     return dataclasses.field(default=default, metadata={"keys": keys})
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return the end of a message that names what is closest to `word`; "" if nothing is close."""
+    by_lower_case = {each.lower(): each for each in known}
+    close = difflib.get_close_matches(word.lower(), by_lower_case, n=1)
+    if not close:
+        return ""
+    case = " Letter case matters." if close[0] == word.lower() else ""
+    return f"; did you mean '{by_lower_case[close[0]]}'?{case}"
 
 
 def expect(value: Any, types: type | tuple[type, ...], wanted: str) -> None:

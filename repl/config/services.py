@@ -137,6 +137,7 @@ _TARGETS: Final[Mapping[str, Callable[[str], tuple[str, ...]]]] = {
 
 
 def _services(value: Any, place: Place) -> tuple[ServiceSettings, ...]:
+    value = [value] if isinstance(value, str) else value
     expect(value, list, "a list")
     if len(value) > SERVICES_MAX:
         raise ValueError(f"has {len(value)} entries; a volume has at most {SERVICES_MAX}")

@@ -20,13 +20,15 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
+from repl.config.both_nodes import narrow_to_node
 from repl.config.constants import CONTROL_DEFAULT as CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
-from repl.config.files import FileContents, KeyPath, read_files
+from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
 from repl.config.monitoring import HookSettings, check_web
-from repl.config.schema import Entry, Key, NamedTables, Place, Table, setting
+from repl.config.schema import Entry, Key, NamedTables, Place, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.errors import ConfigInvalid
+from repl.sanitize import escaped
 from repl.tls.files import TlsFiles, problem_of
 
 PEERS_PER_VOLUME_MAX = 1
@@ -35,7 +37,13 @@ PEERS_PER_VOLUME_MAX = 1
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
     name: str = setting(
-        Key("name", kinds.NAME, "The name by which the peers know this node.", 'name = "alpha"')
+        Key(
+            "name",
+            kinds.NAME,
+            "The name by which the peers know this node. Leave it out of a file that describes "
+            "both nodes.",
+            'name = "alpha"',
+        )
     )
     state_dir: str = setting(
         Key(
@@ -50,17 +58,39 @@ class NodeSettings:
         Key("control", kinds.SOCKET_PATH, "The Unix socket of the control API, for `replctl`."),
         default=CONTROL_DEFAULT,
     )
+    status_group: str | None = setting(
+        Key(
+            "status_group",
+            kinds.GROUP,
+            "The members of this group may [read the status and the events]"
+            "(../operations/status.md#let-a-group-read-the-status), and change nothing.",
+        ),
+        default=None,
+    )
     listen: Address | None = setting(
         Key(
             "listen",
-            kinds.ADDRESS,
-            "The address on which peers connect. Required if any volume has a peer.",
+            kinds.address(kinds.PEER_PORT),
+            "The address on which peers connect. Required if any volume has a peer, unless the "
+            "file describes both nodes.",
         ),
         default=None,
     )
     metrics: Address | None = setting(
-        Key("metrics", kinds.ADDRESS, "The address that serves `GET /metrics` for Prometheus."),
+        Key(
+            "metrics",
+            kinds.address(kinds.METRICS_PORT),
+            "The address that serves `GET /metrics` for Prometheus.",
+        ),
         default=None,
+    )
+    metrics_public: bool = setting(
+        Key(
+            "metrics_public",
+            kinds.FLAG,
+            "Allow `metrics` beyond loopback. They are not encrypted, and need no password.",
+        ),
+        default=False,
     )
     web: Address | None = setting(
         Key(
@@ -118,7 +148,8 @@ class NbdSettings:
         default=None,
     )
     listen: Address | None = setting(
-        Key("listen", kinds.ADDRESS, "The TCP address for NBD clients."), default=None
+        Key("listen", kinds.address(kinds.NBD_PORT), "The TCP address for NBD clients."),
+        default=None,
     )
     when_secondary: str = setting(
         Key(
@@ -197,8 +228,8 @@ class PeerSettings:
         Key(
             "fingerprint",
             kinds.FINGERPRINT,
-            "Accept only the certificate with this SHA-256, which `replctl tls show` prints. It "
-            "needs a `[tls]` table.",
+            "Accept only the certificate with this SHA-256, which `replctl tls show` prints. List "
+            "the old and the new one during a renewal. It needs a `[tls]` table.",
         ),
         default="",
     )
@@ -260,6 +291,16 @@ class VolumeSettings:
             default_text="no limit",
         ),
         default=0,
+    )
+    undo_bytes_max: int = setting(
+        Key(
+            "undo_size",
+            kinds.SPACE,
+            "The most space in `state_dir` for the versions that a split-brain resolution, a "
+            "repair or a full resync discards. 0 keeps none.",
+            default_text='`"4GiB"`',
+        ),
+        default=4 << 30,
     )
     clients: tuple[str, ...] = setting(
         Key(
@@ -443,6 +484,8 @@ class Config:
     )
     #: One line for each value that was read in another way than it was written.
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    #: The `node` that `load_config` was given. A reload must pass it again.
+    chosen_node: str | None = dataclasses.field(default=None, compare=False)
     hook: HookSettings | None = setting(
         Key(
             "hook",
@@ -456,15 +499,22 @@ class Config:
 SCHEMA = Table.of(Config)
 
 
-def load_config(path: str | os.PathLike[str]) -> Config:
+def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config:
     """Return the settings of the file at `path` and of `conf.d/*.toml` beside it.
+
+    `node` is the value of `--node`, which picks one node of a file that describes both.
 
     Raises ConfigInvalid: CONFIG_UNREADABLE when a file cannot be read, else CONFIG_INVALID with
     every problem found, one per line of `why`.
     """
     file = os.fspath(path)
     contents = read_files(file)
+    narrow_to_node(contents, node)
     top = Place(contents)
+    top.notes.extend(
+        f"{path} is not read, because its name does not end with .toml"
+        for path in misnamed_files(file)
+    )
     config: Config = SCHEMA.parse(contents.values, top, file=file)
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
@@ -478,7 +528,7 @@ def load_config(path: str | os.PathLike[str]) -> Config:
             "\n".join(problems),
             f"correct it, then:  replctl config check {file}",
         )
-    return dataclasses.replace(config, notes=tuple(top.notes))
+    return dataclasses.replace(config, notes=tuple(top.notes), chosen_node=node)
 
 
 def _check_listeners(config: Config, contents: FileContents) -> None:
@@ -494,15 +544,15 @@ def _check_listeners(config: Config, contents: FileContents) -> None:
             ("node", "listen"), 'required by volumes with a peer; add  listen = "0.0.0.0:7790"'
         )
     earlier: list[tuple[KeyPath, Address]] = []
-    for path, address, is_encrypted in (
+    for path, address, may_leave_loopback in (
         (("node", "listen"), node.listen, config.tls is not None),
-        (("node", "metrics"), node.metrics, False),
+        (("node", "metrics"), node.metrics, node.metrics_public),
         (("node", "web"), node.web, True),  # `check_web` has its own rule for plaintext
         (("nbd", "listen"), nbd.listen, nbd.tls is TlsMode.REQUIRED),
     ):
         if address is None:
             continue
-        if not is_encrypted:
+        if not may_leave_loopback:
             _check_plaintext(config, contents, path, address)
         for other_path, other in earlier:
             if address.collides(other):
@@ -518,6 +568,8 @@ def _check_plaintext(
     unless = "[node] insecure = true"
     if path == ("nbd", "listen"):
         unless += ', or [nbd] tls = "required"'
+    elif path == ("node", "metrics"):
+        unless = "[node] metrics_public = true"
     contents.report(
         path, f"{address} is beyond loopback: plaintext is only allowed on loopback unless {unless}"
     )
@@ -554,7 +606,8 @@ def _check_volumes(config: Config, contents: FileContents) -> None:
             )
         for peer in volume.peers:
             if peer not in config.peers:
-                contents.report(path, f"names {peer!r}, but there is no [peers.{peer}] table")
+                problem = f"names {peer!r}, but there is no [peers.{escaped(peer)}] table"
+                contents.report(path, problem + did_you_mean(peer, config.peers))
 
 
 def _check_backings(config: Config, contents: FileContents) -> None:

@@ -145,7 +145,7 @@ def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
     [
         ('alone = "perhaps"', "volumes.r0.alone: must be 'continue' or 'ask', not 'perhaps'"),
         ("resync_rate_limit = 5", "volumes.r0.resync_rate_limit: must be text in quotes, not 5"),
-        ('resync_rate_limit = "5MB"', "volumes.r0.resync_rate_limit: '5MB' is not a rate; "),
+        ('resync_rate_limit = "5"', "volumes.r0.resync_rate_limit: '5' has no unit; "),
         ('resync_rate_limit = "0B/s"', "volumes.r0.resync_rate_limit: must be 1 to 2**60 bytes"),
         ('resync_rate_limit = "2EiB/s"', "volumes.r0.resync_rate_limit: must be 1 to 2**60 "),
     ],
@@ -173,7 +173,7 @@ name = "al pha"
 listen = 7790
 [nbd]
 [peers.beta]
-address = "10.0.0.2"
+address = "10.0.0"
 [volumes.r0]
 siez = "10GiB"
 backing = ""
@@ -182,14 +182,14 @@ peers = ["gamma"]
 """,
     )
     assert set(found) == {
-        "node.listen: must be text in quotes, not 7790",
+        'node.listen: needs a host too, as in "127.0.0.1:7790"',
         'volumes.r0.size: required; add  size = "10GiB"',
         "volumes.r0.siez: unknown key; did you mean 'size'?",
         "volums: unknown key; did you mean 'volumes'?",
         "node.name: the name 'al pha' is not usable; a name is 1 to 63 letters, digits, '.', '_' "
         "or '-', beginning with a letter or digit",
         'nbd: needs socket = "/run/repl/nbd.sock", or listen, or both',
-        "peers.beta.address: '10.0.0.2' is not an address; write it like \"10.0.0.2:7790\" or "
+        "peers.beta.address: '10.0.0' is not an address; write it like \"10.0.0.2:7790\" or "
         '"[fd00::2]:7790"',
         "volumes.r0.backing: must be a path, not empty and without NUL",
         "volumes.r0.peers: names 'gamma', but there is no [peers.gamma] table",
@@ -418,6 +418,9 @@ def test_fingerprint_is_a_sha256_and_needs_tls(certified: Path) -> None:
     pinned = PEER.rstrip() + '\nfingerprint = "' + "AB:" * 31 + 'AB"\n'
     config = load(certified, NODE + NBD + TLS + pinned + VOLUME)
     assert config.peers["beta"].fingerprint == "ab" * 32
+    both = f'{PEER}fingerprint = ["{"AB" * 32}", "{"cd" * 32}"]\n'
+    config = load(certified, NODE + NBD + TLS + both + VOLUME)
+    assert config.peers["beta"].fingerprint == f"{'ab' * 32},{'cd' * 32}"
     [line] = problems(certified, NODE + NBD + pinned + VOLUME)
     assert "only with a [tls] table" in line
     [line] = problems(certified, NODE + NBD + TLS + pinned.replace("AB:AB", "AB") + VOLUME)
@@ -447,7 +450,7 @@ def test_plaintext_beyond_loopback_needs_insecure(
     text = (NODE + NBD + PEER + VOLUME).replace(old, new)
     [line] = problems(tmp_path, text)
     assert line.startswith(f"{key}: ")
-    assert "plaintext is only allowed on loopback unless [node] insecure = true" in line
+    assert "plaintext is only allowed on loopback unless [node] " in line
     assert load(tmp_path, text.replace("[node]", "[node]\ninsecure = true"))
 
 

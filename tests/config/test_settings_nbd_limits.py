@@ -24,7 +24,7 @@ idle_s = 0
     wrong = """
 [nbd.limits]
 clients = 0
-total_bytes = "64 MB"
+total_bytes = "64 XB"
 idle_s = true
 handshakes = 2.5
 option = 3
@@ -32,7 +32,8 @@ option = 3
     assert problems(tmp_path, text + wrong) == [
         "nbd.limits.clients: clients must be 1 to 65536",
         "nbd.limits.handshakes: handshakes must be a whole number, not '2.5'",
-        "nbd.limits.total_bytes: total_bytes must be bytes, like \"64MiB\", not '64 MB'",
+        "nbd.limits.total_bytes: '64 XB' has the unknown unit 'XB'; use \"10G\", \"512MiB\", "
+        '"1TB" or a number of bytes',
         'nbd.limits.idle_s: must be a number, or text like "64MiB"',
         "nbd.limits.option: unknown key; did you mean 'options'?",
     ]

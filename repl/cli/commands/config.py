@@ -13,10 +13,12 @@ from shlex import quote
 import click
 
 from repl.backing_layers import Layer, layers_of, overlap
+from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
 from repl.config.backing_content import read_content
+from repl.config.groups import group_id
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.errors import ConfigInvalid
 from repl.sanitize import one_line
@@ -29,12 +31,16 @@ def config() -> None:
 
 @config.command()
 @click.argument("file", metavar="FILE", type=click.Path(readable=False))
+@click.option(
+    "--node", type=names.NODE, metavar="NAME", help="If FILE describes both nodes: which this is."
+)
 @pass_session
-def check(session: Session, file: str) -> None:
+def check(session: Session, file: str, node: str | None) -> None:
     """Check FILE, conf.d/*.toml beside it, and the backings; name every mistake at once."""
-    found = load_config(file)
+    found = load_config(file, node)
     problems, warnings = _check_storage(found)
     warnings += found.notes
+    warnings += _group_warnings(found.node.status_group)
     if found.failover.warning:
         warnings.append(f"failover.endpoints: {found.failover.warning}")
     for warning in warnings:
@@ -64,6 +70,15 @@ def check(session: Session, file: str) -> None:
     volumes = ", ".join(found.volumes) or "none"
     peers = ", ".join(found.peers) or "none"
     session.data(f"{file} is valid: node {found.node.name}; volumes {volumes}; peers {peers}.")
+
+
+def _group_warnings(group: str | None) -> list[str]:
+    try:
+        if group is not None:
+            group_id(group)
+    except ValueError as problem:
+        return [f"node.status_group: {problem}"]
+    return []
 
 
 @dataclass(slots=True)
