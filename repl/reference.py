@@ -21,13 +21,13 @@ from typing import Any, NotRequired, Union, get_args, get_origin, get_type_hints
 import click
 
 from repl import errors, units
-from repl.api import blockers, commands
+from repl.api import commands
+from repl.api.codes import all_uses
 from repl.api.schema import NodeStatus
 from repl.cli.main import cli
 from repl.config.schema import Entry, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
 from repl.control.metrics import METRICS
-from repl.events import EVENTS
 
 PAGES = Path(__file__).resolve().parents[1] / "docs" / "reference"
 _GENERATED = re.compile(r"(<!-- generated: ([a-z-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -67,7 +67,7 @@ def _keys(table: Table = SCHEMA, prefix: str = "") -> Iterator[str]:
 
 def _default(entry: Entry) -> str:
     default = entry.default
-    if default is MISSING:
+    if default is MISSING and entry.key.example:
         return "required"
     if entry.key.default_text or default in (None, "", ()):
         return entry.key.default_text or "none"
@@ -114,19 +114,20 @@ def _exit_statuses() -> Iterator[str]:
         yield f"`{code}` always has the HTTP status {status}."
 
 
+def _codes(kind: str) -> Iterator[str]:
+    uses = [use for use in all_uses() if use.kind == kind]
+    if kind == "event":
+        rows = [(f"`{use.code}`", use.severity, use.meaning, use.remedy) for use in uses]
+        yield _table(("Code", "Severity", "Meaning", "Remedy"), rows)
+    else:
+        header = ("Code", "Meaning", "Remedy")
+        yield _table(header, [(f"`{use.code}`", use.meaning, use.remedy) for use in uses])
+
+
 def _error_codes() -> Iterator[str]:
-    rows = [(f"`{code}`", meaning) for code, meaning in sorted(errors.CODES.items())]
-    yield _table(("Code", "Meaning"), rows)
-
-
-def _blocker_codes() -> Iterator[str]:
-    rows = [(f"`{code}`", meaning) for code, meaning in blockers.CODES.items()]
-    yield _table(("Code", "Meaning"), rows)
-
-
-def _event_codes() -> Iterator[str]:
-    rows = [(f"`{code}`", *about) for code, about in EVENTS.items()]
-    yield _table(("Code", "Severity", "Meaning"), rows)
+    yield from _codes("error")
+    yield "## Codes that occur only in the status"
+    yield from _codes("problem")
 
 
 def _metrics() -> Iterator[str]:
@@ -200,8 +201,8 @@ SECTIONS: dict[str, Callable[[], Iterable[str]]] = {
     "commands": _commands,
     "exit-statuses": _exit_statuses,
     "error-codes": _error_codes,
-    "blocker-codes": _blocker_codes,
-    "event-codes": _event_codes,
+    "blocker-codes": lambda: _codes("blocker"),
+    "event-codes": lambda: _codes("event"),
     "metrics": _metrics,
     "verbs": _verbs,
     "status": _status,

@@ -1,0 +1,58 @@
+"""Remedies: attached devices, filesystems, services and switching."""
+
+from repl.api.remedies import NOTHING
+
+REMEDIES = {
+    "ATTACH_IMPOSSIBLE": "The message says what is missing. Run the command as root, on a machine "
+    "with the nbd module or with FUSE and loop devices.",
+    "ATTACH_FAILED": "Read the monitor's log, `/run/repl/attached/.logs/VOL`, and `dmesg`. The "
+    "next attempt clears what this one left behind.",
+    "ATTACH_BUSY": "Run the command again when the other one has ended.",
+    "ATTACH_FROZEN": "Bring the volume back; `replctl status VOL` says how. "
+    "`replctl detach VOL --force` gives up the device and its unwritten data.",
+    "WRITES_LOST": "Treat it as a crash: mount the volume on the primary, and let the filesystem "
+    "and the applications recover. Synced writes are safe.",
+    "NOT_ATTACHED": "`replctl status VOL` shows the device on the node that has one. "
+    "`replctl attach VOL` makes one.",
+    "DEVICE_IN_USE": "Unmount the device, and close what is stacked on it. `lsblk` shows both.",
+    "MOUNT_DIRECTORY": "Name an empty directory on which nothing is mounted. `--allow-nonempty` "
+    "mounts over files.",
+    "MOUNT_CLIENTS": "Stop the clients that `replctl status VOL --verbose` lists. A second writer "
+    "would corrupt the filesystem.",
+    "ALREADY_MOUNTED": "`replctl status VOL` shows where. In a script, add `--if-needed`.",
+    "NOT_MOUNTED": "`replctl status` shows each volume's mount point.",
+    "MOUNT_BUSY": "Stop the processes that `fuser -vm DIR` lists. `--force` unmounts anyway, and "
+    "loses unsynced writes.",
+    "MOUNT_FAILED": "The message quotes the kernel's reason. Check the mount options. If the "
+    "filesystem needs a repair, copy the device first.",
+    **dict.fromkeys(
+        ("UNFORMATTED", "SERVICES_UNFORMATTED"),
+        "If the volume is new, run `replctl mount VOL DIR --mkfs ext4` on the primary.",
+    ),
+    "HOLDS_DATA": "Leave out `--mkfs` to mount what is there. If the data has no value, clear it "
+    "as the message says.",
+    "MKFS_FAILED": "The message quotes mkfs. Remove the cause, such as a volume that is too small "
+    "for the filesystem, and try again.",
+    "FSCK_FAILED": "If the data matters, copy the device first, because a repair changes both "
+    "replicas. Then run the repair that the message gives.",
+    "TOOL_MISSING": "Install the program that the message names, on both nodes.",
+    "MOUNT_HIDES_FILES": "A program has probably written there while the volume was not mounted. "
+    "Stop the services, and move the files away.",
+    "MOUNT_FORCED_OFF": "Unsynced writes are lost, as in a crash. Add whatever used the mount to "
+    "the volume's `start` list, so that it is stopped first.",
+    "NO_SERVICES": "Add a `start` list to the volume on both nodes, or use `replctl mount`.",
+    "SERVICE_FAILED": "`replctl events VOL` gives the cause. Remove it, and run "
+    "`replctl services start VOL`.",
+    "SERVICE_UNAVAILABLE": "Provide the directory, unit, program or interface on the node that "
+    "reports it.",
+    **dict.fromkeys(
+        ("SERVICES_MISSING", "SERVICES_DIFFER"),
+        "Give the volume the same `start` list on both nodes.",
+    ),
+    "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "
+    "If no node is primary, promote one.",
+    "SERVICE_STARTED": NOTHING,
+    "SERVICE_STOPPED": NOTHING,
+    "SWITCH_STARTED": NOTHING,
+    "SWITCHED": NOTHING,
+}

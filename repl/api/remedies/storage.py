@@ -1,0 +1,50 @@
+"""Remedies: backings, metadata and the adoption of existing data."""
+
+from repl.api.remedies import NOTHING
+
+_OVERWRITE = "`replctl volume adopt VOL --discard`"
+
+REMEDIES = {
+    "BACKING_MISSING": "Mount or connect the disk, and restart repld. If it is lost and the peer "
+    f"has every write, put a new one in its place and run {_OVERWRITE}.",
+    "BACKING_UNREADABLE": "Check the backing's path and permissions, and `dmesg` for disk errors. "
+    "Then restart repld.",
+    "BACKING_SIZE": "Enlarge the backing, or put the right one in its place. Then restart repld.",
+    "BACKING_FOREIGN": "Put the right backing back, and restart repld. If this one is to be "
+    f"overwritten from the peer, run {_OVERWRITE}.",
+    "BACKING_UNKNOWN": "If the backing holds the volume's data, run `replctl volume adopt VOL`. "
+    f"If it may be overwritten from the peer, run {_OVERWRITE}.",
+    "BACKING_IN_USE": "End the use that the message names. The volume then opens by itself.",
+    "BACKING_EXPOSED": "Install the udev rule `63-repl-hide.rules` for this device, so that the "
+    "host does not write to it.",
+    "BACKING_UNVERIFIED": "Make sure that `backing` leads to the right disk. Prefer a path in "
+    "`/dev/disk/by-id`.",
+    "BACKING_DRBD": "After the adoption, and before the first write, erase DRBD's signature with "
+    "the `wipefs` command in the text.",
+    "BACKING_LARGER": "If a filesystem fills the whole backing, grow the volume to that size "
+    "before you mount it. Otherwise nothing needs to be done.",
+    "METADATA_CORRUPT": f"If the peer has every write, run {_OVERWRITE}. If only this replica has "
+    "the data, follow `replctl status VOL`.",
+    "METADATA_DAMAGED": "Check the disk under `state_dir`, and let any resync finish.",
+    "METADATA_FORMAT": "Run the version of repld that wrote the metadata, or a newer one.",
+    "METADATA_MISMATCH": "Make the configuration match what the message names, or put the right "
+    "metadata file into `state_dir`.",
+    "DISK_FAILED": "If this node was primary and its peer is in sync, promote the peer. Read "
+    "`dmesg`. After a passing error, restart repld. Otherwise replace the disk, restart repld and "
+    f"run {_OVERWRITE}, but only while the peer has every write.",
+    "DISK_FULL": "Free some space under the backing. The volume then continues by itself. "
+    "`preallocate = true` reserves the space in advance.",
+    "DISK_HAS_ROOM": NOTHING,
+    "SPACE_NOT_RESERVED": "Free some space under the backing and restart repld, or remove "
+    "`preallocate`.",
+    "STORAGE_IN_RAM": "Unless this is a trial, move the backing and `state_dir` to a disk.",
+    "CACHE_LOST": "Let the nodes connect. They compare the regions that were being written.",
+    "ADOPT_NOT_NEEDED": "Use the volume as it is. To overwrite this replica from the peer, add "
+    "`--discard`.",
+    "ADOPT_LAST_COPY": "Connect the peer, and wait for it with `replctl wait VOL --for in-sync`.",
+    "ADOPT_SIZE": "Set `size` on both nodes to the number in the message, and restart repld.",
+    "ADOPT_STALE": f"Adopt the other node's backing instead, and run {_OVERWRITE} here.",
+    "ADOPT_PRIMARY": "If the peer has the data to keep, run `replctl demote VOL` here first.",
+    "COPY_ADOPTED": "Run `replctl promote VOL` on this node to serve the data.",
+    "COPY_DISCARDED": "Wait for the resync with `replctl wait VOL --for in-sync`.",
+}

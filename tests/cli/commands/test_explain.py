@@ -1,0 +1,76 @@
+"""`replctl explain`, and the completeness of the tables behind it."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+
+import pytest
+
+from repl import reference
+from repl.api import codes
+from repl.cli.main import main
+from tests.meta.test_docs import unknown_words
+from tests.support.daemon import ROOT
+
+KNOWN = {use.code for use in codes.all_uses()}
+
+
+def test_every_code_has_a_meaning_and_a_remedy() -> None:
+    lacking = [use.code for use in codes.all_uses() if not (use.meaning and use.remedy)]
+    assert not lacking, "add them to a module of repl/api/remedies"
+
+
+def test_every_remedy_has_a_code() -> None:
+    assert codes._collected("REMEDIES").keys() <= KNOWN
+
+
+def test_every_code_that_the_source_puts_into_a_status_is_known() -> None:
+    found = set()
+    for path in (ROOT / "repl").rglob("*.py"):
+        text = path.read_text()
+        for node in ast.walk(ast.parse(text)) if '"code":' in text else ():
+            pairs = zip(node.keys, node.values, strict=True) if isinstance(node, ast.Dict) else ()
+            found |= {
+                value.value
+                for key, value in pairs
+                if getattr(key, "value", None) == "code" and isinstance(value, ast.Constant)
+            }
+    assert "EXPORT_DIFFERS" in found
+    assert found - {""} <= KNOWN
+
+
+def test_remedies_name_only_commands_that_exist() -> None:
+    remedies = " ".join(use.remedy for use in codes.all_uses())
+    commands = set(re.findall(r"`replctl ([^`]+)`", remedies))
+    assert commands
+    assert not [command for command in commands if unknown_words(command.split())]
+
+
+def test_reference_and_command_give_the_same_texts(capsys: pytest.CaptureFixture[str]) -> None:
+    pages = "".join(reference.updated(page.read_text()) for page in reference.PAGES.glob("*.md"))
+    rows = [row.replace("\\|", "|") for row in pages.splitlines()]
+    assert main(["explain", "--json"]) == 0
+    for entry in json.loads(capsys.readouterr().out)["codes"]:
+        own = [row for row in rows if row.startswith(f"| `{entry['code']}` ")]
+        for use in entry["uses"]:
+            assert any(use["meaning"] in row and entry["remedy"] in row for row in own), entry
+
+
+@pytest.mark.parametrize("typed", ["DISK_FAILED", "disk-failed", "[DISK_FAILED]"])
+def test_code_is_explained_without_a_daemon(tmp_path, capsys, typed: str) -> None:
+    assert main(["explain", typed, "--socket", str(tmp_path / "none")]) == 0
+    out = capsys.readouterr().out
+    assert [line.split()[0] for line in out.splitlines()] == [
+        "DISK_FAILED",
+        "Error",
+        "Event",
+        "Remedy",
+    ]
+
+
+@pytest.mark.parametrize(("typed", "advice"), [("DISK_FAILD", " DISK_FAILED"), ("\x1b", "")])
+def test_unknown_code_names_the_nearest(capsys, typed: str, advice: str) -> None:
+    assert main(["explain", typed, "--json"]) == 2
+    assert json.loads(capsys.readouterr().out)["error"]["next"].endswith(f"explain{advice}")
