@@ -41,6 +41,9 @@ from repl.store.truncation import TruncationMarker
 TAG_ATTRIBUTE = "user.repl.id"
 #: Errors for a full filesystem or an exhausted quota. They do not mean that data was lost.
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
+#: Errors for an unreadable sector. A direct read of a device reports a medium error as ENODATA, and
+#: a failed integrity check as EILSEQ.
+BAD_SECTOR = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ})
 #: If fallocate(2) cannot zero a range, zeroes are written in chunks of this size.
 ZERO_BYTES = 1 << 20
 #: The most buffers that one system call accepts (IOV_MAX on Linux).
@@ -69,6 +72,13 @@ class DataGone(OSError):
 def is_no_space(error: Exception) -> bool:
     """Return whether the error is one of `NO_SPACE`."""
     return isinstance(error, OSError) and error.errno in NO_SPACE
+
+
+def is_bad_sector(error: Exception) -> bool:
+    """Return whether a read failed because of the medium, so that a write may repair the range."""
+    if isinstance(error, DataGone):
+        return False
+    return isinstance(error, OSError) and error.errno in BAD_SECTOR
 
 
 class Saver(Protocol):
