@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import itertools
+import fcntl
+import mmap
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 CHUNK_BYTES = 1 << 20
-#: So many chunks are asked of the disk at once.
-CHUNKS_AHEAD = 256
+#: Scattered blocks take minutes when they are read one by one.
+READERS = 8
 
 
 def data_ranges(fd: int) -> Iterator[tuple[int, int]]:
@@ -27,29 +30,37 @@ def data_ranges(fd: int) -> Iterator[tuple[int, int]]:
         yield start, offset
 
 
-def chunks(fd: int) -> Iterator[tuple[int, int]]:
-    """Yield (offset, count) of the file's data, in pieces of CHUNK_BYTES at most."""
-    for start, end in data_ranges(fd):
-        for offset in range(start, end, CHUNK_BYTES):
-            yield offset, min(CHUNK_BYTES, end - offset)
-
-
 def first_difference(one: Path, other: Path) -> int | None:
     """Return an offset at which two files differ (of a block of 1 MiB), None if nowhere.
 
     Files of different size differ at the end of the shorter one.
     """
     with one.open("rb") as first, other.open("rb") as second:
-        sizes = [os.fstat(file.fileno()).st_size for file in (first, second)]
+        fds = first.fileno(), second.fileno()
+        sizes = [os.fstat(fd).st_size for fd in fds]
         if sizes[0] != sizes[1]:
             return min(sizes)
-        fds = first.fileno(), second.fileno()
-        remaining = itertools.chain(*map(chunks, fds))
-        while batch := list(itertools.islice(remaining, CHUNKS_AHEAD)):
-            # Scattered blocks that have left the page cache take minutes when read one by one.
-            for fd, (offset, count) in itertools.product(fds, batch):
-                os.posix_fadvise(fd, offset, count, os.POSIX_FADV_WILLNEED)
-            for offset, count in batch:
-                if os.pread(fds[0], count, offset) != os.pread(fds[1], count, offset):
-                    return offset
-    return None
+        chunks = {
+            (offset, min(CHUNK_BYTES, end - offset))
+            for fd in fds
+            for start, end in data_ranges(fd)
+            for offset in range(start, end, CHUNK_BYTES)
+        }
+        for fd in fds:
+            # Filling the page cache takes five times as long as the comparison.
+            with contextlib.suppress(OSError):
+                fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
+
+        def differences(share: list[tuple[int, int]]) -> list[int]:
+            with mmap.mmap(-1, CHUNK_BYTES) as buffer:
+
+                def read(fd: int, offset: int, count: int) -> bytes:
+                    whole_pages = memoryview(buffer)[: count + -count % mmap.PAGESIZE]
+                    return buffer[: os.preadv(fd, [whole_pages], offset)]
+
+                return [at for at, n in share if read(fds[0], at, n) != read(fds[1], at, n)]
+
+        ordered = sorted(chunks)
+        with ThreadPoolExecutor(READERS) as threads:
+            found = threads.map(differences, [ordered[n::READERS] for n in range(READERS)])
+            return min((offset for share in found for offset in share), default=None)

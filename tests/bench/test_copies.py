@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.copies import CHUNKS_AHEAD, first_difference
+from bench.copies import READERS, first_difference
 
 MIB = 1 << 20
 
@@ -36,7 +36,7 @@ def test_one_byte_is_found_on_either_side(tmp_path: Path, first_has_it: bool) ->
 
 
 def test_last_of_many_scattered_blocks_is_compared(tmp_path: Path) -> None:
-    last = (2 * CHUNKS_AHEAD + 1) * MIB
+    last = (2 * READERS + 1) * MIB
     pieces = {str(offset): (offset, b"x") for offset in range(0, last, MIB)}
     one = sparse(tmp_path / "one", last + MIB, **pieces, last=(last, b"x"))
     other = sparse(tmp_path / "other", last + MIB, **pieces, last=(last, b"y"))
