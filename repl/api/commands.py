@@ -164,6 +164,7 @@ RELOAD: Final = Verb(
     {
         "dry_run": Field(bool, False, "true to return the plan without applying it"),
         "create": Field(str, "", "an added volume that replaces any former one of its name"),
+        "remove": Field(str, "", "a volume that may be removed although its peer is primary"),
         "delete_data": Field(str, "", "a removed volume whose backing file is deleted"),
     },
 )
