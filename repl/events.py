@@ -51,6 +51,9 @@ EVENTS: dict[str, tuple[str, str]] = {
     "DISK_HAS_ROOM": (INFO, "The local replica has free space again; waiting requests continue."),
     "SPACE_NOT_RESERVED": (WARNING, "A backing's space could not be reserved as configured."),
     "DISK_FAILED": (ERROR, "The local replica has failed and is no longer used."),
+    "SECTOR_REPAIRED": (WARNING, "An unreadable range was rewritten with the peer's data."),
+    "VOLUME_RENAMED": (INFO, "The volume has taken over the metadata of its former name."),
+    "PEER_RENAMED": (INFO, "A peer with a new name has shown the replica of the former peer."),
     "MARKED_OUTDATED": (
         WARNING,
         "This replica lacks newer writes of its peer and is marked outdated.",
@@ -125,6 +128,10 @@ EVENTS: dict[str, tuple[str, str]] = {
         "This replica survives a split-brain; the peer's changes are discarded.",
     ),
     "COPY_GIVEN_UP": (WARNING, "This replica's changes since a split-brain are discarded."),
+    "UNDO_KEPT": (INFO, "This replica's content is kept as an undo version."),
+    "UNDO_NOT_KEPT": (WARNING, "This replica's content is discarded without an undo version."),
+    "UNDO_PARTIAL": (WARNING, "An undo version is no longer whole; only its saved blocks remain."),
+    "UNDO_DELETED": (INFO, "An operator deleted an undo version."),
     "SPLIT_BRAIN_RESOLVED": (INFO, "The diverged replicas share one lineage again."),
     "FORK_DISCARDED": (
         WARNING,

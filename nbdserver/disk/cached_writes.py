@@ -38,11 +38,13 @@ class CachedWrites:
         self._period_ends_s = 0.0
         self._lost_s = 0.0
         self._rest_until_s = 0.0
+        #: Set while the file's owner has blocking work to do before each write.
+        self.suspended = False
 
     def begin(self, offset: int, length: int) -> bool:
         """Return whether to do this write now. If so, call `end` after it."""
         # For a partial page, the kernel may read the rest from the disk.
-        if length > LENGTH_BYTES_MAX or (offset | length) & (_PAGE_BYTES - 1):
+        if self.suspended or length > LENGTH_BYTES_MAX or (offset | length) & (_PAGE_BYTES - 1):
             return False
         # A change in flight holds the file's lock, also while the kernel keeps it asleep.
         if self._order.changing or not self._order.is_clear(offset, offset + length, True):

@@ -122,6 +122,7 @@ VERBS: Final[Mapping[str, Verb]] = {
         {"keep": Field(str, "", "the node whose replica is kept")},
         needs_caller=True,
     ),
+    "undo-delete": Verb("undo-delete", 30.0, {"number": Field(int, 0, "the version's number")}),
     "adopt": Verb(
         "adopt", 60.0, {"discard": Field(bool, False, "true or false")}, needs_caller=True
     ),
@@ -173,6 +174,7 @@ RELOAD: Final = Verb(
 QUERIES: Final[Mapping[str, Verb]] = {
     "metadata": Verb("metadata-dump", 10.0),
     "splitbrain": Verb("splitbrain", 10.0),
+    "undo": Verb("undo", 10.0),
 }
 #: The argument that identifies the caller. The server adds it from the socket's credentials.
 CALLER_KEY: Final = "by"

@@ -196,6 +196,21 @@ class SpaceStatus(TypedDict):
     low: Annotated[bool, "True if the backing may soon run out of space."]
 
 
+class RepairedSectorsStatus(TypedDict):
+    """The unreadable sectors of the local replica. The counts restart at zero with the worker."""
+
+    total: Annotated[int, "The sectors of 512 bytes that were rewritten from the peer."]
+    recent: Annotated[int, "The read errors of the last hour. The replica fails above 256."]
+
+
+class UndoStatus(TypedDict):
+    """The discarded versions that this node keeps."""
+
+    versions: Annotated[int, "Their number."]
+    whole: Annotated[int, "How many of them are whole: 0 or 1."]
+    used_bytes: Annotated[int, "The space that they take in `state_dir`."]
+
+
 class VolumeNbdStatus(TypedDict):
     """The counters of a volume's NBD clients. They restart at zero with the worker."""
 
@@ -402,6 +417,8 @@ class VolumeStatus(TypedDict):
     ]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
+    repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
+    undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]

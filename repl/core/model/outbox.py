@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.record import VolumeRecord
+from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
 from repl.events import Note
@@ -108,6 +109,7 @@ class Outbox:
         "disk",
         "drop",
         "forget",
+        "keep",
         "messages",
         "notes",
         "reads",
@@ -119,6 +121,9 @@ class Outbox:
     def __init__(self) -> None:
         #: Messages for the supervisor. None while there is none, which saves a list in each turn.
         self.messages: list[FailoverMessage] | None = None
+        #: Keep the replica's content as an undo version, before this and any later commit. It
+        #: comes together with `changed`.
+        self.keep: Cause | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail. The type is wider than
