@@ -16,6 +16,7 @@ from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
+from repl.core.model.verify_jobs import VerifyJob
 from tests.sim.arbiter import Register
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
@@ -90,6 +91,10 @@ class World:
         self.on_answer: list[Callable[[Node], None]] = []
         #: Called with the node whose gateway has just received a message, and the message.
         self.on_message: list[Callable[[Node, object], None]] = []
+        #: Called with a node whose process is about to take its first turn.
+        self.on_start: list[Callable[[Node], None]] = []
+        #: Carries out a node's `Outbox.verify`. Only seeds that verify have such jobs.
+        self.on_verify_jobs: Callable[[Node, list[VerifyJob]], None]
         #: A node was frozen, and nothing comes between it and its peer until they have met again.
         self.sheltered = False
         #: Why a person may be needed; empty while the system must get well by itself.

@@ -1,0 +1,188 @@
+"""What both nodes know of verifying a volume: the differences, and the latest run.
+
+`Findings` is one immutable value. A node sends all of it to its peer and stores all of it, so every
+copy is consistent in itself: the differences are those of the moment at which the run had reached
+its cursor. An older copy therefore only repeats work. `merge` decides between two copies.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise
+from typing import Any
+
+from repl.core.model.differences import BLOCK_BYTES, RANGES_MAX, Difference, Differences
+from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
+from repl.core.wire import Fields, PeerError
+
+TEXT_CHARACTERS_MAX = 300
+
+
+class RunState(enum.IntEnum):
+    """The state of a run. It only rises: a stopped run continues as a new one."""
+
+    RUNNING = 0
+    STOPPED = 1
+    FINISHED = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """A verify or a repair of the bytes from `start` to `end`. All times are wall-clock times."""
+
+    id: int
+    #: For a repair, the node id of the replica that is kept. 0 for a verify.
+    source_id: int
+    start: int
+    end: int
+    #: Everything before this offset is done.
+    cursor: int
+    #: Whether the range was the whole volume when the run began.
+    is_whole: bool
+    by: str
+    started_s: int
+    #: 0 means no limit, for both.
+    rate_bytes_per_s: int = 0
+    until_s: int = 0
+    repaired_bytes: int = 0
+    state: RunState = RunState.RUNNING
+    ended_s: int = 0
+    #: Why it was stopped.
+    reason: str = ""
+
+    @property
+    def kind(self) -> str:
+        """The kind of run as the status spells it."""
+        return "repair" if self.source_id else "verify"
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """The differences and the latest run. `number` counts the runs, `revision` a run's steps."""
+
+    number: int = 0
+    revision: int = 0
+    run: Run | None = None
+    differences: Differences = ()
+    #: When the last verify of the whole volume ended, or 0.
+    verified_s: int = 0
+
+    @property
+    def running(self) -> Run | None:
+        """The run, unless it has ended."""
+        return self.run if self.run is not None and self.run.state is RunState.RUNNING else None
+
+    def begin(self, run: Run) -> Findings:
+        """Replace the latest run."""
+        return replace(self, number=self.number + 1, revision=0, run=run)
+
+    def advance(self, cursor: int, differences: Differences, repaired_bytes: int) -> Findings:
+        """Move the cursor over a range that has been compared, and perhaps repaired."""
+        run = self.running
+        assert run is not None and run.cursor <= cursor <= run.end, "the cursor only advances"
+        run = replace(run, cursor=cursor, repaired_bytes=run.repaired_bytes + repaired_bytes)
+        return replace(self, revision=self.revision + 1, run=run, differences=differences)
+
+    def finish(self, now_s: int) -> Findings:
+        """End the run, whose cursor has reached its end."""
+        run = self.running
+        assert run is not None and run.cursor == run.end, "a run ends at its end"
+        return replace(
+            self,
+            revision=self.revision + 1,
+            run=replace(run, state=RunState.FINISHED, ended_s=now_s),
+            verified_s=now_s if run.is_whole and not run.source_id else self.verified_s,
+        )
+
+    def stop(self, now_s: int, reason: str) -> Findings:
+        """End the run where it is, if there is one. Either node may do that."""
+        if (run := self.running) is None:
+            return self
+        reason = reason[:TEXT_CHARACTERS_MAX]
+        return replace(self, run=replace(run, state=RunState.STOPPED, ended_s=now_s, reason=reason))
+
+    def void(self, now_s: int) -> Findings:
+        """Forget the differences, because a full resync makes the replicas equal."""
+        if not self.differences and self.running is None:
+            return self
+        stopped = self.stop(now_s, "a full resync compares the replicas instead")
+        return replace(stopped, number=self.number + 1, revision=0, differences=())
+
+
+def merge(one: Findings, other: Findings) -> Findings:
+    """Return the findings that both nodes keep. The order of the arguments does not matter."""
+    older, newer = sorted((one, other), key=_age)
+    ended, run = older.run, newer.running
+    if ended and run and ended.id == run.id and ended.state is RunState.STOPPED:
+        return newer.stop(ended.ended_s, ended.reason)
+    return newer
+
+
+def _age(findings: Findings) -> tuple[int, int, bool, int, int, str]:
+    run = findings.run
+    run_id, state = (0, 0) if run is None else (run.id, run.state)
+    is_finished = state == RunState.FINISHED
+    # The text only breaks ties, as between two nodes that both stopped a run.
+    return findings.number, run_id, is_finished, findings.revision, state, repr(findings)
+
+
+def to_json(findings: Findings) -> dict[str, Any]:
+    """Return the body of a VERIFY_STATE frame, which is also the stored form."""
+    return {
+        "number": findings.number,
+        "revision": findings.revision,
+        "runs": [asdict(run) | {"state": int(run.state)} for run in [findings.run] if run],
+        "differences": [number for each in findings.differences for number in each],
+        "verified_s": findings.verified_s,
+    }
+
+
+def from_json(body: dict[str, Any]) -> Findings:
+    """Parse what `to_json` returned. Raises `PeerError` for a missing or impossible field."""
+    fields = Fields("VERIFY_STATE", body)
+    runs = [_run_from(each) for each in fields.objects("runs", 1)]
+    return Findings(
+        fields.number("number"),
+        fields.number("revision"),
+        runs[0] if runs else None,
+        _differences_from(fields.numbers("differences", 3 * RANGES_MAX)),
+        fields.number("verified_s"),
+    )
+
+
+def _run_from(fields: Fields) -> Run:
+    if (state := fields.number("state")) > max(RunState):
+        raise PeerError("VERIFY_STATE: the run has an unknown state")
+    run = Run(
+        id=fields.number("id"),
+        source_id=fields.number("source_id"),
+        start=fields.number("start"),
+        end=fields.number("end"),
+        cursor=fields.number("cursor"),
+        is_whole=fields.flag("is_whole"),
+        by=fields.text("by", TEXT_CHARACTERS_MAX),
+        started_s=fields.number("started_s"),
+        rate_bytes_per_s=fields.number("rate_bytes_per_s"),
+        until_s=fields.number("until_s"),
+        repaired_bytes=fields.number("repaired_bytes"),
+        state=RunState(state),
+        ended_s=fields.number("ended_s"),
+        reason=fields.text("reason", TEXT_CHARACTERS_MAX),
+    )
+    if not run.start <= run.cursor <= run.end or run.rate_bytes_per_s > RATE_BYTES_PER_S_MAX:
+        raise PeerError("VERIFY_STATE: the run's cursor or rate is out of range")
+    return run
+
+
+def _differences_from(numbers: tuple[int, ...]) -> Differences:
+    triples = zip(numbers[::3], numbers[1::3], numbers[2::3], strict=False)
+    differences = tuple(Difference(*triple) for triple in triples)
+    if (
+        len(numbers) % 3
+        or any(first.end > second.start for first, second in pairwise(differences))
+        or any(not 0 < count <= end - start for start, end, count in differences)
+        or any(each.start % BLOCK_BYTES for each in differences)
+    ):
+        raise PeerError("VERIFY_STATE: the differences are not ascending ranges of blocks")
+    return differences
