@@ -91,6 +91,10 @@ class Client:
         path = f"/v1/volumes/{quote(name)}/{verb}"
         return self._request("POST", path, arguments, timeout_s=timeout_s)
 
+    def reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Reload the daemon's configuration and return the plan."""
+        return self._request("POST", "/v1/config/reload", arguments, timeout_s=ACTION_TIMEOUT_S)
+
     def events(
         self,
         after: int | None,

@@ -9,6 +9,7 @@ socket's permission bits are the only access control.
     GET  /v1/volumes/NAME
     GET  /v1/volumes/NAME/{metadata|splitbrain}
     GET  /v1/events[?after=N][&volume=NAME][&follow=1]                  NDJSON; repl.control.events
+    POST /v1/config/reload          body: a JSON object with the fields of commands.RELOAD
     POST /v1/volumes/NAME/VERB      VERB: one of commands.VERBS; body: a JSON object
 """
 
@@ -87,6 +88,7 @@ class ControlServer:
                 web.get("/v1/status", self._status),
                 web.get("/v1/volumes/{name}", self._volume),
                 web.get(f"/v1/volumes/{{name}}/{{query:{'|'.join(QUERIES)}}}", self._query),
+                web.post("/v1/config/reload", self._reload),
                 web.post("/v1/volumes/{name}/{verb}", self._verb),
             ]
         )
@@ -116,6 +118,10 @@ class ControlServer:
         return web.json_response(
             await self._backend.request(name, verb.request, {}, verb.timeout_s)
         )
+
+    async def _reload(self, request: web.Request) -> web.Response:
+        args = parse_body("config reload", await request.read()) | {CALLER_KEY: caller_of(request)}
+        return web.json_response(await self._backend.reload(args))
 
     async def _verb(self, request: web.Request) -> web.Response:
         name, verb_name = request.match_info["name"], request.match_info["verb"]
