@@ -113,6 +113,13 @@ EVENTS: dict[str, tuple[str, str]] = {
     "RESYNC_RESUMED": (INFO, "An operator resumed the volume's resyncs."),
     "RESYNC_LIMITED": (INFO, "An operator set or lifted the resync rate limit."),
     "FULL_COMPARISON_ORDERED": (WARNING, "An operator started a full resync of this replica."),
+    "FULL_RESYNC_COMPARED": (INFO, "A full resync has ended; the text gives what differed."),
+    "VERIFY_STARTED": (INFO, "A verify has started, or continues where it was stopped."),
+    "VERIFY_STOPPED": (INFO, "A verify or a repair was stopped before its end."),
+    "VERIFY_FINISHED": (INFO, "A verify has finished; the text gives the bytes that differ."),
+    "REPLICAS_DIFFER": (WARNING, "The replicas differ, although both count as in sync."),
+    "REPAIR_STARTED": (WARNING, "An operator has the blocks that differ overwritten."),
+    "REPAIR_FINISHED": (INFO, "A repair has finished; the text gives the bytes that it copied."),
     "COPY_ADOPTED": (WARNING, "An operator declared this replica to be the volume's data."),
     "COPY_DISCARDED": (
         WARNING,

@@ -372,6 +372,45 @@ class AttachmentStatus(TypedDict):
     mount_points: Annotated[list[str], "Where the device or one of its partitions is mounted."]
 
 
+class DifferenceStatus(TypedDict):
+    """A range in which the replicas differ."""
+
+    offset: Annotated[int, "Its first byte."]
+    length: Annotated[int, "Its length."]
+    differing_bytes: Annotated[int, "Less than `length` if close ranges were joined into this one."]
+
+
+class VerifyRunStatus(TypedDict):
+    """A verify or a repair."""
+
+    id: Annotated[str, "Its id. A run that is continued gets a new one."]
+    kind: Annotated[str, "`verify` or `repair`."]
+    state: Annotated[str, "`running`, `stopped` or `finished`."]
+    source: Annotated[str | None, "For a repair: the node whose replica is kept."]
+    by: Annotated[str, "Who started it."]
+    started_s: Annotated[int, "When it was first started, in seconds since 1970."]
+    ended_s: Annotated[int | None, "When it was stopped or finished."]
+    start_bytes: Annotated[int, "The start of its range."]
+    end_bytes: Annotated[int, "The end of its range."]
+    done_bytes: Annotated[int, "The bytes that a verify has compared, or a repair has copied."]
+    remaining_bytes: Annotated[int, "The bytes that are left."]
+    rate_bytes_per_s: Annotated[int, "Its recent rate."]
+    eta_s: Annotated[float | None, "The time left; null if it cannot be told."]
+    rate_limit_bytes_per_s: Annotated[int, "Its rate limit; 0 for none."]
+    repaired_bytes: Annotated[int, "The bytes that a repair has copied."]
+    reason: Annotated[str, "Why it waits or was stopped; empty otherwise."]
+
+
+class VerifyStatus(TypedDict):
+    """What `replctl verify` has found. Both nodes show the same."""
+
+    differing_bytes: Annotated[int, "The bytes that are known to differ, in blocks of 4 KiB."]
+    range_count: Annotated[int, "The number of ranges that hold them; at most 1,000."]
+    ranges: Annotated[list[DifferenceStatus], "The first 8. `GET .../verify` lists all."]
+    verified_s: Annotated[int | None, "When the last verify of the whole volume finished."]
+    run: Annotated[VerifyRunStatus | None, "The latest verify or repair."]
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
@@ -415,6 +454,7 @@ class VolumeStatus(TypedDict):
     removed_members: NotRequired[
         Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]
     ]
+    verify: NotRequired[Annotated[VerifyStatus | None, "Null if it was never verified."]]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]

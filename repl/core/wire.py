@@ -81,6 +81,10 @@ class Type(enum.IntEnum):
     RESOLVE_ANSWER = 28
     DISCARD = 29
     DISCARDED = 30
+    VERIFY_STATE = 35
+    VERIFY_ASK = 36
+    VERIFY_ANSWER = 37
+    VERIFY_CANCEL = 38
 
 
 #: Frames that carry a sequence number, which an ACK acknowledges.
@@ -100,6 +104,7 @@ _JSON_TYPES = frozenset(
         Type.FORK,
         Type.RESOLVE_ASK,
         Type.RESOLVE_ANSWER,
+        Type.VERIFY_STATE,
     }
 )
 _WRITE: Final = Type.WRITE
@@ -121,6 +126,7 @@ _BARE_TYPES = frozenset(
         Type.CLEAR_INTENTS,
         Type.DISCARD,
         Type.DISCARDED,
+        Type.VERIFY_CANCEL,
     }
 )
 

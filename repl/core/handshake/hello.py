@@ -61,6 +61,8 @@ class Hello:
     lease_ms: int = 0
     #: Whether the sender has `export = "any"`. None if its version cannot forward requests.
     forwards: bool | None = None
+    #: Whether the sender knows the frames of a verify.
+    verifies: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -81,6 +83,7 @@ def build(
     arbiter: str = "",
     lease_s: float = 0.0,
     forwards: bool = False,
+    verifies: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -109,6 +112,7 @@ def build(
         arbiter=arbiter,
         lease_ms=int(lease_s * 1000),
         forwards=forwards,
+        verifies=verifies,
     )
 
 
@@ -191,6 +195,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["lease_ms"] = hello.lease_ms
     if hello.forwards is not None:
         body["forwards"] = hello.forwards
+    if hello.verifies:
+        body["verifies"] = True
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -222,6 +228,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         arbiter=fields.text("arbiter", 100) if fields.has("arbiter") else "",
         lease_ms=fields.number("lease_ms") if fields.has("lease_ms") else 0,
         forwards=fields.flag("forwards") if fields.has("forwards") else None,
+        verifies=fields.has("verifies") and fields.flag("verifies"),
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

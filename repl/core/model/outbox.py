@@ -21,6 +21,7 @@ from repl.core.model.failover import FailoverMessage
 from repl.core.model.record import VolumeRecord
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
+from repl.core.model.verify_jobs import VerifyJob
 from repl.core.wire import Type
 from repl.events import Note
 
@@ -116,6 +117,7 @@ class Outbox:
         "replies",
         "send",
         "sync",
+        "verify",
     )
 
     def __init__(self) -> None:
@@ -124,6 +126,8 @@ class Outbox:
         #: Keep the replica's content as an undo version, before this and any later commit. It
         #: comes together with `changed`.
         self.keep: Cause | None = None
+        #: The jobs of a verify or a repair. None while there is none, like `messages`.
+        self.verify: list[VerifyJob] | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail. The type is wider than
@@ -152,6 +156,10 @@ class Outbox:
         """Queue a message for the supervisor."""
         self.messages = [*(self.messages or ()), message]
 
+    def add_verify_job(self, job: VerifyJob) -> None:
+        """Queue a job of a verify or a repair."""
+        self.verify = [*(self.verify or ()), job]
+
     @property
     def empty(self) -> bool:
         """Whether the outbox requests nothing."""
@@ -171,4 +179,5 @@ class Outbox:
             or self.notes
             or self.changed
             or self.messages
+            or self.verify
         )
