@@ -82,7 +82,7 @@ def _default(entry: Entry) -> str:
 def _commands(
     command: click.Command = cli, name: str = "replctl", parent: click.Context | None = None
 ) -> Iterator[str]:
-    context = click.Context(command, parent, name)
+    context = click.Context(command, parent, name, **command.context_settings)
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     yield f"## `{context.command_path}`"
     yield f"```text\n{usage}\n```"

@@ -80,6 +80,10 @@ class Client:
         """Return both sides of the volume's split-brain, or that there is none."""
         return self._request("GET", f"/v1/volumes/{quote(name)}/splitbrain")
 
+    def undo(self, name: str) -> dict[str, Any]:
+        """Return the volume's discarded versions on this node, and each node's room for more."""
+        return self._request("GET", f"/v1/volumes/{quote(name)}/undo")
+
     def act(
         self,
         name: str,
@@ -164,7 +168,8 @@ class Client:
             return errors.PermissionRefused(
                 f"Not allowed to use the control socket {self.socket_path}.",
                 "this user may not write to the socket or search its directory",
-                f"run the command as root, or check the permissions:  ls -l {self.socket_path}",
+                "run the command as root; to read the status, it is enough to be in the group "
+                f"[node] status_group:  ls -l {self.socket_path}",
             )
         if isinstance(failure, TimeoutError):
             return self._no_response("GET", READ_TIMEOUT_S)

@@ -24,6 +24,7 @@ from repl.spawn import open_closed_streams
 
 INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""
+_HELP_OPTIONS = ["-h", "--help"]
 
 
 def _client(socket: str) -> Client:
@@ -55,6 +56,7 @@ def _on_json(context: click.Context, _option: click.Parameter, is_given: bool) -
 def _accept_global_options(command: click.Command) -> None:
     """Let the global options also stand behind `command`, and behind each command in it."""
     unlisted: dict[str, Any] = {"hidden": True, "expose_value": False, "is_eager": True}
+    command.context_settings["help_option_names"] = _HELP_OPTIONS
     taken = {form for parameter in command.params for form in parameter.opts}
     command.params += [
         option
@@ -73,7 +75,7 @@ def _accept_global_options(command: click.Command) -> None:
 @click.group(
     commands=LazyCommands(_accept_global_options),
     no_args_is_help=False,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    context_settings={"help_option_names": _HELP_OPTIONS, "max_content_width": 100},
     epilog="Exit status: 0 done, 1 unexpected, 2 usage, 3 daemon unreachable, 4 no such volume or "
     "peer, 5 refused as unsafe, 6 timed out, 7 not confirmed, 8 configuration invalid, "
     "9 permission; status --check: 10 degraded, 11 critical.",

@@ -2,7 +2,8 @@
 
 It passes requests to the backend and writes the result or error. It makes no decisions about
 volumes. It must never wait indefinitely, so every verb has a timeout (`commands.VERBS`). The
-socket's permission bits are the only access control.
+socket's permission bits decide who may connect. After `admit_readers`, a user other than root and
+the daemon's own may only read the version, the status and the events.
 
     GET  /v1/version
     GET  /v1/status
@@ -40,7 +41,7 @@ from repl.api.commands import (
     parse_body,
 )
 from repl.control.events import EventSource, EventStreams
-from repl.errors import ReplError, UsageError
+from repl.errors import PermissionRefused, ReplError, UsageError
 
 #: `struct ucred` of unix(7).
 _CREDENTIALS: Final = struct.Struct("=iII")
@@ -62,6 +63,7 @@ class ControlServer:
         self._backend = backend
         self.streams = EventStreams(events) if events is not None else None
         self._server: asyncio.AbstractServer | None = None
+        self._has_readers = False
         self._runner = web.AppRunner(
             self._application(), access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S
         )
@@ -80,8 +82,29 @@ class ControlServer:
             self.streams.close()
         await self._runner.cleanup()
 
+    def admit_readers(self) -> None:
+        """Let other users only read. Call it before the socket is opened to them.
+
+        It cannot be undone, because a reader's connection may outlast the socket's permission.
+        """
+        self._has_readers = True
+
+    @web.middleware
+    async def _check_caller(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if self._has_readers and _user_id(request) not in (0, os.geteuid()):
+            reading = (self._version, self._status, self._volume, self._events)
+            if request.match_info.handler not in reading:
+                raise PermissionRefused(
+                    "This user may only read the status and the events.",
+                    "[node] status_group allows no other command",
+                    "run the command as root",
+                )
+        return await handler(request)
+
     def _application(self) -> web.Application:
-        application = web.Application(middlewares=[_errors_as_json], client_max_size=BODY_BYTES_MAX)
+        application = web.Application(
+            middlewares=[_errors_as_json, self._check_caller], client_max_size=BODY_BYTES_MAX
+        )
         application.add_routes(
             [
                 web.get("/v1/version", self._version),
@@ -144,13 +167,18 @@ class ControlServer:
 
 def caller_of(request: web.Request) -> str:
     """Return the caller's user id from SO_PEERCRED, as in "uid 0", or "" if it is unknown."""
+    uid = _user_id(request)
+    return "" if uid is None else f"uid {uid}"
+
+
+def _user_id(request: web.Request) -> int | None:
     transport = request.transport
     sock = transport.get_extra_info("socket") if transport is not None else None
     if sock is None or sock.family != socket.AF_UNIX:
-        return ""
+        return None
     data = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _pid, uid, _gid = _CREDENTIALS.unpack(data)
-    return f"uid {uid}"
+    return int(uid)
 
 
 def connection_of(request: web.Request, verb_name: str) -> int:

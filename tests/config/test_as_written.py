@@ -82,7 +82,7 @@ def test_other_spellings_mean_the_same(tmp_path: Path, clean: str, typed: str) -
         ('"10GiB"', "10G", "needs quotes"),
         ('"10GiB"', '"1,5T"', "comma"),
         ('"10GiB"', '"10GiB', "not closed"),
-        ('"10GiB"', '"10GiB";', "comment"),
+        ('"10GiB"', '"10GiB";', "semicolon"),
         ('["beta"]', "[beta]", "needs quotes"),
         ('["beta"]', '"Beta"', "Letter case"),
         ("size =", "size\u00a0=", "U+00A0"),

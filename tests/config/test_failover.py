@@ -71,7 +71,7 @@ def test_accepted(folder, text):
         (config(ETCD, endpoints("10.0.0.1", "10.0.0.2", "10.0.0.3")), "failover.endpoints"),
         (config(ETCD, CERTIFICATES, endpoints(*HOSTS[:2], "0.0.0.0:1")), "failover.endpoints"),
         (config(ETCD, CERTIFICATES, endpoints(*HOSTS[:2], "u@h:1/v3")), "failover.endpoints"),
-        (config(ETCD, 'endpoints = "https://10.0.0.1:7791"'), "failover.endpoints"),
+        (config(ETCD, CERTIFICATES, 'endpoints = "https://10.0.0.1:7791"'), "failover.endpoints"),
         (config(ETCD, "endpoints = [1, 2, 3]"), "failover.endpoints"),
         (config(ETCD, THREE), "failover.certificates"),
         (config(ETCD, THREE, 'certificates = "gone"'), "failover.certificates"),

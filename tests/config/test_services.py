@@ -38,7 +38,7 @@ def test_table_sets_time_limits_and_mount_options(tmp_path):
 @pytest.mark.parametrize(
     "value",
     [
-        '"mount:/a"',
+        "7",
         "[7]",
         '["/srv/data"]',
         '["nfs:/a"]',

@@ -85,7 +85,7 @@ def test_only_required_tls_opens_the_listener_beyond_loopback(certified: Path) -
             "must not be empty",
         ),
         (
-            NODE + nbd('tls = "required"') + TLS + VOLUME + 'clients = "ann"',
+            NODE + nbd('tls = "required"') + TLS + VOLUME + "clients = 7",
             "volumes.r0.clients",
             "must be a list",
         ),

@@ -1,8 +1,7 @@
-"""`replctl status [VOL] [--check]`: the volumes' state, their health, and what to do next."""
+"""`replctl status [VOL]`: the volumes' state, their health, and what to do next."""
 
 from __future__ import annotations
 
-import difflib
 import sys
 from typing import Any
 
@@ -16,27 +15,61 @@ from repl.cli.render.status import render_status
 from repl.errors import NoSuchThing
 from repl.sanitize import one_line
 
+INTERVAL_S = 1.0
+
 
 @click.command()
 @click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
 @click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
+@click.option("-v", "--verbose", is_flag=True, help="Also show clients and generations.")
+@click.option("--watch", is_flag=True, help="Redraw it until Ctrl-C, with throughput and latency.")
+@click.option(
+    "--interval",
+    "interval_s",
+    metavar="S",
+    type=float,
+    help=f"With --watch: the seconds between two readings.  [default: {INTERVAL_S:g}]",
+)
 @pass_session
-def status(session: Session, volume: str | None, check: bool) -> int:
+def status(
+    session: Session,
+    volume: str | None,
+    check: bool,
+    verbose: bool,
+    watch: bool,
+    interval_s: float | None,
+) -> int:
     """Show the volumes, and what to do next.
 
-    The verdict comes first: OK, DEGRADED or CRITICAL.
+    The verdict comes first: OK, DEGRADED or CRITICAL. With --watch and --json, each reading is one
+    line of JSON.
     """
-    reply = session.client.status()
-    if volume is not None:
-        reply = _only(reply, volume)
-    node = read_node(reply)
-    if check:
-        return _check(session, node)
-    if session.as_json:
-        session.object(reply)
+    _check_options(check, watch, interval_s)
+
+    def read() -> dict[str, Any]:
+        reply = session.client.status()
+        return reply if volume is None else _only(reply, volume)
+
+    if watch:
+        from repl.cli.watch import watch_status
+
+        watch_status(read, interval_s or INTERVAL_S, as_json=session.as_json, verbose=verbose)
+    elif check:
+        return _check(session, read_node(read()))
+    elif session.as_json:
+        session.object(read())
     else:
-        session.data(render_status(node, sys.stdout), styled=True)
+        session.data(render_status(read(), sys.stdout, verbose=verbose), styled=True)
     return 0
+
+
+def _check_options(check: bool, watch: bool, interval_s: float | None) -> None:
+    if check and watch:
+        raise click.UsageError("--check prints once, so it does not go with --watch.")
+    if interval_s is not None and not watch:
+        raise click.UsageError("--interval goes with --watch.")
+    if interval_s is not None and not 0.1 <= interval_s <= 3600:
+        raise click.UsageError("--interval must be 0.1 to 3600 seconds.")
 
 
 def _check(session: Session, node: Node) -> int:
@@ -66,6 +99,8 @@ def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:
         if "health" in reply:
             narrowed["health"] = health.judge_node(read_node(narrowed)).to_json()
         return narrowed
+    import difflib
+
     existing = sorted(str(item.get("name")) for item in volumes)
     close = difflib.get_close_matches(name, existing, n=1)
     raise NoSuchThing(

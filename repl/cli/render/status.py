@@ -5,16 +5,17 @@ Every state is shown as a word, and colour only repeats it. The words come from 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
 from repl import units
 from repl.api import health, wording
 from repl.api.health import Level
 from repl.api.progress import describe, percent
-from repl.api.status import Node, Peer, Volume
+from repl.api.schema import NodeStatus, conform
+from repl.api.status import Node, Peer, Volume, read_node
 from repl.api.wording import Line
-from repl.cli.render import progress
+from repl.cli.render import details, progress
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
 from repl.sanitize import one_line
 
@@ -26,27 +27,34 @@ _LABEL_CELLS_MAX = 18
 
 
 def render_status(
-    node: Node,
+    status: Mapping[str, object],
     stream: TextIO,
-    more_about: Callable[[Volume], Iterable[Line]] = lambda _volume: (),
-    more: Iterable[Line] = (),
+    *,
+    verbose: bool = False,
+    activity: Mapping[str, Sequence[Line]] | None = None,
 ) -> str:
-    """Return the whole status text, with the width, colours and characters that `stream` has.
+    """Return the result of `GET /v1/status` as text, in the width and colours that `stream` has.
 
-    `more_about` gives further lines about a volume, and `more` about the node.
+    `activity` has further lines for each volume, by its name.
     """
-    page = Page(stream)
+    node, page = read_node(status), Page(stream)
+    fields = conform(NodeStatus, status) if verbose else None
     _add_headline(page, node)
     names = [node.name, *(peer.name for volume in node.volumes for peer in volume.peers)]
     cells = max([_LABEL_CELLS, *(n for n in map(len, names) if n <= _LABEL_CELLS_MAX)])
-    _add_lines(page, cells, [*more, *wording.node_explanations(node)])
-    for volume in node.volumes:
+    if fields is not None:
+        _add_lines(page, cells, details.of_node(fields))
+    _add_lines(page, cells, wording.node_explanations(node))
+    for index, volume in enumerate(node.volumes):
         page.add("")
         _add_title(page, volume)
         _add_lines(page, cells, _replicas(node.name, volume))
         _add_lines(page, cells, _progress(volume, page.is_unicode))
         _add_lines(page, cells, [("Link", wording.link(peer)) for peer in volume.peers])
-        _add_lines(page, cells, [*wording.summaries(volume), *more_about(volume)])
+        _add_lines(page, cells, wording.summaries(volume))
+        if fields is not None:
+            _add_lines(page, cells, details.of_volume(fields["volumes"][index]))
+        _add_lines(page, cells, (activity or {}).get(volume.name, ()))
         _add_lines(page, cells, wording.explanations(volume))
     return page.text()
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from repl.api.placeholders import unanswered_volume, unknown_volume
-from repl.api.status import read_node
 from repl.cli.output import write_data
 from repl.cli.render.status import render_status
 from repl.errors import TimedOut
@@ -161,7 +160,7 @@ def test_ascii_terminal_gets_ascii_bars_and_no_crash(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("sys.stdout", stream)
     fields = recorded.resyncing()
     fields["why"] = "größer"
-    write_data(render_status(read_node(recorded.status(fields)), stream))
+    write_data(render_status(recorded.status(fields), stream))
     text = stream.buffer.getvalue().decode("ascii")
     assert "[##################------------]" in text
     assert "gr??er" in text

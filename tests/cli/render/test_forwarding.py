@@ -7,7 +7,7 @@ import pytest
 from repl.api.health import Level, judge_volume
 from repl.api.placeholders import unanswered_volume
 from repl.api.schema import VolumeStatus, conform
-from repl.api.status import clients_that_hold, read_node, read_volume
+from repl.api.status import clients_that_hold, read_volume
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
 from repl.errors import ReplError
@@ -22,7 +22,7 @@ MACHINE = {"name": "unix pid 7", "route": "here", "primary_only": False}
 
 
 def shown(volume):
-    return render_status(read_node(recorded.status(volume)), io.StringIO())
+    return render_status(recorded.status(volume), io.StringIO())
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import io
 import pytest
 
 from repl.api.health import Level, judge_volume
-from repl.api.status import read_node, read_volume
+from repl.api.status import read_volume
 from repl.cli.commands.wait import judge
 from repl.cli.render.status import render_status
 from repl.errors import Refused
@@ -32,7 +32,7 @@ def secondary(*arguments):
 
 
 def text_of(volume):
-    return render_status(read_node({"node": "alpha", "volumes": [volume]}), io.StringIO())
+    return render_status({"node": "alpha", "volumes": [volume]}, io.StringIO())
 
 
 @pytest.mark.parametrize(
