@@ -33,6 +33,7 @@ from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.commands import Backend
 from repl.api.schema import (
+    ConfigStatus,
     EventCounts,
     FailoverStatus,
     ForwardingStatus,
@@ -44,6 +45,7 @@ from repl.api.schema import (
     PeerStatus,
     ServicesStatus,
     SpaceStatus,
+    UndoStatus,
     VolumeNbdStatus,
     VolumeStatus,
 )
@@ -128,10 +130,6 @@ class Definition:
             return "histogram"
         return "counter" if self.name.endswith("_total") else "gauge"
 
-    @property
-    def is_counter(self) -> bool:
-        return self.type == "counter"
-
     def family(self, status: NodeStatus) -> Metric:
         """Return the metric with its samples."""
         if self.type == "histogram":
@@ -193,6 +191,8 @@ _FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("fo
 _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
+_UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
+_CONFIG: Scope[ConfigStatus] = Scope((), lambda s: [((), s["config"])] if "config" in s else [])
 _HOOK: Scope[HookStatus] = Scope((), lambda s: [((), hook)] if (hook := s.get("hook")) else [])
 # Either set of NBD counters is absent until counting has begun.
 _NBD: Scope[NegotiationStatus] = Scope(
@@ -293,6 +293,21 @@ METRICS: Final = (
         lambda space: space["low"],
     ),
     _VOLUME.metric(
+        "repl_volume_repaired_sectors_total",
+        "Unreadable sectors of 512 bytes that were rewritten from the peer.",
+        lambda volume: found["total"] if (found := volume.get("repaired_sectors")) else None,
+    ),
+    _UNDO.metric(
+        "repl_undo_versions",
+        "Discarded versions of the volume that are kept.",
+        lambda undo: undo["versions"],
+    ),
+    _UNDO.metric(
+        "repl_undo_used_bytes",
+        "Their space in the state directory.",
+        lambda undo: undo["used_bytes"],
+    ),
+    _VOLUME.metric(
         "repl_volume_intent_bytes",
         "Bytes under write intents, which are compared after a crash.",
         lambda volume: volume.get("intent_bytes", 0),
@@ -361,6 +376,16 @@ METRICS: Final = (
         "NBD clients that were closed because staying connected could have hidden lost writes.",
         lambda forwarding: forwarding["closed_total"],
         by="reason",
+    ),
+    _CONFIG.metric(
+        "repl_config_reload_failed",
+        "1 if the last reload was refused.",
+        lambda config: config["failure"] is not None,
+    ),
+    _CONFIG.metric(
+        "repl_config_pending_changes",
+        "Changed keys that are not in effect yet; status says what each needs.",
+        lambda config: len(config["pending"]),
     ),
     _NODE.metric(
         "repl_listener_waiting",

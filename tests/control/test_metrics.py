@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 import pytest
 import uvloop
-from prometheus_client.parser import text_string_to_metric_families
 
 from nbdserver.counters import End, HandshakeCounters, TransmissionCounters
 from repl.api.commands import JsonObject
@@ -27,8 +27,10 @@ from repl.control.metrics import (
 from repl.node.supervisor.sockets import listen_tcp
 from repl.resolver import Endpoint
 from tests.cli import recorded
+from tests.control import healthy
 from tests.control.test_server import RecordingBackend, run
 from tests.support.daemon import PORTS
+from tests.support.web import samples_of
 
 R0: JsonObject = {
     "name": "r0",
@@ -116,11 +118,7 @@ async def scraped() -> dict[tuple[str, ...], float]:
         await asyncio.wait([serving])
         await server.close()
         listener.close()
-    return {
-        (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
+    return samples_of(text)
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
@@ -220,11 +218,17 @@ def test_scrape_shows_what_nbd_clients_did() -> None:
 
 def test_every_defined_metric_has_samples_under_its_name_and_labels() -> None:
     found = {
-        (sample.name, tuple(sample.labels))
-        for family in VolumeCollector(StatusBackend()).collect()
+        (sample.name.removesuffix("_sum"), tuple(sample.labels))
+        for family in VolumeCollector(SimpleNamespace(last_status=healthy.status)).collect()
         for sample in family.samples
+        if not sample.name.endswith(("_bucket", "_count"))
     }
     assert found == {(metric.name, metric.labels) for metric in metrics.METRICS}
+
+
+def test_histogram_buckets_are_cumulative_and_end_with_the_count() -> None:
+    buckets = metrics.Buckets([0.001, 1.0], {"counts": [2, 3, 1], "sum_s": 9.0})
+    assert buckets.cumulative() == [("0.001", 2), ("1.0", 5), ("+Inf", 6)]
 
 
 def test_clients_are_counted_by_route_and_have_no_label_of_their_own() -> None:

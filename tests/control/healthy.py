@@ -1,0 +1,57 @@
+"""The status of a healthy, busy primary that uses every feature: each metric has a sample."""
+
+import dataclasses
+
+from nbdserver.counters import HandshakeCounters, TransmissionCounters
+from nbdserver.latency import BOUNDS_S
+from repl.api.activity import KINDS
+from tests.cli import recorded
+
+DAY_S = 86400
+
+
+def histogram(count, duration_s):
+    counts = [0] * (len(BOUNDS_S) + 1)
+    counts[BOUNDS_S.index(duration_s)] = count
+    return {"counts": counts, "sum_s": count * duration_s}
+
+
+def volume(minute):
+    nbd = TransmissionCounters(requests=60 * minute, bytes_written=4096 * minute)
+    peer = recorded.peer(in_sync=True, split_brain=False, round_trip_s=0.001)
+    return recorded.volume(
+        peers=[peer],
+        health={"level": "ok"},
+        worker_starts_total=1,
+        nbd=dataclasses.asdict(nbd) | {"over_limit": 0, "bytes_held": 0},
+        latency={"bounds_s": BOUNDS_S, **{kind: histogram(60 * minute, 0.001) for kind in KINDS}},
+        forwarding=recorded.forwarding()["forwarding"],
+        failover={"armed": True, "paused": False, "blockers": []},
+        space={"free_bytes": 1 << 40, "low": False},
+        services={
+            "state": "running",
+            "entries": [{"service": "mount:/srv", "state": "running"}],
+            "blockers": [],
+        },
+        verify={"differing_bytes": 0, "verified_s": 1, "run": None},
+        repaired_sectors={"total": 0, "recent": 0},
+        undo={"versions": 1, "whole": 1, "used_bytes": 4096},
+        growth=None,
+    )
+
+
+def status(minute=1):
+    """Return the status so many minutes after the start, which was in 1970."""
+    counts = ("info", "warning", "error", "suppressed", "unstored", "followers")
+    certificate = {"use": "node", "name": "alpha", "fingerprint": "ab" * 32, "problem": None}
+    return recorded.status(volume(minute)) | {
+        "health": {"level": "ok"},
+        "nbd": dataclasses.asdict(HandshakeCounters())
+        | {"handshakes": 0, "held": 0, "tls_proxies": 0},
+        "events": dict.fromkeys((*counts, "followers_dropped"), 0),
+        "listeners": [{"setting": "[node] listen", "waiting": False}],
+        "voters": [{"endpoint": "https://witness:7791", "usable": True}],
+        "hook": {"succeeded": minute, "failed": 0, "timed_out": 0, "dropped": 0},
+        "config": {"failure": None, "pending": []},
+        "certificates": [certificate | {"expires_time_s": 31 * DAY_S}],
+    }
