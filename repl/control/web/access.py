@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import hmac
-import ipaddress
 import re
 import ssl
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
+from repl.config.addresses import Address
 from repl.config.monitoring import WebKeys, read_token, web_context
 
 _HOST: Final = re.compile(r"(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<name>[^:\[\]]+))(?::[0-9]{1,5})?")
@@ -37,10 +37,15 @@ class Access:
             is_public=node.web_public,
         )
 
-    def refusal(self, headers: Mapping[str, str], is_encrypted: bool) -> web.HTTPException | None:
-        """Return the answer to a request that is not allowed."""
+    def refusal(
+        self, headers: Mapping[str, str], remote: str, is_encrypted: bool
+    ) -> web.HTTPException | None:
+        """Return the answer to a request from the address `remote`, if it is not allowed."""
+        # The next two cases arise for a connection or a listener from before a reload.
         if self.context is not None and not is_encrypted:
             return web.HTTPForbidden(text="This page now needs HTTPS.\n")
+        if not (self.is_public or (self.token and is_encrypted) or Address(remote, 0).is_loopback):
+            return web.HTTPForbidden(text="This page is now served only on loopback.\n")
         if self.token is not None:
             if hmac.compare_digest(_offered_token(headers.get("Authorization", "")), self.token):
                 return None
@@ -68,10 +73,5 @@ def _offered_token(authorization: str) -> bytes:
 
 def _is_loopback(host: str) -> bool:
     """Return whether a Host header names loopback. An SSH tunnel may use any port."""
-    if (match := _HOST.fullmatch(host)) is None:
-        return False
-    name = match["v6"] or match["name"]
-    try:
-        return name.lower() == "localhost" or ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
+    match = _HOST.fullmatch(host)
+    return match is not None and Address(match["v6"] or match["name"], 0).is_loopback

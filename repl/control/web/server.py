@@ -134,7 +134,7 @@ class WebServer:
         return await handler(request)
 
     def _refusal(self, request: web.Request) -> web.HTTPException | None:
-        return self.access.refusal(request.headers, request.secure)
+        return self.access.refusal(request.headers, request.remote or "", request.secure)
 
     async def _file(self, request: web.Request) -> web.Response:
         name = request.match_info["name"] or "index.html"

@@ -18,6 +18,7 @@ from repl.api.schema import NodeStatus, VoterStatus
 from repl.api.status import UNKNOWN, Peer, Volume, read_node
 
 _DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
+_DIVERGED: Final = {"disk": "diverged", "level": "critical"}
 _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 
 
@@ -29,7 +30,7 @@ def view_of(status: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     # The worst volume is explained under the verdict, and every other one in its own card.
     worst = next((v for v in volumes if health.judge_volume(v).level is not Level.OK), None)
     advice = list(wording.explanations(worst)) if worst is not None else []
-    if worst is not None and len(volumes) > 1:
+    if worst is not None and len(volumes) > 1 and not verdict.sentence.startswith(f"{worst.name}:"):
         advice.insert(0, ("Volume", worst.name))
     peer_names = dict.fromkeys(peer.name for volume in node.volumes for peer in volume.peers)
     return {
@@ -123,6 +124,9 @@ def _volume(node: str, volume: Volume, is_explained: bool) -> JsonObject:
     replicas = wording.redundancy(volume)
     replicas = "redundancy unknown" if replicas == UNKNOWN else f"{replicas} up-to-date"
     own = _replica(node, volume.role, volume.disk_state, wording.service(volume))
+    if any(peer.is_split_brain for peer in volume.peers):
+        # Each node calls its own replica up-to-date. That must not suggest which one to keep.
+        own, replicas = own | _DIVERGED, "the replicas have diverged"
     return {
         "name": volume.name,
         "summary": f"{size} · {replicas}",
@@ -144,7 +148,7 @@ def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
 
 def _peer_replica(volume: Volume, peer: Peer) -> JsonObject:
     if peer.is_split_brain:
-        return _replica(peer.name, peer.role, "diverged", "") | {"level": "critical"}
+        return _replica(peer.name, peer.role, UNKNOWN, "") | _DIVERGED
     if peer.connection_state == "connected":
         return _replica(peer.name, peer.role, peer.disk_state, wording.peer_state(peer))
     behind_bytes = wording.out_of_sync_bytes(volume, peer)

@@ -19,7 +19,8 @@ function scaled(value, units) {
 }
 
 const rate = (bytes) => scaled(bytes, [[1e9, "GB/s"], [1e6, "MB/s"], [1e3, "kB/s"], [1, "B/s"]]);
-const duration = (seconds) => scaled(seconds, [[1, "s"], [1e-3, "ms"], [1e-6, "µs"]]);
+// A quantile is an estimate, so a third digit would mean nothing.
+const duration = (seconds) => scaled(Number(seconds.toPrecision(2)), [[1, "s"], [1e-3, "ms"], [1e-6, "µs"]]);
 
 // A scale has the values of its grid lines from the top down, and places a value between 0 and 1.
 function linear(values) {
@@ -110,7 +111,7 @@ function curve(allRuns, x, y, isFilled) {
   const area = (run) => `M${x(run[0][0])} ${HEIGHT}L${trace(run)}V${HEIGHT}Z`;
   return [
     isFilled && svg("path", { class: "area", d: allRuns.map(area).join("") }),
-    // `h0` makes a dot of a run with one point.
-    svg("path", { class: "line", d: allRuns.map((run) => `M${trace(run)}h0`).join("") }),
+    svg("path", { class: "line", d: allRuns.map((run) => `M${trace(run)}`).join("") }),
+    svg("path", { class: "dots", d: allRuns.map((run) => (run[1] ? "" : `M${trace(run)}h0`)).join("") }),
   ];
 }

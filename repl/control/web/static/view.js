@@ -16,7 +16,7 @@ export function showView(view) {
   show("nodes", nodes(view));
   show("volumes", view.volumes.length ? view.volumes.map(volume) : empty("No volume is configured."));
   show("events", view.events.length ? view.events.map(event) : html("li", { class: "empty" }, "None yet."));
-  show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · this page is read-only`);
+  show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · read-only`);
 }
 
 function empty(words) {

@@ -1,0 +1,53 @@
+"""The view of recorded statuses: what the page says about the nodes, the link and the witness."""
+
+import pytest
+
+from repl.control.web.view import view_of
+from tests.cli import recorded
+
+
+def view(*volumes, **node):
+    return view_of(recorded.status(*volumes) | {"uptime_s": 5.0} | node, [])
+
+
+@pytest.mark.parametrize(
+    ("volumes", "verdict", "link", "is_reachable", "replicas"),
+    [
+        ([recorded.volume()], "ok", "ok", True, ["ok", "ok"]),
+        ([recorded.resyncing()], "degraded", "ok", True, ["ok", "degraded"]),
+        ([recorded.alone()], "degraded", "degraded", False, ["ok", "unknown"]),
+        ([recorded.volume("a"), recorded.alone()], "degraded", "degraded", True, ["ok", "unknown"]),
+        ([recorded.split_brain()], "critical", "critical", True, ["critical", "critical"]),
+        ([recorded.split_brain_away()], "critical", "critical", False, ["critical", "critical"]),
+    ],
+)
+def test_levels_follow_the_status_and_the_worst_volume_comes_first(
+    volumes, verdict, link, is_reachable, replicas
+):
+    found = view(*volumes)
+    (shown,) = found["links"]
+    assert (found["verdict"]["level"], shown["state"]["level"]) == (verdict, link)
+    assert shown["peer"]["is_reachable"] == is_reachable
+    assert [replica["level"] for replica in found["volumes"][0]["replicas"]] == replicas
+    assert bool(found["advice"]) == (verdict != "ok")
+
+
+def test_each_volume_is_explained_exactly_once():
+    found = view(recorded.alone("a"), recorded.closed("b"))
+    worst, other = found["volumes"]
+    assert worst["name"] == "b"
+    explained = [dict(lines) for lines in (found["advice"], worst["facts"], other["facts"])]
+    assert ["Why" in lines for lines in explained] == [True, False, True]
+
+
+@pytest.mark.parametrize(("usable", "level"), [(3, "ok"), (2, "degraded"), (1, "critical")])
+def test_witness_is_critical_without_a_majority(usable, level):
+    voters = [
+        {"endpoint": f"https://v{n}:2379", "name": "", "usable": n < usable, "why": ""}
+        for n in range(3)
+    ]
+    assert view(recorded.volume(), voters=voters)["witness"]["state"]["level"] == level
+
+
+def test_node_without_volumes_or_peers_has_no_link():
+    assert view()["links"] == view(recorded.volume(peers=[]))["links"] == []
