@@ -1,0 +1,154 @@
+# Prometheus alert rules for repld. docs/operations/monitoring.md explains how to load them.
+# They expect a scrape job named "repl". With several pairs, give each pair's targets a label of its
+# own, such as cluster="a".
+groups:
+  - name: repl-service
+    rules:
+      - alert: ReplDaemonDown
+        expr: up{job="repl"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "repld on {{ $labels.instance }} does not answer"
+          next: "systemctl status repld"
+
+      - alert: ReplSplitBrain
+        expr: repl_peer_split_brain == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of {{ $labels.volume }} have diverged"
+          next: "replctl splitbrain show {{ $labels.volume }}"
+
+      - alert: ReplVolumeCritical
+        expr: repl_volume_health{level="critical"} == 1 unless ignoring (level, peer) repl_peer_split_brain == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.volume }} on {{ $labels.instance }} needs an operator now"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplNoPrimary
+        expr: max without (instance) (repl_volume_serving) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No node serves {{ $labels.volume }}"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplServicesBlocked
+        expr: repl_services_blocked == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The services of {{ $labels.volume }} fail, or would fail after a switch"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplWritesSlow
+        expr: histogram_quantile(0.99, rate(repl_volume_request_duration_seconds_bucket{op="write"}[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One write in a hundred to {{ $labels.volume }} takes over a second"
+          next: "replctl status {{ $labels.volume }} --watch"
+
+      - alert: ReplWorkerRestarting
+        expr: increase(repl_worker_starts_total[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The worker of {{ $labels.volume }} on {{ $labels.instance }} keeps restarting"
+          next: "journalctl --unit repld"
+
+  - name: repl-redundancy
+    rules:
+      - alert: ReplRedundancyLost
+        expr: repl_peer_in_sync == 0 unless repl_peer_split_brain == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} on {{ $labels.instance }} is not in sync with {{ $labels.peer }}"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplResyncStalled
+        expr: repl_peer_resync_stalled == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The resync of {{ $labels.volume }} with {{ $labels.peer }} makes no progress"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplLinkFlapping
+        expr: changes(repl_peer_connection_state{connection_state="connected"}[15m]) >= 6
+        labels: {severity: warning}
+        annotations:
+          summary: "The link of {{ $labels.volume }} to {{ $labels.peer }} keeps dropping"
+          next: "replctl status {{ $labels.volume }}"
+
+      # `repl_failover_armed` exists only with an engine. ReplRedundancyLost covers a lost peer.
+      - alert: ReplFailoverBlocked
+        expr: (repl_failover_ready == 0 and repl_failover_armed) and ignoring (peer) repl_peer_in_sync == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} is in sync, but would not fail over"
+          next: "replctl failover status {{ $labels.volume }}"
+
+      - alert: ReplVoterLost
+        expr: repl_voter_usable == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the etcd voter {{ $labels.endpoint }}"
+          next: "on the voter's machine: systemctl status repl-voter"
+
+  - name: repl-upkeep
+    rules:
+      - alert: ReplReplicasDiffer
+        expr: repl_verify_differing_bytes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A verify found that the replicas of {{ $labels.volume }} differ"
+          next: "replctl verify {{ $labels.volume }} --show"
+
+      - alert: ReplVerifyOverdue
+        expr: time() - repl_verify_completed_timestamp_seconds > 40 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} was last verified over 40 days ago"
+          next: "replctl verify {{ $labels.volume }}"
+
+      - alert: ReplSectorsRepaired
+        expr: increase(repl_volume_repaired_sectors_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.volume }} on {{ $labels.instance }} had unreadable sectors"
+          next: "check that disk, for example with smartctl"
+
+      - alert: ReplSpaceLow
+        expr: repl_volume_space_low == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backing of {{ $labels.volume }} on {{ $labels.instance }} may soon run out of space"
+          next: "free some space in its filesystem"
+
+      - alert: ReplCertificateExpiring
+        expr: repl_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.use }} certificate {{ $labels.name }} has under 30 days left"
+          next: "replctl status"
+
+      - alert: ReplReloadFailed
+        expr: repl_config_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "repld on {{ $labels.instance }} refused its changed configuration, and may not start with it"
+          next: "replctl config check"
+
+      - alert: ReplHookFailing
+        expr: sum without (outcome) (increase(repl_hook_runs_total{outcome!="succeeded"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The hook on {{ $labels.instance }} has failed, so events may have gone unreported"
+          next: "replctl events"
