@@ -23,6 +23,9 @@ NO_SYNC = "box.sync"
 _MADE = "store/test_open_power_loss.py::"
 _METADATA = "store/metadata/test_commit_power_loss.py::"
 _OPENS = f"{_MADE}test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made"
+_UNDO = "undo/test_power_loss.py::"
+_SAVED_FIRST = f"{_UNDO}test_no_block_is_overwritten_before_it_is_saved"
+_UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_durable"
 #: The recorded run of two engines, cut at every step.
 RECORDED = (
     "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
@@ -79,6 +82,15 @@ PROOFS = {
     "repl/store/metadata/file.py::make_volumes_dir": _OPENS,
     "repl/store/metadata/file.py::sync_dir": _OPENS,
     "repl/store/open.py::_finish_creation": _OPENS,
+    "repl/store/undo.py::UndoArea.__init__": _UNDO_RESUMED,
+    "repl/store/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",
+    "repl/store/undo.py::UndoArea._stop_saving": _SAVED_FIRST,
+    "repl/store/undo.py::_create_file": _SAVED_FIRST,
+    "repl/store/undo.py::_create_file 2": _SAVED_FIRST,
+    "repl/store/undo.py::_create_file 3": _SAVED_FIRST,
+    "repl/store/undo.py::_WholeVersion.__init__": _UNDO_RESUMED,
+    "repl/store/undo.py::_WholeVersion._save": _SAVED_FIRST,
+    "repl/store/undo.py::_WholeVersion._save 2": _SAVED_FIRST,
     "repl/store/samples.py::Sampler._flush": (
         "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
     ),

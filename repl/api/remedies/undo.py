@@ -1,0 +1,18 @@
+"""What to do about the codes of undo versions, unreadable sectors and renaming."""
+
+from repl.api.remedies import NOTHING
+
+REMEDIES = {
+    "NO_SUCH_VERSION": "Run `replctl undo list VOL` on the node whose replica was overwritten.",
+    "UNDO_FILE": "Check the named path, its permissions and its free space.",
+    "UNDO_PARTIAL": "Get the saved blocks with `replctl undo image VOL FILE --partial`.",
+    "UNDO_KEPT": "If you need that version, run `replctl undo image VOL FILE` soon. "
+    "Then free its space with `replctl undo delete VOL N`.",
+    "UNDO_NOT_KEPT": "For the next time, delete old versions (`replctl undo list VOL`), "
+    "free space in `state_dir`, or raise `undo_size`.",
+    "UNDO_DELETED": NOTHING,
+    "SECTOR_REPAIRED": "Check the disk with `smartctl`, and run `replctl verify VOL` to find more. "
+    "Replace a disk that has such errors again and again.",
+    "PEER_RENAMED": NOTHING,
+    "VOLUME_RENAMED": NOTHING,
+}

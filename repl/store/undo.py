@@ -1,0 +1,362 @@
+"""The undo area of a volume: it keeps a discarded version whole by copy-on-write.
+
+The invariant: while a file is named `NUMBER.whole`, each block of that version is either saved in
+the file, with its bit set, or unchanged in the backing. So before a block changes, one of these is
+durable: its data and then its bit, or the file's new name. docs/internals/undo.md has the reasons.
+
+A lack of room or an error here only makes the version partial. The write goes on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from repl.events import Note, event
+from repl.store.backing import Backing, is_no_space
+from repl.store.metadata.file import sync_dir
+from repl.store.space import LOW_PART, space_of
+from repl.undo.file import (
+    BLOCK_BYTES,
+    PAGE_BLOCKS,
+    WHY_PARTIAL,
+    Header,
+    State,
+    UndoFile,
+    data_runs,
+    path_of,
+    runs,
+    versions_in,
+)
+
+#: The undo area leaves at least this much of its filesystem free, for the metadata and the log.
+RESERVE_BYTES: Final = 256 << 20
+#: The most bytes that are read from the backing at once.
+STEP_BYTES: Final = 1 << 20
+#: The most writes that share the syncs of one save.
+BATCH_MAX: Final = 256
+
+#: (offset, length, whether the range is about to be zeroed).
+_Change = tuple[int, int, bool]
+
+
+class UndoArea:
+    """The discarded versions of one open volume. Only the newest can be whole.
+
+    Any thread may call any method. `begin`, `give_up` and `delete` wait for the disk.
+    """
+
+    def __init__(self, folder: str, backing: Backing, node_id: int, *, trusted: bool) -> None:
+        """Go on saving for the whole version, if there is one. Raises OSError.
+
+        trusted: false if the record says that no block of the replica can be trusted.
+        """
+        self._folder = folder
+        self._backing = backing
+        self._node_id = node_id
+        #: The limit on the space that all versions take together.
+        self.bytes_max = 0
+        #: Events for the worker to emit.
+        self.notes: deque[Note] = deque()
+        #: Held while a file is created, renamed or deleted; never while the backing is used.
+        self._naming = threading.RLock()
+        self._whole: _WholeVersion | None = None
+        self._states = versions_in(folder)
+        self._used_bytes = {number: self._allocated_bytes(number) for number in self._states}
+        if self._states:
+            # An earlier process may have died between a rename and its sync.
+            sync_dir(folder)
+        for number, state in self._states.items():
+            if state is State.WHOLE:
+                self._resume(number, trusted)
+
+    def _resume(self, number: int, trusted: bool) -> None:
+        try:
+            version = _WholeVersion(self, number, self._path(number), self._backing)
+        except OSError as error:
+            self._end(number, State.DISK_ERROR, str(error))
+            return
+        header = version.file.header
+        if header.node_id != self._node_id or number != max(self._states):
+            self._end(number, State.REPLACED)
+        elif not trusted and header.cause != "full-resync":
+            self._end(number, State.DISK_ERROR)
+        else:
+            self._whole = self._backing.saver = version
+
+    # Queries.
+
+    @property
+    def has_whole_version(self) -> bool:
+        """Whether blocks are saved before they change."""
+        return self._whole is not None
+
+    def summary(self) -> dict[str, int]:
+        """Return the `undo` object of the volume's status."""
+        return {
+            "versions": len(self._states),
+            "whole": int(self.has_whole_version),
+            "used_bytes": sum(self._used_bytes.values()),
+        }
+
+    def room_bytes(self) -> int:
+        """Return how much more may be saved."""
+        state_dir = os.path.dirname(os.path.dirname(self._folder))
+        reserve_bytes = RESERVE_BYTES
+        try:
+            filesystem = os.statvfs(state_dir)
+            is_shared = os.stat(state_dir).st_dev == os.fstat(self._backing.fileno()).st_dev
+        except OSError:
+            return 0
+        if is_shared and (space := space_of(self._backing)) is not None:
+            # A sparse backing grows into the same space.
+            reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART))
+        free_bytes = filesystem.f_bavail * filesystem.f_frsize - reserve_bytes
+        return max(0, min(free_bytes, self.bytes_max - sum(self._used_bytes.values())))
+
+    def describe(self) -> list[dict[str, Any]]:
+        """Return an object for each version, oldest first. Blocks."""
+        with self._naming:
+            return [self._describe(number, state) for number, state in self._states.items()]
+
+    def _describe(self, number: int, state: State) -> dict[str, Any]:
+        found: dict[str, Any] = {
+            "number": number,
+            "path": self._path(number),
+            "state": state.value,
+            "whole": state is State.WHOLE,
+            "why_partial": WHY_PARTIAL.get(state, ""),
+            "used_bytes": self._used_bytes[number],
+        }
+        try:
+            file = UndoFile(self._path(number))
+            blocks = sum(bits.bit_count() for bits in file.read_pages().values())
+        except OSError as error:
+            why = f"its file cannot be read: {error.strerror}"
+            unknown = dict.fromkeys(("cause", "made_at_s", "size_bytes", "saved_bytes"))
+            return found | unknown | {"whole": False, "why_partial": why}
+        header = file.header
+        return found | {
+            "cause": header.cause,
+            "made_at_s": header.made_at_s,
+            "size_bytes": header.size_bytes,
+            "saved_bytes": min(blocks * BLOCK_BYTES, header.size_bytes),
+        }
+
+    # Commands.
+
+    def begin(self, cause: str) -> None:
+        """Keep the backing's present content as a new version, or emit why that is impossible."""
+        if not self.bytes_max:
+            return
+        try:
+            with self._naming:
+                number = self._create(cause)
+            # The blocks that are not saved must survive a power loss as they are now.
+            self._backing.sync()
+        except OSError as error:
+            text = f"the version that is discarded cannot be kept: {error.strerror}"
+            self.notes.append(event("UNDO_NOT_KEPT", text, {"cause": cause}))
+        else:
+            text = f"the version that is discarded is kept as undo version {number}"
+            self.notes.append(event("UNDO_KEPT", text, {"number": number, "cause": cause}))
+
+    def _create(self, cause: str) -> int:
+        number = max(self._states, default=0) + 1
+        if (earlier := self._whole) is not None:
+            if earlier.has_saved:
+                self._end(earlier.number, State.SUPERSEDED)
+            else:
+                # It equals the new one. A crash has interrupted the command that began it.
+                self.delete(earlier.number)
+        if not self.room_bytes():
+            raise OSError(errno.ENOSPC, "the undo area has no room")
+        header = Header(cause, int(time.time()), self._backing.size_bytes, self._node_id)
+        path = path_of(self._folder, number, State.WHOLE)
+        try:
+            _create_file(path, header)
+            version = _WholeVersion(self, number, path, self._backing)
+        except OSError:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                os.unlink(path)
+            raise
+        self._used_bytes = self._used_bytes | {number: BLOCK_BYTES}
+        self._states = self._states | {number: State.WHOLE}
+        self._whole = self._backing.saver = version
+        return number
+
+    def give_up(self, state: State, detail: str = "", only: object = None) -> None:
+        """Make the whole version partial; with `only`, if it is that one. Raises OSError."""
+        with self._naming:
+            if self._whole is not None and only in (None, self._whole):
+                self._end(self._whole.number, state, detail)
+
+    def _end(self, number: int, state: State, detail: str = "") -> None:
+        try:
+            os.rename(self._path(number), path_of(self._folder, number, state))
+        except OSError:
+            # A filesystem may be too full for a new name. A mixture must not pass for the version.
+            self.delete(number)
+            text = f"undo version {number} is deleted: {WHY_PARTIAL[state]}"
+        else:
+            self._states = self._states | {number: state}
+            self._stop_saving(number)
+            text = f"undo version {number} is no longer whole: {WHY_PARTIAL[state]}"
+        text += f" ({detail})" if detail else ""
+        self.notes.append(event("UNDO_PARTIAL", text, {"number": number, "state": state.value}))
+
+    def delete(self, number: int) -> bool:
+        """Delete a version, and return whether it existed. Raises OSError."""
+        with self._naming:
+            if number not in self._states:
+                return False
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self._path(number))
+            self._stop_saving(number)
+            self._states = {n: state for n, state in self._states.items() if n != number}
+            self._used_bytes = {n: used for n, used in self._used_bytes.items() if n != number}
+            return True
+
+    def _stop_saving(self, number: int) -> None:
+        """Let blocks change unsaved, once a power loss cannot bring the file's old name back."""
+        with contextlib.suppress(FileNotFoundError):
+            sync_dir(self._folder)
+        if self._whole is not None and self._whole.number == number:
+            self._whole = self._backing.saver = None
+
+    def count_used(self, number: int, used_bytes: int) -> None:
+        """Record the space that a version takes."""
+        with self._naming:
+            if number in self._used_bytes:
+                self._used_bytes = self._used_bytes | {number: used_bytes}
+
+    def _path(self, number: int) -> str:
+        return path_of(self._folder, number, self._states[number])
+
+    def _allocated_bytes(self, number: int) -> int:
+        return os.stat(self._path(number)).st_blocks * 512
+
+
+def _create_file(path: str, header: Header) -> None:
+    """Create an undo file durably. It gets its name only when it is complete."""
+    folder = os.path.dirname(path)
+    for directory in (os.path.dirname(folder), folder):
+        os.makedirs(directory, mode=0o700, exist_ok=True)
+        sync_dir(os.path.dirname(directory))
+    temporary = os.path.join(folder, "new")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    try:
+        os.ftruncate(fd, header.data_offset + header.size_bytes)
+        os.pwrite(fd, header.encode(), 0)
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+    os.rename(temporary, path)
+    sync_dir(folder)
+
+
+class _WholeVersion:
+    """The `Saver` of the version that is whole."""
+
+    def __init__(self, area: UndoArea, number: int, path: str, backing: Backing) -> None:
+        self._area = area
+        self._backing = backing
+        self.number = number
+        self.file = UndoFile(path, writable=True)
+        # A killed process may have left bits that are only in the page cache.
+        os.fdatasync(self.file.fd)
+        #: The durable pages of the bitmap. Any thread may read them without a lock.
+        self._pages = self.file.read_pages()
+        self._saving = threading.Lock()
+        #: Writes that wait for a thread. The next save covers them, so that they share its syncs.
+        self._expected: deque[_Change] = deque(maxlen=BATCH_MAX)
+
+    @property
+    def has_saved(self) -> bool:
+        """Whether a block has changed since the version began."""
+        return bool(self._pages)
+
+    def expect(self, offset: int, length: int) -> bool:
+        """Return whether a write needs `save` first. Does not block."""
+        if not any(self._unsaved(offset, length, self._stored_page)):
+            return False
+        self._expected.append((offset, length, False))
+        return True
+
+    def save(self, offset: int, length: int, zeroing: bool) -> None:
+        """Return when the range may change. Raises OSError only if `state_dir` has failed."""
+        if not any(self._unsaved(offset, length, self._stored_page)):
+            return
+        with self._saving:
+            if self._backing.saver is not self:
+                return
+            changes = [(offset, length, zeroing)]
+            changes += [self._expected.popleft() for _ in range(len(self._expected))]
+            try:
+                self._save(changes)
+            except OSError as error:
+                state = State.NO_ROOM if is_no_space(error) else State.DISK_ERROR
+                self._area.give_up(state, error.strerror or "", only=self)
+
+    def _save(self, changes: list[_Change]) -> None:
+        pages: dict[int, int] = {}
+
+        def page_of(page_no: int) -> int:
+            return pages.get(page_no) or self._stored_page(page_no)
+
+        room_bytes, written_bytes = self._area.room_bytes(), 0
+        for offset, length, zeroing in changes:
+            for start, data in self._old_data(offset, length, zeroing, page_of):
+                parts = list(data_runs(data))
+                for first, end in parts:
+                    written_bytes += end - first
+                    if written_bytes > room_bytes:
+                        raise OSError(errno.ENOSPC, "")
+                    self.file.write_data(start + first, data[first:end])
+                # Zeroes are saved as a hole. Zeroing does not change them, so it needs no bit.
+                for first, end in parts if zeroing else [(0, len(data))]:
+                    page_no, block = divmod((start + first) // BLOCK_BYTES, PAGE_BLOCKS)
+                    bits = (1 << -(-(end - first) // BLOCK_BYTES)) - 1
+                    pages[page_no] = page_of(page_no) | bits << block
+        if not pages:
+            return
+        if written_bytes:
+            os.fdatasync(self.file.fd)
+        for page_no, bits in pages.items():
+            self.file.write_page(page_no, bits)
+        os.fdatasync(self.file.fd)
+        self._pages.update(pages)
+        self._area.count_used(self.number, os.fstat(self.file.fd).st_blocks * 512)
+
+    def _old_data(
+        self, offset: int, length: int, zeroing: bool, page_of: Callable[[int], int]
+    ) -> Iterator[tuple[int, bytearray]]:
+        """Yield (offset, data) for the unsaved blocks of a range. No piece crosses a page."""
+        for start, end in list(self._unsaved(offset, length, page_of)):
+            while start < end:
+                if zeroing:
+                    found = self._backing.next_data(start)
+                    if found is None or found[0] >= end:
+                        break
+                    start = found[0] - found[0] % BLOCK_BYTES
+                data = bytearray(min(STEP_BYTES, end - start))
+                self._backing.preadv([data], start)
+                yield start, data
+                start += len(data)
+
+    def _unsaved(
+        self, offset: int, length: int, page_of: Callable[[int], int]
+    ) -> Iterator[tuple[int, int]]:
+        """Yield the unsaved blocks that a range touches. The volume may have grown since."""
+        end = min(offset + length + -(offset + length) % BLOCK_BYTES, self.file.header.size_bytes)
+        start = offset - offset % BLOCK_BYTES
+        return runs(page_of, start, end if start < end else 0, saved=False)
+
+    def _stored_page(self, page_no: int) -> int:
+        return self._pages.get(page_no, 0)
