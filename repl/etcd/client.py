@@ -66,8 +66,12 @@ class EtcdClient:
         #: The voter that answered last comes first.
         self._endpoints = list(endpoints)
         self._cluster_ids: dict[str, str] = {}
-        connector = aiohttp.TCPConnector(ssl=context or True, limit=0)
-        self._session = aiohttp.ClientSession(connector=connector)
+        self._context = context
+        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
+
+    def use_context(self, context: ssl.SSLContext | None) -> None:
+        """Send later requests over new connections with this context. Running ones go on."""
+        self._context = context
 
     async def close(self) -> None:
         # A dead voter does not answer the end of a TLS session.
@@ -153,7 +157,9 @@ class EtcdClient:
         try:
             async with (
                 asyncio.timeout(timeout_s),
-                self._session.post(endpoint + path, json=body, allow_redirects=False) as response,
+                self._session.post(
+                    endpoint + path, json=body, allow_redirects=False, ssl=self._context or True
+                ) as response,
             ):
                 while len(data) <= ANSWER_BYTES_MAX and (more := await response.content.readany()):
                     data += more

@@ -89,6 +89,8 @@ class PeerConnection:
         self.closed = False
         #: True if the connection ended because a frame or TLS record was invalid or corrupt.
         self.broken = False
+        #: The error of the socket or of TLS, if that ended the connection.
+        self.error: OSError | None = None
         self.received_bytes = 0
         self.sent_bytes = 0
         self._send_window = SendWindow()
@@ -109,6 +111,11 @@ class PeerConnection:
     def congested(self) -> bool:
         """Whether the queue exceeds what the link carries in about two seconds (`SendWindow`)."""
         return self._queued_bytes - self.sent_bytes > self._send_window.unsent_bytes_max
+
+    def set_timeout(self, peer_timeout_s: float) -> None:
+        """Change how long the kernel waits for the peer to accept data."""
+        if not self.closed:
+            tune(self._sock, peer_timeout_s)
 
     def tick(self, now_s: float) -> None:
         """Update the estimate of the link's throughput. Call it several times a second."""
@@ -176,6 +183,7 @@ class PeerConnection:
             except OSError as error:
                 # A corrupt TLS record is the equivalent of a corrupt frame on a plain connection.
                 broken = isinstance(error, ssl.SSLError)
+                self.error = error
                 self._end_after(frames, f"receiving failed: {error.strerror}", broken)
                 return
             if not count:
@@ -263,6 +271,7 @@ class PeerConnection:
             except OSError as error:
                 # Report this from the event loop, so that the connection never disappears in the
                 # middle of the turn that is sending.
+                self.error = error
                 self._loop.call_soon(self._lost, f"sending failed: {error.strerror}")
                 return
             self._sent(count)
@@ -297,6 +306,7 @@ class PeerConnection:
         try:
             tls.flush()
         except OSError as error:
+            self.error = error
             self._lost(f"sending failed: {error.strerror}")
             return False
         return True

@@ -1,8 +1,7 @@
 """Outgoing peer connections: connect, send the preamble, and retry with backoff indefinitely.
 
-Of two nodes, only the one whose name sorts lower dials, so they never open two connections to each
-other at once. The dialer passes a connected socket to its owner and then stops. The owner calls
-`Dialer.lost` to make it dial again.
+The dialer passes a connected socket to its owner and then stops. The owner calls `Dialer.start` to
+make it dial again.
 """
 
 from __future__ import annotations
@@ -15,20 +14,29 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from repl.background import spawn
 from repl.config.addresses import Address
-from repl.link import preamble
+from repl.link import causes, preamble
+from repl.link.causes import Cause, LinkFailure
 from repl.link.preamble import Preamble
-from repl.link.tls import TlsFailure, TlsSocket
+from repl.link.tls import TlsSocket, refusal_in
 from repl.resolver import Endpoint, Resolver
 
-#: Runs the TLS handshake after the preamble has been sent. Raises TlsFailure or OSError.
+#: Runs the TLS handshake after the preamble has been sent. Raises LinkFailure or OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]
 BACKOFF_S_MIN = 0.05
+#: The first delay before an offer. The peer's own dial normally makes the offer needless.
+OFFER_BACKOFF_S_MIN = 0.3
+#: No refusal is longer.
+REFUSAL_BYTES_MAX = 16 << 10
 #: The most addresses of one host name that are dialled at once. Later attempts try the others.
 ADDRESSES_MAX = 8
 
 
 class Dialer:
-    """The dialer for one peer. It tries the configured `addresses` in rotation."""
+    """The dialer for one peer. It tries the configured `addresses` in rotation.
+
+    With `offer_s`, a connection counts only if the peer sends `preamble.TAKEN` within that time.
+    `failed` gets the address and the cause of each failed attempt.
+    """
 
     def __init__(
         self,
@@ -36,11 +44,12 @@ class Dialer:
         hello: Preamble,
         addresses: list[tuple[str, int]],
         connected: Callable[[socket.socket | TlsSocket], None],
-        failed: Callable[[str], None],
+        failed: Callable[[str, Cause], None],
         *,
         connect_timeout_s: float,
         backoff_max_s: float,
         encrypt: Encrypt | None = None,
+        offer_s: float | None = None,
     ) -> None:
         self._loop = loop
         self._hello = preamble.encode(hello)
@@ -50,7 +59,11 @@ class Dialer:
         self._connect_timeout_s = connect_timeout_s
         self._backoff_max_s = backoff_max_s
         self._encrypt = encrypt
-        self._backoff_s = BACKOFF_S_MIN
+        self._offer_s = offer_s
+        self._backoff_min_s = BACKOFF_S_MIN if offer_s is None else OFFER_BACKOFF_S_MIN
+        self._backoff_s = self._backoff_min_s
+        #: Whether the attempt in progress has a TCP connection, which the peer may be using.
+        self.is_engaged = False
         self._task: asyncio.Task[None] | None = None
         self._is_backing_off = False
         self._attempts = 0
@@ -65,10 +78,7 @@ class Dialer:
         if self._task is not None:
             self._task.cancel()
             self._task = None
-
-    def lost(self) -> None:
-        """Dial again after the backoff delay. Call it when the connection has ended."""
-        self.start()
+            self.is_engaged = False
 
     def hurry(self) -> None:
         """Cut short the backoff delay, because the peer is known to be reachable."""
@@ -79,7 +89,7 @@ class Dialer:
 
     def established(self) -> None:
         """Reset the backoff delay. Call it when the connection has proved usable."""
-        self._backoff_s = BACKOFF_S_MIN
+        self._backoff_s = self._backoff_min_s
 
     async def _dial(self) -> None:
         while True:
@@ -91,33 +101,75 @@ class Dialer:
             resolver = self._resolvers[index]
             self._attempts += 1
             try:
-                async with asyncio.timeout(self._connect_timeout_s):
-                    sock = await self._connect(resolver, turn)
-            except (OSError, TimeoutError, TlsFailure) as error:
-                self._failed(
-                    f"connecting to {resolver.address} failed: {self._reason(error, resolver)}"
-                )
+                sock = await self._connect(resolver, turn)
+            except (OSError, LinkFailure) as error:
+                cause, address = self._cause(error, resolver), str(resolver.address)
+                self.is_engaged = False
+                self._failed(address, cause.after(f"connecting to {address} failed"))
                 continue
-            self._task = None
+            self._task, self.is_engaged = None, False
             self._connected(sock)
             return
 
-    def _reason(self, error: Exception, resolver: Resolver) -> str:
-        if isinstance(error, OSError) and error.strerror:
-            return error.strerror
-        source = " from the name service" if resolver.is_waiting else ""
-        return str(error) or f"no answer{source} within {self._connect_timeout_s:g} s"
+    def _cause(self, error: OSError | LinkFailure, resolver: Resolver) -> Cause:
+        if isinstance(error, LinkFailure):
+            return error.cause
+        if not isinstance(error, TimeoutError) or error.errno:
+            return causes.of_error(error)
+        within = f"within {self._connect_timeout_s:g} s"
+        if self.is_engaged:
+            return Cause("LINK_SILENT", f"it did not finish the TLS handshake {within}")
+        if resolver.is_waiting:
+            return Cause("LINK_ADDRESS", f"no answer from the name service {within}")
+        return Cause("LINK_TIMEOUT", f"no answer {within}")
 
     async def _connect(self, resolver: Resolver, turn: int) -> socket.socket | TlsSocket:
-        endpoints = await resolver.resolve(self._connect_timeout_s / 4)
-        first = turn * ADDRESSES_MAX % len(endpoints)
-        sock = await self._first_to_answer((endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX])
         with contextlib.ExitStack() as undo:
-            undo.callback(sock.close)
-            await self._loop.sock_sendall(sock, self._hello)
-            ready = sock if self._encrypt is None else await self._encrypt(sock)
+            async with asyncio.timeout(self._connect_timeout_s):
+                endpoints = await resolver.resolve(self._connect_timeout_s / 4)
+                first = turn * ADDRESSES_MAX % len(endpoints)
+                endpoints = (endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX]
+                sock = undo.enter_context(await self._first_to_answer(endpoints))
+                self.is_engaged = True
+                await self._loop.sock_sendall(sock, self._hello)
+                ready = sock if self._encrypt is None else await self._encrypt(sock)
+            if self._offer_s is not None:
+                await self._wait_until_taken(ready, self._offer_s)
             undo.pop_all()
         return ready
+
+    async def _wait_until_taken(self, sock: socket.socket | TlsSocket, timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                answer = await self._receive(sock, len(preamble.TAKEN))
+                if not answer:
+                    raise LinkFailure("LINK_CLOSED", "it closed the connection without an answer")
+                if answer != preamble.TAKEN:
+                    raise refusal_in(answer + await self._receive(sock, REFUSAL_BYTES_MAX))
+        except TimeoutError:
+            why = f"it did not take the connection within {timeout_s:g} s"
+            raise LinkFailure("LINK_SILENT", why) from None
+
+    async def _receive(self, sock: socket.socket | TlsSocket, size_bytes: int) -> bytes:
+        """Return exactly `size_bytes`, or fewer if the connection ends first."""
+        room, count = memoryview(bytearray(size_bytes)), 0
+        while count < size_bytes:
+            try:
+                part = sock.recv_into(room[count:])
+            except BlockingIOError:
+                readable = asyncio.Event()
+                self._loop.add_reader(sock.fileno(), readable.set)
+                try:
+                    await readable.wait()
+                finally:
+                    self._loop.remove_reader(sock.fileno())
+                continue
+            except ConnectionResetError:
+                break
+            if not part:
+                break
+            count += part
+        return bytes(room[:count])
 
     async def _first_to_answer(self, endpoints: Sequence[Endpoint]) -> socket.socket:
         """Connect to all endpoints (such as ::1 and 127.0.0.1) at once; return the first socket.
@@ -157,10 +209,12 @@ def _all_failed(errors: Sequence[BaseException | None]) -> BaseException:
 
     Its text does not depend on their order, because the caller logs each new text.
     """
-    reasons = set()
+    found = set()
     for error in errors:
         assert error is not None
         if not isinstance(error, OSError):
             return error
-        reasons.add(os.strerror(error.errno) if error.errno else str(error))
-    return OSError(", ".join(sorted(reasons)))
+        why = os.strerror(error.errno) if error.errno else str(error)
+        found.add(Cause(causes.of_error(error).code, why))
+    code = min(found, key=lambda cause: cause.rank).code
+    return LinkFailure(code, ", ".join(sorted(cause.why for cause in found)))

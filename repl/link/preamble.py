@@ -20,6 +20,8 @@ VERSION = 1
 NAME_BYTES = 64
 FLAG_TLS = 1
 FLAG_FORWARDING = 2
+#: What the node whose name sorts lower sends first on a connection that the other node has dialled.
+TAKEN = b"REPLTAKE"
 
 _LAYOUT = struct.Struct(">8sHH64s64s64s48xI")
 assert _LAYOUT.size == PREAMBLE_BYTES
@@ -27,6 +29,14 @@ assert _LAYOUT.size == PREAMBLE_BYTES
 
 class PreambleError(Exception):
     """The peer's first bytes are not a preamble that this version understands."""
+
+
+class PreambleVersionError(PreambleError):
+    """The preamble is that of another release. `volume` is what it seems to ask for."""
+
+    def __init__(self, why: str, volume: bytes) -> None:
+        super().__init__(why)
+        self.volume = volume.rstrip(b"\0").decode("ascii", "replace")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +74,13 @@ def decode(data: bytes) -> Preamble:
     if magic != MAGIC:
         raise PreambleError("the connection does not begin with a peer preamble")
     if version != VERSION:
-        raise PreambleError(f"the preamble has version {version}, this node speaks {VERSION}")
+        why = f"the preamble has version {version}, this node speaks {VERSION}"
+        raise PreambleVersionError(why, volume)
     if crc32c(data[:-4]) != checksum:
         raise PreambleError("the preamble's checksum is wrong")
     if flags & ~(FLAG_TLS | FLAG_FORWARDING):
-        raise PreambleError(f"the preamble has flags that this node does not know: {flags:#x}")
+        why = f"the preamble has flags that this node does not know: {flags:#x}"
+        raise PreambleVersionError(why, volume)
     tls, forwarding = bool(flags & FLAG_TLS), bool(flags & FLAG_FORWARDING)
     return Preamble(_text(volume), _text(sender), _text(expected), tls, forwarding)
 

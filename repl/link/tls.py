@@ -2,10 +2,7 @@
 
 A peer's certificate is accepted if the configured CA signed it and one of its DNS subject
 alternative names equals the peer's node name. If the peer's configuration has a `fingerprint`, the
-certificate must match that too.
-
-Each connection gets a new SSL context, so renewed certificates take effect without a restart. There
-is no fallback to plaintext.
+certificate must match one of its values too. There is no fallback to plaintext.
 """
 
 from __future__ import annotations
@@ -18,7 +15,9 @@ import ssl
 from collections.abc import Sequence
 
 from repl.core import wire
-from repl.tls.files import TlsFiles, fingerprint_of, make_context
+from repl.link import causes, preamble
+from repl.link.causes import LinkFailure
+from repl.tls.files import fingerprint_of
 
 #: The most ciphertext that one receive reads from the socket.
 RECEIVE_BYTES = 256 << 10
@@ -29,37 +28,30 @@ ENCRYPT_BYTES_MAX = 1 << 20
 OWN_BYTES_MAX = 1 << 20
 #: The longest list of certificate names that an error message quotes.
 MESSAGE_CHARACTERS_MAX = 200
-
-
-class TlsFailure(Exception):
-    """The other side is not the expected peer, or does not speak TLS. The message says which."""
-
-
-class TlsRefusal(TlsFailure):
-    """The accepting node refused the connection before TLS began; its reason is unauthenticated."""
-
-    def __init__(self, code: str, sentence: str) -> None:
-        super().__init__(sentence)
-        self.code = code
+#: How long a node that has rejected a certificate waits for the other side to read why.
+LINGER_S = 0.5
 
 
 def check_identity(session: ssl.SSLObject, name: str, fingerprint: str) -> None:
-    """Raise `TlsFailure` unless the verified certificate is the peer's."""
+    """Raise `LinkFailure` unless the verified certificate is the peer's.
+
+    `fingerprint` lists the accepted ones, separated by commas. If it is empty, any is accepted.
+    """
     raw = session.getpeercert(binary_form=True)
     try:
         shown = session.getpeercert()
     except ValueError as error:
-        raise TlsFailure(f"its certificate has a name that cannot be read: {error}") from error
+        why = f"its certificate has a name that cannot be read: {error}"
+        raise LinkFailure("LINK_TLS_NAME", why) from error
     if raw is None or shown is None:
-        raise TlsFailure("it showed no certificate")
+        raise LinkFailure("LINK_TLS_FAILED", "it showed no certificate")
     alternatives = shown.get("subjectAltName", ())
     names = [str(entry[1]) for entry in alternatives if entry[0] == "DNS"]
     if name not in names:
-        raise TlsFailure(f"its certificate is of {_told(names)}, not of {name}")
-    if fingerprint and fingerprint_of(raw) != fingerprint:
-        raise TlsFailure(
-            f"its certificate has the fingerprint {fingerprint_of(raw)}, not the configured one"
-        )
+        raise LinkFailure("LINK_TLS_NAME", f"its certificate is of {_told(names)}, not of {name}")
+    if fingerprint and fingerprint_of(raw) not in fingerprint.split(","):
+        why = f"its certificate has the fingerprint {fingerprint_of(raw)}, not the configured one"
+        raise LinkFailure("LINK_TLS_PIN", why)
 
 
 def _told(names: Sequence[str]) -> str:
@@ -98,6 +90,11 @@ class TlsSocket:
     def backlog(self) -> bool:
         """Whether encrypted bytes wait for the kernel; `flush` sends them."""
         return len(self._unsent) > 0
+
+    @property
+    def raw(self) -> socket.socket:
+        """The TCP socket, for queries."""
+        return self._sock
 
     def fileno(self) -> int:
         return self._sock.fileno()
@@ -180,7 +177,7 @@ class TlsSocket:
 async def secure(
     loop: asyncio.AbstractEventLoop,
     sock: socket.socket,
-    files: TlsFiles,
+    context: ssl.SSLContext,
     name: str,
     fingerprint: str,
     *,
@@ -188,52 +185,70 @@ async def secure(
 ) -> TlsSocket:
     """Run the TLS handshake on a connected, non-blocking socket and verify the peer's identity.
 
-    The caller must enforce a timeout, and must close the socket after a failure. Raises TlsFailure
+    The caller must enforce a timeout, and must close the socket after a failure. Raises LinkFailure
     or OSError.
     """
-    context = make_context(files, server=server)
     received, to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
     session = context.wrap_bio(received, to_send, server_side=server)
-    first = True
+    try:
+        await _shake_hands(loop, sock, session, received, to_send)
+    except ssl.SSLError as error:
+        await _send_last(loop, sock, to_send, lingers=server)
+        cause = causes.of_error(error)
+        raise LinkFailure(cause.code, cause.why) from error
+    try:
+        check_identity(session, name, fingerprint)
+    except LinkFailure as failure:
+        if server:
+            # TLS has no alert for this once its handshake is over.
+            sentence = f"it rejects this node, because {failure}."
+            session.write(preamble.encode_refusal("certificate", sentence))
+            await _send_last(loop, sock, to_send, lingers=True)
+        raise
+    return TlsSocket(sock, session, received, to_send)
+
+
+async def _shake_hands(
+    loop: asyncio.AbstractEventLoop,
+    sock: socket.socket,
+    session: ssl.SSLObject,
+    received: ssl.MemoryBIO,
+    to_send: ssl.MemoryBIO,
+) -> None:
+    is_first = True
     while True:
-        done = False
-        try:
+        is_done = False
+        with contextlib.suppress(ssl.SSLWantReadError):
             session.do_handshake()
-            done = True
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLCertVerificationError as error:
-            await _send_rest(loop, sock, to_send)
-            raise TlsFailure(f"its certificate is not accepted: {error.verify_message}") from error
-        except ssl.SSLError as error:
-            await _send_rest(loop, sock, to_send)
-            raise TlsFailure(f"TLS failed: {error.reason or error}") from error
-        await _send_rest(loop, sock, to_send)
-        if done:
-            check_identity(session, name, fingerprint)
-            return TlsSocket(sock, session, received, to_send)
+            is_done = True
+        if to_send.pending:
+            await loop.sock_sendall(sock, to_send.read())
+        if is_done:
+            return
         data = await loop.sock_recv(sock, RECEIVE_BYTES)
         if not data:
-            raise TlsFailure("it closed the connection during the TLS handshake")
-        if first and data.startswith(wire.MAGIC):
+            raise LinkFailure("LINK_CLOSED", "it closed the connection during the TLS handshake")
+        if is_first and data.startswith(wire.MAGIC):
             raise refusal_in(data)
-        first = False
+        is_first = False
         received.write(data)
 
 
-async def _send_rest(
-    loop: asyncio.AbstractEventLoop, sock: socket.socket, to_send: ssl.MemoryBIO
+async def _send_last(
+    loop: asyncio.AbstractEventLoop, sock: socket.socket, to_send: ssl.MemoryBIO, *, lingers: bool
 ) -> None:
-    if to_send.pending:
-        await loop.sock_sendall(sock, to_send.read())
+    """Send the reason for a failure. A close with unread data would reset the connection first."""
+    with contextlib.suppress(OSError):
+        async with asyncio.timeout(LINGER_S):
+            if to_send.pending:
+                await loop.sock_sendall(sock, to_send.read())
+                sock.shutdown(socket.SHUT_WR)
+                while lingers and await loop.sock_recv(sock, RECEIVE_BYTES):
+                    await asyncio.sleep(0)
 
 
-def refusal_in(data: bytes) -> TlsFailure:
-    """Return the `TlsRefusal` for a plaintext GOODBYE frame that arrived instead of TLS.
-
-    For any other data, including a truncated frame, return a `TlsFailure` which says that the other
-    side does not speak TLS.
-    """
+def refusal_in(data: bytes) -> LinkFailure:
+    """Return the failure for a GOODBYE frame, or else one that says that this is no peer."""
     try:
         if len(data) < wire.HEADER_BYTES:
             raise wire.PeerError("no complete frame")
@@ -243,6 +258,7 @@ def refusal_in(data: bytes) -> TlsFailure:
         if header.type is not wire.Type.GOODBYE:
             raise wire.PeerError("no GOODBYE")
         fields = wire.Fields("GOODBYE", wire.decode_body(header.type, payload))
-        return TlsRefusal(fields.text("code", 40), fields.text("sentence"))
+        code, sentence = fields.text("code", 40), fields.text("sentence")
     except wire.PeerError:
-        return TlsFailure("it does not speak TLS")
+        return LinkFailure("LINK_NOT_A_PEER", "it does not speak TLS or the peer protocol")
+    return LinkFailure(causes.code_of_refusal(code), sentence, (code, sentence))

@@ -5,9 +5,18 @@ The files are read only on request. This module knows nothing about peers or con
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import os
+import re
 import ssl
 from dataclasses import dataclass
+
+#: The lines that begin and end a PEM block, whole or not.
+_MARKER = re.compile(rb"^-.*", re.MULTILINE)
+_END = re.compile(rb"-----END [A-Z0-9 ]+-----\s*")
+#: More than a bundle of all public CAs has.
+FILE_BYTES_MAX = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +50,52 @@ def _no_password() -> str:
     raise ssl.SSLError("the key is protected by a password")
 
 
+class Contexts:
+    """The contexts of a node's files as they are now, or else as they last were usable.
+
+    So a file that is being copied, or a key that has arrived before its certificate, does no harm.
+    """
+
+    def __init__(self, files: TlsFiles) -> None:
+        self.files = files
+        #: The identity of the files that were loaded, and the client's and the server's context.
+        self._loaded: tuple[object, ssl.SSLContext, ssl.SSLContext] | None = None
+
+    def get(self, *, server: bool) -> ssl.SSLContext:
+        """Return a context. Raises ValueError with the reason if the files never were usable."""
+        self.refresh()
+        if self._loaded is None:
+            problem = problem_of(self.files)
+            raise ValueError(problem[1] if problem else "they are being changed")
+        return self._loaded[2] if server else self._loaded[1]
+
+    def refresh(self) -> None:
+        """Load the files if they have changed and are usable. Any thread may call this."""
+        files = self.files
+        paths = (files.authority, files.certificate, files.key)
+        with contextlib.suppress(OSError):
+            seen = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(os.stat, paths)]
+            is_new = self._loaded is None or self._loaded[0] != seen
+            if is_new and not any(map(_is_cut_off, paths)):
+                client, server = (make_context(files, server=each) for each in (False, True))
+                self._loaded = seen, client, server
+
+
+def read_pem(path: str) -> bytes:
+    """Return the content of a PEM file. Raises OSError."""
+    with open(path, "rb") as stream:
+        return stream.read(FILE_BYTES_MAX)
+
+
+def _is_cut_off(path: str) -> bool:
+    """Whether the file ends inside a PEM block. OpenSSL ignores half of a block's first line."""
+    data = read_pem(path)
+    markers = _MARKER.findall(data)
+    if not markers or _END.fullmatch(markers[-1]):
+        return False
+    return data.endswith(markers[-1]) or markers[-1].startswith(b"-----BEGIN")
+
+
 def problem_of(files: TlsFiles) -> tuple[str, str] | None:
     """Validate the files. Return (field name, message) for the first problem, or None."""
     for field, path in (
@@ -49,8 +104,8 @@ def problem_of(files: TlsFiles) -> tuple[str, str] | None:
         ("key", files.key),
     ):
         try:
-            with open(path, "rb") as stream:
-                stream.read(1)
+            if _is_cut_off(path):
+                return field, f"{path} is cut off; copy the whole file"
         except OSError as error:
             return field, f"{path}: {error.strerror}"
     try:
@@ -61,6 +116,8 @@ def problem_of(files: TlsFiles) -> tuple[str, str] | None:
         make_context(files, server=True)
     except OSError as error:
         reason = getattr(error, "reason", None) or str(error)
+        if reason == "KEY_VALUES_MISMATCH":
+            reason = "the key is not that of the certificate; copy both files"
         return "certificate", (
             f"{files.certificate} and {files.key} cannot be used together: {reason}"
         )

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from repl.link.causes import Cause
 from repl.link.dialer import BACKOFF_S_MIN, Dialer
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, decode
 from repl.link.tls import TlsSocket
@@ -36,8 +37,8 @@ class Caller:
             backoff_max_s=4 * BACKOFF_S_MIN,
         )
 
-    def _failed(self, reason: str) -> None:
-        self.failures.append(reason)
+    def _failed(self, _address: str, cause: Cause) -> None:
+        self.failures.append(cause.why)
         self.failed_at_s.append(asyncio.get_running_loop().time())
 
     def close(self) -> None:
@@ -294,7 +295,7 @@ def test_a_lost_connection_is_dialled_again_and_a_good_one_resets_the_pause() ->
                 await until(lambda: len(caller.sockets) == count)  # noqa: B023
                 caller.dialer.established()
                 assert caller.dialer._backoff_s == BACKOFF_S_MIN
-                caller.dialer.lost()
+                caller.dialer.start()
             await accept(server)
             await until(lambda: len(caller.sockets) == 4)
             caller.close()
@@ -323,7 +324,7 @@ def test_slow_or_failing_name_service_does_not_keep_the_peers_apart(monkeypatch)
             monkeypatch.setattr(socket, "getaddrinfo", failing)
             may_answer.set()
             await until(lambda: caller.sockets)
-            caller.dialer.lost()
+            caller.dialer.start()
             await until(lambda: len(caller.sockets) == 2)
             caller.close()
 

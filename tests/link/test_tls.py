@@ -15,9 +15,10 @@ from cryptography import x509
 
 from repl.cli.main import main
 from repl.core.wire import Frame, Type, encode_header
+from repl.link.causes import LinkFailure
 from repl.link.connection import PeerConnection
 from repl.link.preamble import encode_refusal
-from repl.link.tls import TlsFailure, TlsSocket, secure
+from repl.link.tls import TlsSocket, secure
 from repl.tls.files import TlsFiles, fingerprint_of, make_context
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 from tests.support.key_updates import KeyUpdates
@@ -60,8 +61,10 @@ async def shake(
         sock: socket.socket, of: TlsFiles, name: str, pin: str, is_server: bool
     ) -> TlsSocket:
         try:
-            return await secure(loop, sock, of, name, pin, server=is_server)
-        except (TlsFailure, OSError):
+            return await secure(
+                loop, sock, make_context(of, server=is_server), name, pin, server=is_server
+            )
+        except (LinkFailure, OSError):
             sock.close()
             raise
 
@@ -92,7 +95,7 @@ def test_certificate_of_an_nbd_client_is_no_node_whatever_its_name(
 
     async def script() -> None:
         near, far = await shake(client, files(tmp_path, "beta"))
-        assert isinstance(far, TlsFailure)
+        assert isinstance(far, LinkFailure)
         assert "is of an unnamed node, not of alpha" in str(far)
         close(near, far)
 
@@ -113,7 +116,7 @@ def test_names_that_nobody_expects_are_refused_in_a_few_words(tmp_path: Path) ->
                 str(folder / "ca.crt"),
             )
             near, far = await shake(own, files(folder, "beta"))
-            assert isinstance(far, TlsFailure)
+            assert isinstance(far, LinkFailure)
             assert words in str(far)
             # It is told in events and in the status, which have their bounds.
             assert len(str(far)) < 300
@@ -185,7 +188,7 @@ def test_a_server_refuses_whoever_is_not_its_peer(
             files(folder, server),
             expected,
         )
-        assert isinstance(far, TlsFailure) and sentence in str(far), far
+        assert isinstance(far, LinkFailure) and sentence in str(far), far
         close(near)
 
     play(script)
@@ -194,7 +197,7 @@ def test_a_server_refuses_whoever_is_not_its_peer(
 def test_a_client_refuses_a_server_that_is_not_its_peer(folder: Path) -> None:
     async def script() -> None:
         near, far = await shake(files(folder, "alpha"), files(folder, "alpha"))
-        assert isinstance(near, TlsFailure)
+        assert isinstance(near, LinkFailure)
         assert "certificate is of alpha, not of beta" in str(near)
         close(far)
 
@@ -208,7 +211,7 @@ def test_a_pinned_fingerprint_is_one_certificate(folder: Path) -> None:
         near, far = await shake(
             files(folder, "alpha"), files(folder, "beta"), fingerprint=fingerprint_of(der)
         )
-        assert isinstance(far, TlsFailure) and "fingerprint" in str(far)
+        assert isinstance(far, LinkFailure) and "fingerprint" in str(far)
         close(near)
 
     play(script)
@@ -221,8 +224,15 @@ def test_a_clear_refusal_is_understood_before_any_tls(folder: Path) -> None:
         for sock in (near, far):
             sock.setblocking(False)
         await loop.sock_sendall(far, encode_refusal("unknown-volume", "beta has no volume r0."))
-        with pytest.raises(TlsFailure, match="beta has no volume r0"):
-            await secure(loop, near, files(folder, "alpha"), "beta", "", server=False)
+        with pytest.raises(LinkFailure, match="beta has no volume r0"):
+            await secure(
+                loop,
+                near,
+                make_context(files(folder, "alpha"), server=False),
+                "beta",
+                "",
+                server=False,
+            )
         near.close()
         far.close()
 
@@ -240,8 +250,15 @@ def test_a_refusal_that_is_cut_short_is_a_failure_like_any(folder: Path, size: i
             sock.setblocking(False)
         refusal = encode_refusal("unknown-volume", "beta has no volume r0.")
         await loop.sock_sendall(far, refusal[:size])
-        with pytest.raises(TlsFailure, match="does not speak TLS"):
-            await secure(loop, near, files(folder, "alpha"), "beta", "", server=False)
+        with pytest.raises(LinkFailure, match="does not speak TLS"):
+            await secure(
+                loop,
+                near,
+                make_context(files(folder, "alpha"), server=False),
+                "beta",
+                "",
+                server=False,
+            )
         near.close()
         far.close()
 
@@ -255,11 +272,25 @@ def test_a_server_that_gets_anything_but_tls_says_so(folder: Path) -> None:
         for sock in (near, far):
             sock.setblocking(False)
         await loop.sock_sendall(near, b"GET / HTTP/1.1\r\n\r\n")
-        with pytest.raises(TlsFailure):
-            await secure(loop, far, files(folder, "beta"), "alpha", "", server=True)
+        with pytest.raises(LinkFailure):
+            await secure(
+                loop,
+                far,
+                make_context(files(folder, "beta"), server=True),
+                "alpha",
+                "",
+                server=True,
+            )
         near.close()
-        with pytest.raises(TlsFailure, match="closed the connection"):
-            await secure(loop, far, files(folder, "beta"), "alpha", "", server=True)
+        with pytest.raises(LinkFailure, match="closed the connection"):
+            await secure(
+                loop,
+                far,
+                make_context(files(folder, "beta"), server=True),
+                "alpha",
+                "",
+                server=True,
+            )
         far.close()
 
     play(script)
@@ -269,14 +300,15 @@ def test_peer_that_asks_for_new_keys_without_end_is_dropped(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("repl.link.tls.OWN_BYTES_MAX", 2000)
+    plain_context = make_context
 
     def logging_context(of: TlsFiles, *, server: bool) -> ssl.SSLContext:
-        context = make_context(of, server=server)
+        context = plain_context(of, server=server)
         if not server:
             context.keylog_filename = str(tmp_path / "keys")
         return context
 
-    monkeypatch.setattr("repl.link.tls.make_context", logging_context)
+    monkeypatch.setattr(f"{__name__}.make_context", logging_context)
 
     async def script() -> None:
         near, far = await shake(files(folder, "alpha"), files(folder, "beta"))

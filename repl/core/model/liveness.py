@@ -29,6 +29,14 @@ class Outstanding(NamedTuple):
     part: float
 
 
+class LinkAdvice(NamedTuple):
+    """What an operator should check while a peer is away, as far as the worker knows the cause."""
+
+    check: str = ""
+    #: False if the cause shows that the peer's daemon runs, or that starting it would not help.
+    may_be_down: bool = True
+
+
 class Liveness:
     """The start times of the requests outstanding on one connection."""
 
@@ -104,6 +112,15 @@ class Liveness:
         if self.unagreed_since_s is not None:
             self.unagreed_since_s += pause_s
         self._asked_s = deque((None, wall_s) for _, wall_s in self._asked_s)
+
+    def waiting_since_s(self, now_s: float, timeouts: Timeouts) -> float:
+        """Return since when clients have waited on this connection, within `peer_timeout_s`.
+
+        That time counts towards the wait for a member that reconnects. Otherwise a link that
+        stalls on every connection would hold a request for two timeouts.
+        """
+        waited_s = max(_since(self.unapplied_since_s, now_s), _since(self.unsynced_since_s, now_s))
+        return now_s - min(waited_s, timeouts.peer_timeout_s)
 
     def used_up(self, now_s: float, timeouts: Timeouts) -> tuple[float, float]:
         """Return the `worst` request's age in seconds and the fraction of its timeout used."""

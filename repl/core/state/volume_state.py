@@ -636,7 +636,9 @@ class Peer:
         for _seq, barrier in self._barriers:
             self._keep_waiting(barrier)
         if self.waiting_writes or self._waiting_barriers:
-            self.note_needed()
+            since_s = self.live.waiting_since_s(self.volume.now, self.volume.timeouts)
+            if self.needed_since_s is None or since_s < self.needed_since_s:
+                self.needed_since_s = since_s
 
     def trust_newest_only(self) -> None:
         """Forget the older contact token. Both nodes must have stored the newest one.

@@ -12,15 +12,17 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
 from repl.api.schema import VolumeStatus
 from repl.background import spawn
 from repl.config.addresses import Address
+from repl.config.settings import Config
 from repl.link import preamble
-from repl.link.preamble import Preamble, PreambleError
+from repl.link.causes import KINDS, Cause, code_of_refusal
+from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.worker_process import WorkerProcess
 
@@ -70,28 +72,45 @@ class PeerListener:
         self._unverified: dict[asyncio.Task[None], None] = {}
         self._log = logger("peers")
         self._limit = RepeatLimit()
-        #: Volume name → the last mismatch between the nodes' configurations, and when it was seen.
-        self._mismatches: dict[str, tuple[str, float]] = {}
+        #: Volume name → why its peer's last connection was not passed on, and when that was.
+        self._mismatches: dict[str, tuple[Cause, float]] = {}
+
+    def reconfigure(self, config: Config) -> None:
+        """Judge the connections to come by a new configuration."""
+        volumes = config.volumes
+        self._insecure = config.node.insecure
+        self._peers_of = {name: volume.peers for name, volume in volumes.items()}
+        self._exported_anywhere = [name for name, each in volumes.items() if each.export == "any"]
+        self._mismatches.clear()
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
         """Return `volume`, with the reason added if this node recently refused its peer.
 
-        The worker never sees a refused connection, and would only report the peer as unreachable.
+        The worker never sees a refused connection. It learns the cause only if its own dial
+        reaches the peer.
         """
-        sentence, seen_s = self._mismatches.get(volume["name"], ("", 0.0))
-        is_disconnected = any(
-            peer["connection_state"] == "disconnected" for peer in volume["peers"]
-        )
-        if not sentence or not is_disconnected or time.monotonic() - seen_s > MISMATCH_SHOWN_S:
+        found = self._mismatches.get(volume["name"])
+        if found is None or time.monotonic() - found[1] > MISMATCH_SHOWN_S or not volume["peers"]:
+            return volume
+        cause, peer = found[0], volume["peers"][0]
+        known = peer.get("link_problem")
+        if peer["connection_state"] not in ("disconnected", "connecting") or (
+            known and known["code"] in KINDS and Cause(known["code"], "").rank <= cause.rank
+        ):
             return volume
         # Keep the worker's own text, which may report a disk problem or a needed operator action.
         before, otherwise = volume["why"], volume["next"]
-        why = f"a connection was refused on this node: {sentence.rstrip('.')}"
-        fix = "make the configurations of both nodes match: names, addresses, volumes, [tls]"
+        fix = cause.check(volume["name"], peer["name"])
         return volume | {
-            "why": f"{before}; {why}" if before else why,
+            "why": f"{before}; {cause.why}" if before else cause.why,
             "next": f"{fix}; otherwise: {otherwise}" if otherwise else fix,
+            "peers": [peer | {"link_problem": {"code": cause.code, "why": cause.why, "next": fix}}],
         }
+
+    def _note(self, volumes: Iterable[str], code: str, sentence: str) -> None:
+        cause = Cause(code, f"a connection was refused on this node: {sentence.rstrip('.')}")
+        for name in self._peers_of.keys() & volumes:
+            self._mismatches[name] = cause, time.monotonic()
 
     async def close(self) -> None:
         """Drop the connections that are not verified. Cancel `serve` first."""
@@ -110,6 +129,7 @@ class PeerListener:
                 self._limit.write(
                     self._log.error, "accept", f"Cannot accept a peer: {error.strerror}."
                 )
+                self._note(self._peers_of, "LINK_LOCAL", f"accepting failed: {error.strerror}")
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             sock.setblocking(False)
@@ -135,6 +155,8 @@ class PeerListener:
             except TimeoutError:
                 self._drop(host, "it did not send a whole preamble, or its worker was not up")
             except PreambleError as error:
+                if isinstance(error, PreambleVersionError):
+                    self._note([error.volume], "LINK_VERSION", str(error))
                 self._drop(host, str(error))
             except OSError as error:
                 self._drop(host, str(error.strerror))
@@ -149,12 +171,8 @@ class PeerListener:
             await self._workers[asked.volume].changed(PREAMBLE_TIMEOUT_S)
         if refusal is not None:
             code, sentence = refusal
-            if (
-                code not in (CUT_OFF, STOPPED)
-                and not asked.forwarding
-                and asked.volume in self._peers_of
-            ):
-                self._mismatches[asked.volume] = sentence, time.monotonic()
+            if code not in (CUT_OFF, STOPPED) and not asked.forwarding:
+                self._note(self._concerned(asked), code_of_refusal(code), sentence)
             self._limit.write(
                 self._log.info if code == STOPPED else self._log.warning,
                 f"{host} {code} {asked.volume}",
@@ -166,6 +184,8 @@ class PeerListener:
             primary = worker is not None and worker.last_volume().get("role") == "primary"
             await _send_refusal(sock, preamble.encode_refusal(code, sentence, primary=primary))
             return
+        if not asked.forwarding:
+            self._mismatches.pop(asked.volume, None)
         worker = self._workers[asked.volume]
         message = {
             "kind": "peer",
@@ -175,6 +195,12 @@ class PeerListener:
         }
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
+
+    def _concerned(self, asked: Preamble) -> list[str]:
+        """Return the volumes that a refused peer may have meant."""
+        if asked.volume in self._peers_of:
+            return [asked.volume]
+        return [name for name, peers in self._peers_of.items() if asked.sender in peers]
 
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
         """Return the code and message of a refusal, or None if the connection is acceptable."""
@@ -188,7 +214,7 @@ class PeerListener:
             return "wrong-node", (
                 f"{asked.sender} expects {asked.expected} at this address, but this is {me}."
             )
-        if asked.volume not in self._peers_of:
+        if asked.volume not in self._peers_of or asked.volume not in self._workers:
             return "unknown-volume", f"{me} has no volume {asked.volume}."
         if asked.sender not in self._peers_of[asked.volume]:
             return "unknown-sender", (

@@ -8,14 +8,18 @@ that they cannot lock the peer out.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Callable
 
 from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import client_origin
-from repl.background import spawn
-from repl.link.tls import TlsFailure, TlsRefusal, TlsSocket, secure
+from repl.background import in_thread, spawn
+from repl.link import causes
+from repl.link.causes import Cause, LinkFailure
+from repl.link.tls import TlsSocket, secure
 from repl.node.worker_settings import WorkerSettings
+from repl.tls.files import Contexts
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.
 HANDSHAKES_MAX = 8
@@ -29,32 +33,29 @@ class PeerTls:
         loop: asyncio.AbstractEventLoop,
         settings: WorkerSettings,
         accepted: Callable[[TlsSocket], None],
-        refused: Callable[[str], None],
+        refused: Callable[[Cause], None],
     ) -> None:
-        assert settings.tls is not None and settings.peer is not None
+        assert settings.tls is not None
         self._loop = loop
-        self._files = settings.tls
-        self._peer = settings.peer.name
-        self._fingerprint = settings.peer.fingerprint
-        self._timeout_s = settings.timeouts.peer_timeout_s
-        self._refusal: TlsRefusal | None = None
+        self._settings = settings
+        self._contexts = Contexts(settings.tls)
+        self._contexts.refresh()
         self._accepted = accepted
         self._refused = refused
         self._handshakes: set[asyncio.Task[None]] = set()
         self._slots: HandshakeSlots[asyncio.Task[None]] = HandshakeSlots(HANDSHAKES_MAX)
 
-    async def encrypt(self, sock: socket.socket) -> TlsSocket:
-        """Run the handshake on a socket that this node dialled. Raises TlsFailure or OSError."""
-        try:
-            return await self._secure(sock, server=False)
-        except TlsRefusal as refusal:
-            self._refusal = refusal
-            raise
+    def reconfigure(self, settings: WorkerSettings) -> None:
+        """Use new files, pins and timeouts for the handshakes to come."""
+        assert settings.tls is not None
+        self._settings, self._contexts.files = settings, settings.tls
+        # Load them now, so that these are the files to fall back on. Otherwise a handshake does.
+        with contextlib.suppress(OSError):
+            in_thread(self._contexts.refresh, "load certificates")
 
-    def take_refusal(self) -> TlsRefusal | None:
-        """Return and clear the peer's refusal of the last dialled connection, if there was one."""
-        refusal, self._refusal = self._refusal, None
-        return refusal
+    async def encrypt(self, sock: socket.socket) -> TlsSocket:
+        """Run the handshake on a socket that this node dialled. Raises LinkFailure or OSError."""
+        return await self._secure(sock, server=False)
 
     def take(self, sock: socket.socket) -> None:
         """Start the handshake on an accepted socket. It ends in `accepted` or `refused`."""
@@ -66,7 +67,8 @@ class PeerTls:
         evicted = self._slots.enter(task, client_origin(sock), self._loop.time())
         if evicted is not None:
             evicted.cancel()
-            self._refused(f"more than {HANDSHAKES_MAX} TLS handshakes were in progress at once")
+            why = f"more than {HANDSHAKES_MAX} TLS handshakes were in progress at once"
+            self._refused(Cause("LINK_TLS_FAILED", why))
 
     def close(self) -> None:
         """Cancel all handshakes on accepted sockets."""
@@ -76,15 +78,26 @@ class PeerTls:
     async def _handshake(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(self._settings.timeouts.peer_timeout_s):
                 secured = await self._secure(sock, server=True)
-        except (OSError, TimeoutError, TlsFailure) as error:
-            sock.close()
-            self._refused(str(error) or "it did not finish its TLS handshake in time")
+        except TimeoutError:
+            cause = Cause("LINK_SILENT", "it did not finish its TLS handshake in time")
+        except OSError as error:
+            cause = causes.of_error(error)
+        except LinkFailure as failure:
+            cause = failure.cause
+        else:
+            self._accepted(secured)
             return
-        self._accepted(secured)
+        sock.close()
+        self._refused(cause)
 
     async def _secure(self, sock: socket.socket, *, server: bool) -> TlsSocket:
-        return await secure(
-            self._loop, sock, self._files, self._peer, self._fingerprint, server=server
-        )
+        peer = self._settings.peer
+        assert peer is not None
+        try:
+            context = self._contexts.get(server=server)
+        except ValueError as error:
+            why = f"this node's TLS files cannot be used: {error}"
+            raise LinkFailure("LINK_TLS_FILES", why) from error
+        return await secure(self._loop, sock, context, peer.name, peer.fingerprint, server=server)

@@ -138,7 +138,7 @@ def test_refused_preamble_gets_one_frame_and_one_log_line(
             assert words not in volume["why"], "another connection is up"
             volume["peers"][0]["connection_state"] = "disconnected"
             shown = supervisor._completed(volume)["why"]
-            assert (words in shown) == (asked.volume == "r0"), "the status says so too"
+            assert words in shown, "the status says so too"
             await welcomed(supervisor)
 
     run(scenario)

@@ -11,7 +11,7 @@ from repl.config.settings import TimeoutSettings
 from repl.link.tls import TlsSocket, secure
 from repl.node.worker.peer_tls import HANDSHAKES_MAX, PeerTls
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
-from repl.tls.files import TlsFiles
+from repl.tls.files import TlsFiles, make_context
 from tests.support.certificates import make_certificates
 
 DEADLINE_S = 20.0
@@ -35,7 +35,7 @@ def test_silent_handshakes_do_not_keep_the_peer_out(tmp_path: Path) -> None:
     async def script() -> None:
         loop = asyncio.get_running_loop()
         accepted: list[TlsSocket] = []
-        refused: list[str] = []
+        refused = []
         settings = settings_of(folder, "alpha", "beta")
         tls = PeerTls(loop, settings, accepted.append, refused.append)
         silent = [socket.socketpair() for _ in range(HANDSHAKES_MAX)]
@@ -46,7 +46,7 @@ def test_silent_handshakes_do_not_keep_the_peer_out(tmp_path: Path) -> None:
         near, far = socket.socketpair()
         near.setblocking(False)
         tls.take(far)
-        beta = settings_of(folder, "beta", "alpha").tls
+        beta = make_context(settings_of(folder, "beta", "alpha").tls, server=False)
         mine = await secure(loop, near, beta, "alpha", "", server=False)
         while not accepted:
             await asyncio.sleep(0.001)

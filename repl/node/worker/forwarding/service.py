@@ -9,13 +9,10 @@ from typing import Final
 
 from repl.core.forwarding import view as views
 from repl.events import Note
-from repl.link.dialer import Dialer
-from repl.link.preamble import Preamble
-from repl.link.tls import TlsSocket
+from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker.forwarding.report import Report
-from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker_settings import WorkerSettings
 
 TICK_S: Final = 0.2
@@ -48,20 +45,15 @@ class Forwarding:
         self.report: Report = Report(settings, self.backend, data_path.volume.timeouts, on_event)
         self._is_enabled = False
         self._peer_forwards: bool | None = None
-        peer = settings.peer
-        has_tls = peer is not None and settings.tls is not None
-        self._tls = PeerTls(loop, settings, self._add_link, self._on_failure) if has_tls else None
-        self._dialer: Dialer | None = None
-        if peer is not None and settings.node < peer.name:
-            self._dialer = Dialer(
+        self._connector: Connector | None = None
+        if settings.peer is not None:
+            self._connector = Connector(
                 loop,
-                Preamble(settings.volume.name, settings.node, peer.name, has_tls, forwarding=True),
-                [(address.host, address.port) for address in peer.addresses],
-                self._add_link,
-                self._on_failure,
-                connect_timeout_s=settings.timeouts.connect_timeout_s,
-                backoff_max_s=settings.timeouts.reconnect_backoff_max_s,
-                encrypt=None if self._tls is None else self._tls.encrypt,
+                settings,
+                forwarding=True,
+                is_connected=lambda: self.backend.link is not None,
+                connected=lambda sock, _is_dialled: self.backend.add_link(sock),
+                failed=lambda _source, cause: self._on_failure(cause.why),
             )
         self._timer = loop.call_later(TICK_S, self._tick)
         self.use(data_path)
@@ -90,8 +82,8 @@ class Forwarding:
         link = self.backend.link
         if link is not None and link.is_proven:
             self.report.link_failure = ""
-            if self._dialer is not None:
-                self._dialer.established()
+            if self._connector is not None:
+                self._connector.established()
         self.report.update()
 
     def _on_backend_changed(self) -> None:
@@ -102,32 +94,30 @@ class Forwarding:
         self.report.update()
         self._on_change()
 
-    # The link's connections. The node that dials for replication dials the link too.
+    # The link's connections.
+
+    def reconfigure(self, settings: WorkerSettings) -> None:
+        """Use new settings for the links to come. The current one stays."""
+        if self._connector is not None:
+            self._connector.reconfigure(settings)
 
     def enable_link(self, is_enabled: bool) -> None:
         """Allow the link, or close it and keep it closed."""
         self._is_enabled = is_enabled
         if not is_enabled:
             self.backend.drop_link()
-            if self._tls is not None:
-                self._tls.close()
-        self._update_dialer()
+        self._update_connector()
 
     def take_link(self, sock: socket.socket) -> None:
         """Take an incoming link whose preamble the supervisor has checked."""
-        if self._dialer is not None or not self._is_enabled:
+        if self._connector is None:
             sock.close()
-        elif self._tls is not None:
-            self._tls.take(sock)
         else:
-            self._add_link(sock)
-
-    def _add_link(self, sock: socket.socket | TlsSocket) -> None:
-        self.backend.add_link(sock)
+            self._connector.take(sock)
 
     def _on_link_lost(self, reason: str) -> None:
         self._on_failure(reason)
-        self._update_dialer()
+        self._update_connector()
 
     def _on_failure(self, reason: str) -> None:
         self.report.link_failure = reason
@@ -137,14 +127,11 @@ class Forwarding:
         peer_forwards = self.backend.gateway.view.peer_forwards
         if peer_forwards is not self._peer_forwards:
             self._peer_forwards = peer_forwards
-            if self._dialer is not None and peer_forwards:
-                self._dialer.hurry()
-            self._update_dialer()
+            if self._connector is not None and peer_forwards:
+                self._connector.hurry()
+            self._update_connector()
 
-    def _update_dialer(self) -> None:
-        if self._dialer is None:
-            return
-        if self._is_enabled and self._peer_forwards is not False and self.backend.link is None:
-            self._dialer.start()
-        else:
-            self._dialer.stop()
+    def _update_connector(self) -> None:
+        if self._connector is not None:
+            dials = self._is_enabled and self._peer_forwards is not False
+            self._connector.allow(accepts=self._is_enabled, dials=dials)

@@ -1,0 +1,220 @@
+"""A volume's replication link: gives the data path its connections, and explains their absence."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from repl.api.schema import PeerStatus, VolumeStatus
+from repl.core.model.liveness import LinkAdvice
+from repl.events import Note, event
+from repl.link import causes, tcp_state
+from repl.link.causes import KINDS, Cause
+from repl.link.connection import PeerConnection
+from repl.link.diagnosis import INCOMING, Diagnosis
+from repl.link.tls import TlsSocket
+from repl.node.worker.connector import Connector
+from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.live_timeouts import timeouts_of
+from repl.node.worker_settings import WorkerSettings
+
+#: So many retransmissions in a row show that the path drops packets, and is not merely busy.
+STALL_RETRANSMITS: Final = 2
+#: The most different failures that get an event while the peer is away.
+REPORTS_MAX: Final = 32
+
+
+class PeerLink:
+    """The link to the peer in `settings`. It outlives a reopening of the volume."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        settings: WorkerSettings,
+        *,
+        on_change: Callable[[], None],
+        on_event: Callable[[Note], None],
+    ) -> None:
+        assert settings.peer is not None
+        self._loop = loop
+        self._settings = settings
+        self._peer = settings.peer
+        self._on_change = on_change
+        self._on_event = on_event
+        self._connector = Connector(
+            loop,
+            settings,
+            forwarding=False,
+            is_connected=self._is_connected,
+            connected=self._attach,
+            failed=self._on_failed,
+        )
+        self._diagnosis = Diagnosis(
+            settings.timeouts.peer_timeout_s, timeouts_of(settings).meeting_s
+        )
+        self._engine: DataPath | None = None
+        #: The connection and its socket, until its end has been recorded.
+        self._current: tuple[PeerConnection, socket.socket | TlsSocket] | None = None
+        #: Whether the peer has sent its HELLO on it.
+        self._is_answered = False
+        #: The last sample of the current connection, or else of the previous one.
+        self._tcp: tcp_state.TcpState | None = None
+        self._reported: set[str] = set()
+
+    def use(self, engine: DataPath | None) -> None:
+        """Connect `engine` from now on. With None, neither dial nor accept a connection."""
+        self._engine = engine
+        self._connector.allow(accepts=engine is not None, dials=engine is not None)
+
+    def reconfigure(self, settings: WorkerSettings) -> None:
+        """Use new settings for the connections to come. The current one stays."""
+        assert settings.peer is not None
+        if settings.peer.addresses != self._peer.addresses:
+            self._diagnosis.on_reached()
+        self._settings, self._peer = settings, settings.peer
+        self._diagnosis.peer_timeout_s = settings.timeouts.peer_timeout_s
+        self._diagnosis.meeting_s = timeouts_of(settings).meeting_s
+        if self._current is not None:
+            self._current[0].set_timeout(settings.timeouts.peer_timeout_s)
+        self._connector.reconfigure(settings)
+
+    def take(self, sock: socket.socket) -> None:
+        """Take an incoming connection whose preamble the supervisor has checked."""
+        self._connector.take(sock)
+
+    def on_volume_changed(self) -> None:
+        """Note the progress of the handshake."""
+        if self._engine is None or not self._is_connected():
+            return
+        if not self._is_answered and self._engine.volume.has_peer_hello:
+            self._is_answered = True
+            self._reported.clear()
+            self._diagnosis.on_answered()
+        if self._engine.volume.has_peer_in_sync:
+            self._connector.established()
+
+    def on_lost(self, _name: str, reason: str) -> None:
+        """Handle the end of a connection. A newer one may have arrived meanwhile."""
+        if not self._is_connected():
+            self._record_end(reason)
+            self._connector.update()
+        self._on_change()
+
+    def poll(self) -> None:
+        """Sample the connection, which cannot be asked for its state once it has ended."""
+        if self._current is not None and self._is_connected():
+            self._tcp = tcp_state.sample(self._current[1]) or self._tcp
+            self.on_volume_changed()
+
+    def _is_connected(self) -> bool:
+        return self._current is not None and not self._current[0].closed
+
+    def _attach(self, sock: socket.socket | TlsSocket, is_dialled: bool) -> None:
+        engine, name = self._engine, self._peer.name
+        assert engine is not None
+        if self._is_connected():
+            self._record_end("replaced by a newer connection")
+        if is_dialled:
+            self._diagnosis.on_reached()
+        connection = PeerConnection(
+            self._loop,
+            sock,
+            partial(engine.frames_received, name),
+            partial(engine.peer_lost, name),
+            self._settings.timeouts.peer_timeout_s,
+        )
+        # The data path reports changes while it closes the old connection. They are not this one's.
+        self._current, self._is_answered, self._tcp = None, False, tcp_state.sample(sock)
+        engine.add_peer(name, connection)
+        self._current = connection, sock
+        self._on_change()
+
+    def _record_end(self, reason: str) -> None:
+        if self._current is None:
+            return
+        (connection, _), self._current = self._current, None
+        tcp, timeouts = self._tcp, self._settings.timeouts
+        silence_s = (timeouts.ping_interval_s + timeouts.peer_timeout_s) / 2
+        is_stalled = tcp is not None and (
+            tcp.retransmits >= STALL_RETRANSMITS or tcp.silent_s > silence_s
+        )
+        cause = causes.of_end(
+            reason, connection.error, is_broken=connection.broken, is_stalled=is_stalled
+        )
+        if cause.code == "LINK_CORRUPT" and not self._is_answered:
+            cause = Cause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
+        self._diagnosis.on_ended(cause, self._loop.time(), was_answered=self._is_answered)
+
+    def _on_failed(self, source: str, cause: Cause) -> None:
+        # Only the chooser's dials tell the core anything. After a failed offer the chooser may
+        # still connect, and a promotion has to go on waiting for that.
+        if source != INCOMING and self._connector.is_chooser and self._engine is not None:
+            code, sentence = cause.refusal or ("", "")
+            self._engine.volume.peer_unreachable(self._peer.name, sentence, code)
+        self._diagnosis.on_failed(source, cause, self._loop.time())
+        if cause.why not in self._reported and len(self._reported) < REPORTS_MAX:
+            self._reported.add(cause.why)
+            fields = {"peer": self._peer.name, "cause": cause.code}
+            self._on_event(event("PEER_UNREACHABLE", cause.why, fields))
+
+    # Status.
+
+    def status(self, of_core: Callable[[LinkAdvice], VolumeStatus], cut_by: str) -> VolumeStatus:
+        """Return the core's status of the volume, with the cause of any trouble with the link."""
+        status = of_core(LinkAdvice())
+        if cut_by:
+            cause: Cause | None = Cause("LINK_DISABLED", f"{cut_by} disconnected it")
+            check = f"replctl connect {status['name']}"
+        elif (cause := self._cause(status["peers"][0])) and (check := self._check(cause)):
+            status = of_core(LinkAdvice(check, KINDS[cause.code].may_be_down))
+        (peer,) = status["peers"]
+        peer["encrypted"] = self._settings.tls is not None
+        peer["link_problem"] = None
+        if peer["connection_state"] == "disconnected":
+            peer["last_failure"] = "" if cause is None or cut_by else cause.why
+            peer["enabled"] = not cut_by
+            if not cut_by:
+                peer["connection_state"] = "connecting"
+        if cause is None:
+            return status
+        if not cut_by and not peer["in_sync"]:
+            _explain(status, cause, check)
+        is_plain = check and not KINDS[cause.code].may_be_down
+        next_step = check if is_plain else status["next"]
+        peer["link_problem"] = {"code": cause.code, "why": cause.why, "next": next_step}
+        return status
+
+    def _cause(self, peer: PeerStatus) -> Cause | None:
+        now_s, handshake = self._loop.time(), peer.get("last_handshake")
+        if peer["connection_state"] == "refused":
+            if peer["refusal"]:
+                why = f"{peer['name']} refuses the connection: {peer['refusal']}"
+                return Cause(causes.code_of_refusal(peer["refusal_code"]), why)
+            if peer["phase"] != "refused" or handshake is None:
+                return Cause("LINK_REFUSED", f"the replica on {peer['name']} was replaced")
+            is_version = handshake["rule"] == "protocol-version"
+            return Cause("LINK_VERSION" if is_version else "LINK_REFUSED", handshake["sentence"])
+        if self._is_connected() and self._is_answered:
+            return self._diagnosis.while_connected(now_s)
+        return self._diagnosis.while_apart(now_s)
+
+    def _check(self, cause: Cause) -> str:
+        volume, name, tcp = self._settings.volume.name, self._peer.name, self._tcp
+        if tcp is not None and cause.code in ("LINK_STALLS", "LINK_SILENT"):
+            return cause.check(volume, name, tcp.host, tcp.ping_bytes)
+        return cause.check(volume, name, self._peer.addresses[0].host)
+
+
+def _explain(status: VolumeStatus, cause: Cause, check: str) -> None:
+    """Add the cause and its check to `why` and `next`, unless the core has used them."""
+    why, next_step = status["why"].rstrip("."), status["next"]
+    # The core has already said more about a refusal without a check.
+    is_told = not check and cause.code != "LINK_RESTARTED"
+    if not is_told and cause.why.rstrip(".") not in why:
+        status["why"] = f"{why}; {cause.why}" if why else cause.why
+    if check not in next_step and not KINDS[cause.code].may_be_down:
+        is_idle = not next_step or next_step.startswith("nothing to do")
+        status["next"] = check if is_idle else f"{check}; otherwise: {next_step}"
