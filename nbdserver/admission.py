@@ -62,6 +62,8 @@ class Credentials:
     names: tuple[str, ...] = ()
     fingerprint: str = ""
     signature: Signature = field(default=Signature(), compare=False)
+    #: When the certificate expires, in seconds since 1970; 0 without one.
+    expires_time_s: float = field(default=0.0, compare=False)
 
     @property
     def shown(self) -> str:

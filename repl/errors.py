@@ -30,6 +30,8 @@ CODES: dict[str, str] = {
     "VOLUME_IN_USE": "The volume is in use, so it is not removed.",
     "DAEMON_TOO_OLD": "The running daemon is of a release that lacks the command.",
     "TLS_FILE_EXISTS": "A certificate or key already exists, and is not overwritten.",
+    "TLS_AUTHORITY_EXPIRED": "The CA has expired, and signs no certificate.",
+    "TLS_ROTATION_UNFINISHED": "The old CA cannot be dropped, because certificates depend on it.",
     "CLUSTER_EXISTS": "The directory for a new cluster is not empty.",
     "CLUSTER_DIRECTORY": "The directory holds no cluster, or its files are damaged.",
     "CLUSTER_BUNDLE": "The bundle is unreadable or damaged, or its certificates are not valid now.",

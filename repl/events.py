@@ -32,6 +32,10 @@ EVENTS: dict[str, tuple[str, str]] = {
         WARNING,
         "A TLS proxy process died, disconnecting its NBD clients.",
     ),
+    "CERTIFICATE_EXPIRING": (WARNING, "A certificate expires within 30 days. Emitted once a day."),
+    "CERTIFICATE_EXPIRED": (ERROR, "A certificate has expired, so new connections fail."),
+    "CERTIFICATE_UNUSABLE": (ERROR, "A certificate's files are damaged, or it does not fit."),
+    "CERTIFICATE_CHANGED": (INFO, "New connections use another certificate."),
     "WORKER_SILENT": (WARNING, "A volume's worker process does not respond."),
     "VOLUME_NOT_OPENED": (ERROR, "A volume could not be opened; the field `error` has the code."),
     "METADATA_DAMAGED": (

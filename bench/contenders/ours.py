@@ -95,8 +95,8 @@ class Repl(Contender):
         with contextlib.ExitStack() as stack:
             if self.replicated:
                 alpha, beta = nodes
-                beta.peer = ("alpha", alpha.peer_port)
-                # The node whose name sorts lower dials: alpha.
+                # Either node dials, so beta gets a dead port and cannot bypass the link.
+                beta.peer = ("alpha", PORTS.take())
                 alpha.peer = ("beta", stack.enter_context(place.link(beta.peer_port)))
             if self._tls is not Tls.NOWHERE:
                 give_certificates(nodes, place.folder / "tls")

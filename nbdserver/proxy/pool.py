@@ -74,6 +74,13 @@ class TlsProxies:
         for index in range(len(self._proxies)):
             self._running_proxy(index)
 
+    def use_files(self, files: TlsServerFiles) -> None:
+        """Load these files for the clients to come. Connected clients are not affected."""
+        self._files = files
+        for proxy in self._proxies:
+            if proxy is not None and proxy.alive:
+                proxy.use_files(files)
+
     async def secure(self, sock: socket.socket) -> tuple[socket.socket, Credentials]:
         """Run the TLS handshake on `sock`. Return the plaintext socket and the client's identity.
 
@@ -118,6 +125,7 @@ class _Proxy:
         self._handshake_s = handshake_s
         self._lost = lost
         self._numbers = itertools.count(1)
+        self._new_files: TlsServerFiles | None = None
         self._waiting: dict[int, asyncio.Future[tuple[socket.socket, Credentials]]] = {}
         #: Requests whose handshake the proxy has not started, and which can therefore be retried.
         #: When a proxy is killed, all its clients reconnect at once. Some of them are passed to it
@@ -139,10 +147,22 @@ class _Proxy:
             raise
         self._loop.add_reader(near.fileno(), self._on_readable)
 
+    def use_files(self, files: TlsServerFiles) -> None:
+        """Tell the proxy to load `files`: now, or else before it gets the next client."""
+        self._new_files = files
+        with contextlib.suppress(OSError):
+            self._send_files()
+
+    def _send_files(self) -> None:
+        if self._new_files is not None:
+            self._channel.send(json.dumps(asdict(self._new_files)).encode())
+            self._new_files = None
+
     def take(self, sock: socket.socket) -> int | None:
         """Pass `sock` to the proxy. Return the request's number, or None if sending failed."""
         number = next(self._numbers)
         try:
+            self._send_files()
             socket.send_fds(self._channel, [str(number).encode()], [sock.fileno()])
         except BlockingIOError:
             return None
@@ -195,7 +215,12 @@ class _Proxy:
             plain = socket.socket(fileno=fds[0])
             plain.setblocking(False)
             names, fingerprint = tuple(message["names"]), str(message["fingerprint"])
-            credentials = Credentials(encrypted=True, names=names, fingerprint=fingerprint)
+            credentials = Credentials(
+                encrypted=True,
+                names=names,
+                fingerprint=fingerprint,
+                expires_time_s=message.get("expires_time_s", 0.0),
+            )
             answer.set_result((plain, credentials))
         else:
             answer.set_exception(TlsRefused(str(message.get("error", "no socket was received"))))

@@ -59,6 +59,12 @@ class Proxy:
         self.finished: asyncio.Future[None] = loop.create_future()
         channel.setblocking(False)
         loop.add_reader(channel.fileno(), self._on_readable)
+        self._load_early()
+
+    def _load_early(self) -> None:
+        """Have a context to fall back on. If this fails, the next client is told why."""
+        with contextlib.suppress(OSError):
+            self._current_context()
 
     def _on_readable(self) -> None:
         try:
@@ -67,6 +73,10 @@ class Proxy:
             return
         if not data:
             self._on_channel_closed()
+            return
+        if data.startswith(b"{"):
+            self._files = TlsServerFiles(**json.loads(data))
+            self._load_early()
             return
         number = int(data)
         if fds:
@@ -100,14 +110,19 @@ class Proxy:
     def _current_context(self) -> ssl.SSLContext:
         """Return the TLS context, reloading it if the files have changed. Raises OSError.
 
-        This lets renewed certificates take effect without a restart.
+        This lets renewed certificates take effect without a restart. While the files are unusable,
+        as between the copy of a key and that of its certificate, the last context stays in use.
         """
         paths = filter(None, (self._files.certificate, self._files.key, self._files.authority))
-        found = [os.stat(path) for path in paths]
-        seen = [(each.st_dev, each.st_ino, each.st_size, each.st_mtime_ns) for each in found]
-        if self._context is None or seen != self._context_files:
-            # `seen` was taken before loading, so a change during the load causes another reload.
-            self._context, self._context_files = server_context(self._files), seen
+        try:
+            found = [os.stat(path) for path in paths]
+            seen = [(each.st_dev, each.st_ino, each.st_size, each.st_mtime_ns) for each in found]
+            if self._context is None or seen != self._context_files:
+                # `seen` was taken before loading, so a change during the load causes another one.
+                self._context, self._context_files = server_context(self._files), seen
+        except OSError:
+            if self._context is None:
+                raise
         return self._context
 
     def _begin(self, number: int, relay: Relay) -> None:
@@ -189,7 +204,7 @@ class Proxy:
 
 
 def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
-    """Return the names and SHA-256 fingerprint of the client's certificate, empty without one."""
+    """Return the names, SHA-256 and expiry of the client's certificate, empty without one."""
     raw = session.getpeercert(binary_form=True)
     certificate: dict[str, Any] = session.getpeercert() or {}
     alternatives = cast(tuple[tuple[str, str], ...], certificate.get("subjectAltName", ()))
@@ -198,7 +213,11 @@ def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
         subject = [field for fields in certificate.get("subject", ()) for field in fields]
         names = [value for kind, value in subject if kind == "commonName"]
     names = [name for name in names if len(json.dumps(name)) <= NAME_BYTES_MAX][:NAMES_MAX]
-    return {"names": names, "fingerprint": hashlib.sha256(raw).hexdigest() if raw else ""}
+    return {
+        "names": names,
+        "fingerprint": hashlib.sha256(raw).hexdigest() if raw else "",
+        "expires_time_s": ssl.cert_time_to_seconds(certificate["notAfter"]) if raw else 0.0,
+    }
 
 
 def main(argv: list[str] | None = None) -> int:

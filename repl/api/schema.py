@@ -124,6 +124,25 @@ class HandshakeStatus(TypedDict):
     next: Annotated[str, "What to run or do next."]
 
 
+class ProblemStatus(TypedDict):
+    """A problem with a link or a certificate."""
+
+    code: Annotated[str, "Its stable code."]
+    why: Annotated[str, "What is wrong."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class CertificateStatus(TypedDict):
+    """A certificate that this node depends on."""
+
+    use: Annotated[str, "`node`, `authority`, `etcd`, `etcd-authority` or `nbd-client`."]
+    name: Annotated[str, "The name that it is for."]
+    path: Annotated[str, "Its file; empty for a client's certificate."]
+    fingerprint: Annotated[str, "Its SHA-256; empty if it cannot be read."]
+    expires_time_s: Annotated[float | None, "When it expires; null if it cannot be read."]
+    problem: Annotated[ProblemStatus | None, "Set if it expires within 30 days, or is unusable."]
+
+
 class PeerStatus(TypedDict):
     """A peer of a volume, as this node knows it."""
 
@@ -164,6 +183,9 @@ class PeerStatus(TypedDict):
     last_handshake: NotRequired[Annotated[HandshakeStatus | None, "The last handshake."]]
     last_failure: NotRequired[
         Annotated[str, "While disconnected: why the last connection or attempt failed."]
+    ]
+    link_problem: NotRequired[
+        Annotated[ProblemStatus | None, "Why it is not connected, or keeps losing the connection."]
     ]
     enabled: NotRequired[Annotated[bool, "While disconnected: false after `replctl disconnect`."]]
     encrypted: NotRequired[Annotated[bool, "True if every connection to it uses TLS."]]
@@ -593,6 +615,7 @@ class NodeStatus(TypedDict):
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
     hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]

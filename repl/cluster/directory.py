@@ -15,18 +15,21 @@ import contextlib
 import dataclasses
 import datetime
 import os
-from collections.abc import Collection, Iterator
+import re
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from shlex import quote
 
-from repl.cluster import bundle, description, files
+from repl.cluster import bundle, description, files, pki
 from repl.cluster.description import Cluster, Machine, new_id
+from repl.config.addresses import numeric_host
 from repl.errors import Refused, UsageError
-from repl.tls.ca import Authority, check_issued
+from repl.tls.ca import Authority, authority_days, check_issued, names_of_pem
 from repl.tls.files import TlsFiles
 
 DESCRIPTION = "cluster.json"
 CERTIFICATE_DAYS = 3650
+_HOST_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}")
 #: The directory of the CA behind each installed folder of certificates.
 _AUTHORITIES = {files.NODE_TLS: "nodes", files.VOTER_TLS: "voters"}
 
@@ -35,8 +38,12 @@ def bundle_path(folder: Path, machine: Machine) -> Path:
     return folder / f"{machine.name}.tgz"
 
 
-def create(folder: Path, cluster: Cluster) -> None:
-    """Write a new cluster into `folder`, which must be empty or missing."""
+def create(folder: Path, cluster: Cluster, hosts: Sequence[str] = ()) -> None:
+    """Write a new cluster into `folder`, which must be empty or missing.
+
+    `hosts` are the further names and addresses by which NBD clients reach either node.
+    """
+    _check_hosts(cluster, hosts)
     with files.reported(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with files.locked(folder):
@@ -52,10 +59,13 @@ def create(folder: Path, cluster: Cluster) -> None:
             made, now = {}, datetime.datetime.now(datetime.UTC)
             for installed in bundle.subjects(cluster, cluster.machines[0]):
                 name = _AUTHORITIES[installed]
-                authority = Authority.new(now, CERTIFICATE_DAYS, f"repl {name} {cluster.id}")
+                authority = Authority.new(
+                    now, authority_days(CERTIFICATE_DAYS), f"repl {name} {cluster.id}"
+                )
                 made[f"{name}/ca.crt"], made[f"{name}/ca.key"] = authority.pem()
             _store(folder, made)
-            _store(folder, _issued(folder, cluster, [each.name for each in cluster.machines]))
+            everyone = [each.name for each in cluster.machines]
+            _store(folder, _issued(folder, cluster, everyone, hosts))
 
 
 def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool]:
@@ -66,7 +76,7 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
             new = Machine(name, address or lost.address, new_id(), is_founder=False)
             machines = tuple(new if each == lost else each for each in old.machines)
             cluster = dataclasses.replace(old, serial=old.serial + 1, machines=machines)
-        issued = _issued(folder, cluster, [name])
+        issued = _issued(folder, cluster, [name], _hosts_of(folder, old))
         if cluster.has_voters:
             from repl.cluster.membership import replace_member
 
@@ -94,8 +104,71 @@ def rebuild(folder: Path, addresses: dict[str, str]) -> Cluster:
             cluster = dataclasses.replace(
                 old, serial=old.serial + 1, token=new_id(), machines=machines
             )
-        _store(folder, _issued(folder, cluster, addresses))
+        _store(folder, _issued(folder, cluster, addresses, _hosts_of(folder, old)))
         return cluster
+
+
+def renew(folder: Path, hosts: Sequence[str], days: int) -> tuple[Cluster, str]:
+    """Write bundles with new certificates. Return the description, and a warning or ""."""
+    with _opened(folder) as old:
+        _check_hosts(old, hosts)
+        cluster = dataclasses.replace(old, serial=old.serial + 1)
+        everyone = [each.name for each in cluster.machines]
+        _store(folder, _issued(folder, cluster, everyone, [*_hosts_of(folder, old), *hosts], days))
+        now = datetime.datetime.now(datetime.UTC)
+        return cluster, pki.shortened(_signer(folder, "nodes", now), now, days)
+
+
+def rotate(folder: Path, *, finish: bool) -> Cluster:
+    """Write bundles that trust new CAs besides the old ones, or with `finish`, no old one."""
+    with _opened(folder) as old:
+        cluster = dataclasses.replace(old, serial=old.serial + 1)
+        places = [folder / _AUTHORITIES[each] for each in bundle.subjects(old, old.machines[0])]
+        renewal = (
+            f"replctl cluster renew --dir {quote(str(folder))},  and for NBD clients:  "
+            f"replctl tls renew {quote(str(places[0]))} CLIENT"
+        )
+        changes = [
+            pki.finish_rotation(place, renewal)
+            if finish
+            else pki.begin_rotation(place, CERTIFICATE_DAYS)
+            for place in places
+        ]
+        for place, change in zip(places, changes, strict=True):
+            pki.store(place, change)
+        _store(folder, _issued(folder, cluster, ()))
+        return cluster
+
+
+def _check_hosts(cluster: Cluster, hosts: Sequence[str]) -> None:
+    """Both nodes get these names, so with a machine's name one node could pose as the other."""
+    taken = {each.name for each in cluster.machines}
+    with _arguments():
+        for host in hosts:
+            is_host = numeric_host(host) is not None or _HOST_NAME.fullmatch(host)
+            if host in taken or not is_host:
+                raise ValueError(
+                    f"--host {host!r} must be an IP address or a host name, and no machine's name"
+                )
+
+
+def _hosts_of(folder: Path, cluster: Cluster) -> list[str]:
+    """Return the names and addresses that the nodes' certificates have besides their own."""
+    own = {word for each in cluster.machines for word in (each.name, each.address)}
+    found: list[str] = []
+    for node in cluster.nodes:
+        # A lost or damaged certificate is being replaced, or `_issued` reports it.
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            names, _ = names_of_pem((folder / "nodes" / f"{node.name}.crt").read_bytes())
+            found += [name for name in names if name not in own]
+    return found
+
+
+def _signer(folder: Path, place: str, now: datetime.datetime) -> Authority:
+    try:
+        return pki.signer(folder / place, now, f"replctl cluster rotate --dir {quote(str(folder))}")
+    except UsageError as failure:
+        raise _unusable(folder, f"{place}: {failure.why}") from failure
 
 
 @contextlib.contextmanager
@@ -132,7 +205,13 @@ def _unusable(folder: Path, why: str) -> UsageError:
     )
 
 
-def _issued(folder: Path, cluster: Cluster, renewed: Collection[str]) -> dict[str, bytes]:
+def _issued(
+    folder: Path,
+    cluster: Cluster,
+    renewed: Collection[str],
+    hosts: Sequence[str] = (),
+    days: int = CERTIFICATE_DAYS,
+) -> dict[str, bytes]:
     """Return the files to write: certificates for the `renewed`, all bundles, the description."""
     made: dict[str, bytes] = {}
     now = datetime.datetime.now(datetime.UTC)
@@ -144,10 +223,9 @@ def _issued(folder: Path, cluster: Cluster, renewed: Collection[str]) -> dict[st
             try:
                 authority = (folder / authority_name).read_bytes()
                 if machine.name in renewed:
-                    signer = Authority.load(authority, (folder / place / "ca.key").read_bytes())
-                    certificate, key = signer.certify(
-                        subject, now, CERTIFICATE_DAYS, [machine.address]
-                    )
+                    names = [machine.address, *(hosts if installed == files.NODE_TLS else ())]
+                    signer = _signer(folder, place, now)
+                    certificate, key = signer.certify(subject, now, days, names)
                     made |= {certificate_name: certificate, key_name: key}
                 else:
                     certificate = (folder / certificate_name).read_bytes()

@@ -88,7 +88,7 @@ def _check_machine(plan: Plan) -> None:
                     f"The certificates of {machine.name} are not valid now.",
                     f"they are valid from {since:%F %R} to {until:%F %R} UTC, and this machine's "
                     f"clock says {now:%F %R}",
-                    "set the clock, or make a new cluster directory:  replctl cluster init",
+                    "set the clock, or make new bundles:  replctl cluster renew --dir DIR",
                     code="CLUSTER_BUNDLE",
                 )
     if plan.is_voter_new and _has_voted(bundle):
@@ -141,6 +141,8 @@ def _systemctl_commands(plan: Plan) -> list[list[str]]:
     commands = [["systemctl", "daemon-reload"], ["systemctl", "enable", *plan.units]]
     for unit, is_changed in plan.units.items():
         commands.append(["systemctl", "restart" if is_changed else "start", unit])
+    if plan.reloads:
+        commands.append(["systemctl", "reload", files.DAEMON_UNIT])
     return commands
 
 

@@ -36,6 +36,8 @@ class Plan:
     folders: list[str] = field(default_factory=list)
     #: The units to run, and whether a running one has to be restarted.
     units: dict[str, bool] = field(default_factory=dict)
+    #: Whether a daemon that keeps running has to load new certificates.
+    reloads: bool = False
     #: Whether the voter starts without data.
     is_voter_new: bool = False
     volumes: list[str] = field(default_factory=list)
@@ -65,8 +67,9 @@ def make_plan(bundle: Bundle, root: Path) -> Plan:
     if bundle.cluster.has_voters:
         plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_keys
     if bundle.is_for_node:
-        is_changed = [has_new_keys, _plan_configuration(plan), _plan_daemon_units(plan)]
+        is_changed = [_plan_configuration(plan), _plan_daemon_units(plan)]
         plan.units[files.DAEMON_UNIT] = any(is_changed)
+        plan.reloads = has_new_keys and not any(is_changed)
         _check_configuration(plan)
     return plan
 

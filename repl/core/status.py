@@ -24,7 +24,7 @@ from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.failover import PACEMAKER
-from repl.core.model.liveness import SLOW_PART, Outstanding
+from repl.core.model.liveness import SLOW_PART, LinkAdvice, Outstanding
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.parts import Parts
@@ -42,7 +42,7 @@ _CONNECTION: dict[Phase, ConnectionState] = {
 _AWAY = (Phase.DOWN, Phase.HANDSHAKE)
 
 
-def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
+def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None) -> dict[str, Any]:
     """Return the volume's status object. It is a public interface: never rename a field.
 
     `cut_by` describes the operator who disconnected this node, or is empty.
@@ -50,7 +50,7 @@ def volume_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     volume = parts.state
     promotable = _promotable(volume)
     serving = volume.is_primary and not volume.failed
-    why, next_step = _why_and_next(parts, cut_by)
+    why, next_step = _why_and_next(parts, cut_by, link or LinkAdvice())
     if parts.failover is not None and parts.failover.is_stranded:
         next_step = _to_unblock_takeover(volume, parts.failover) + next_step
     return {
@@ -380,24 +380,28 @@ def _serve_instead(peer: Peer) -> str:
     return f"; to serve here meanwhile, stop repld on {peer_name}, then, {advice}"
 
 
-def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tuple[str, str]:
+def _away_why_and_next(
+    volume: VolumeState, away: list[Peer], cut_by: str, link: LinkAdvice
+) -> tuple[str, str]:
     """Return the volume's situation and the operator's next step while a peer is unreachable."""
     name, peers = volume.name, ", ".join(peer.name for peer in away)
     why, start = f"{peers} is not connected", f"start repld on {peers}"
-    next_step = f"{start} or look at the network"
-    if volume.arbiter_id == PACEMAKER:
+    look = link.check or "look at the network"
+    next_step = f"{start}; if it runs, {look}" if link.may_be_down else look
+    if volume.arbiter_id == PACEMAKER and link.may_be_down:
         start = f"let Pacemaker start {name} on {peers}"
-        next_step = f"see whether {name} runs on {peers}: crm_mon -1rf; if so, look at the network"
-    if volume.is_primary and volume.record.released:
+        next_step = f"see whether {name} runs on {peers}: crm_mon -1rf; if so, {look}"
+    if volume.is_primary and volume.record.released and link.may_be_down:
         next_step = (
             f"look at the network, then {start}: it could be promoted without "
             f"warning, and would serve an older replica, if it did not reach {volume.node}"
         )
     if cut_by:
         why, next_step = f"{cut_by} disconnected {name} from {peers}", f"replctl connect {name}"
-    elif any(peer.phase is Phase.HANDSHAKE for peer in away):
+    elif link.may_be_down and any(peer.phase is Phase.HANDSHAKE for peer in away):
         why = f"{peers} has not answered on a new connection yet"
-        next_step = f"if it stays so: see whether repld on {peers} hangs, or look at the network"
+        hangs = f"see whether repld on {peers} hangs, or look at the network"
+        next_step = f"if it stays so: {link.check or hangs}"
     if volume.record.fresh and volume.record.known_zeroes:
         # Every new pair passes through this state; `volume adopt` would be the wrong advice.
         return f"waiting for {peers} to connect for the first time: {why}", next_step
@@ -420,7 +424,7 @@ def _away_why_and_next(volume: VolumeState, away: list[Peer], cut_by: str) -> tu
     return why, next_step
 
 
-def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
+def _why_and_next(parts: Parts, cut_by: str, link: LinkAdvice) -> tuple[str, str]:
     """Return the most important fact about the volume's state, and the next command to run."""
     volume = parts.state
     name = volume.name
@@ -454,7 +458,7 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             return replacement.why_and_next(peer)
         if connection_state(peer) is ConnectionState.REFUSED and peer.refusal:
             why, fix = identity.refusal_and_fix(peer)
-            return why, fix + (_serve_here(volume) or _serve_instead(peer))
+            return why, (link.check or fix) + (_serve_here(volume) or _serve_instead(peer))
         decision = peer.decision
         if (split := parts.sessions[peer.name].split) is not None:
             return split.why_and_next()
@@ -492,7 +496,7 @@ def _why_and_next(parts: Parts, cut_by: str) -> tuple[str, str]:
             f"start {peers}; {peer_dead_advice(volume, peers)}",
         )
     if away:
-        return _away_why_and_next(volume, away, cut_by)
+        return _away_why_and_next(volume, away, cut_by, link)
     if volume.record.fresh and not volume.peers:
         return "the volume holds no data yet", f"replctl volume adopt {name}"
     return "", ""

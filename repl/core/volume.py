@@ -28,6 +28,7 @@ from repl.core.model.failover import (
     FailoverPolicy,
     RegisterResult,
 )
+from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.model.states import AGREED, Phase
@@ -592,9 +593,9 @@ class Volume:
         """Return the blocks known to be out of sync with `peer`."""
         return out_of_sync(self.state, peer)
 
-    def status(self, cut_by: str = "") -> dict[str, Any]:
+    def status(self, cut_by: str = "", link: LinkAdvice | None = None) -> dict[str, Any]:
         """Return the status JSON. `cut_by` describes the operator who disconnected this node."""
-        return volume_status(self.parts, cut_by)
+        return volume_status(self.parts, cut_by, link)
 
     def split_brain_status(self, cut_by: str = "") -> dict[str, Any]:
         """Return the JSON of `splitbrain show`; `cut_by` as for `status`."""

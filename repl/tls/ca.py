@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime
 import ipaddress
+import secrets
 from collections.abc import Sequence
 
 from cryptography import x509
@@ -18,6 +19,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 #: New certificates are backdated by this much, to tolerate clock skew between nodes.
 BACKDATED = datetime.timedelta(hours=1)
+#: A new CA outlives its first certificates by this much, so that they can be renewed under it.
+AUTHORITY_EXTRA_DAYS = 3650
+
+
+def authority_days(days: int) -> int:
+    """Return the lifetime of a new CA whose first certificates are valid for `days` days."""
+    return max(days, AUTHORITY_EXTRA_DAYS) + AUTHORITY_EXTRA_DAYS
 
 
 class Authority:
@@ -28,12 +36,16 @@ class Authority:
         self._certificate = certificate
 
     @classmethod
-    def new(cls, now: datetime.datetime, days: int, title: str = "repl authority") -> Authority:
-        """Create a CA that is valid for `days` days."""
+    def new(cls, now: datetime.datetime, days: int, title: str = "") -> Authority:
+        """Create a CA that is valid for `days` days.
+
+        By default its name is unique. Certificates of release 0.1.0 name their CA by nothing else.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
-        name = _name(title)
+        name = _name(title or f"repl authority {secrets.token_hex(8)}")
+        until = now + datetime.timedelta(days=days)
         certificate = (
-            _builder(name, name, key.public_key(), now, days)
+            _builder(name, name, key.public_key(), now, until)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_usage(signs_certificates=True), critical=True)
             .sign(key, hashes.SHA256())
@@ -42,14 +54,19 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes) -> Authority:
-        """Load a CA from PEM. Raises ValueError unless the input is a matching EC key pair."""
+        """Load the CA that has this EC key from PEM, which may hold others. Raises ValueError."""
         loaded = serialization.load_pem_private_key(key, password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise ValueError("the CA's key is not an EC key, as tls init creates it")
-        read = x509.load_pem_x509_certificate(certificate)
-        if read.public_key() != loaded.public_key():
-            raise ValueError("the CA's certificate does not match its key")
-        return cls(loaded, read)
+        for read in _load_all(certificate):
+            if read.public_key() == loaded.public_key():
+                return cls(loaded, read)
+        raise ValueError("the CA's certificate does not match its key")
+
+    @property
+    def expires(self) -> datetime.datetime:
+        """When the CA ends. No certificate that it issues ends later."""
+        return self._certificate.not_valid_after_utc
 
     def pem(self) -> tuple[bytes, bytes]:
         """Return (certificate, key)."""
@@ -62,7 +79,7 @@ class Authority:
 
         `hosts` are the additional names and IP addresses by which NBD clients reach the node.
         """
-        alternatives = [_host(name) for name in dict.fromkeys((node, *hosts))]
+        alternatives = list(dict.fromkeys(map(_host, (node, *hosts))))
         return self._issue(
             node,
             now,
@@ -79,6 +96,18 @@ class Authority:
         """
         return self._issue(client, now, days, [ExtendedKeyUsageOID.CLIENT_AUTH], [])
 
+    def renew(
+        self, old: bytes, now: datetime.datetime, days: int, hosts: Sequence[str] = ()
+    ) -> tuple[bytes, bytes]:
+        """Issue a (certificate, key) for the names of `old`, and `hosts`. Raises ValueError."""
+        read = _load_all(old)[0]
+        names = read.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        if not names:
+            raise ValueError("it has no common name")
+        if not any(isinstance(each.value, x509.SubjectAlternativeName) for each in read.extensions):
+            return self.certify_client(str(names[0].value), now, days)
+        return self.certify(str(names[0].value), now, days, [*names_of_pem(old)[0], *hosts])
+
     def _issue(
         self,
         name: str,
@@ -88,7 +117,8 @@ class Authority:
         alternatives: Sequence[x509.SubjectAlternativeName],
     ) -> tuple[bytes, bytes]:
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _builder(_name(name), self._certificate.subject, key.public_key(), now, days)
+        until = min(now + datetime.timedelta(days=days), self.expires)
+        builder = _builder(_name(name), self._certificate.subject, key.public_key(), now, until)
         for each in alternatives:
             builder = builder.add_extension(each, critical=False)
         certificate = (
@@ -109,14 +139,37 @@ class Authority:
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
 
 
-def check_issued(certificate: bytes, key: bytes, authority: bytes, name: str) -> None:
-    """Raise ValueError unless `authority` has issued `certificate` for `name` and `key`."""
+def _load_all(pem: bytes) -> list[x509.Certificate]:
     try:
-        read = x509.load_pem_x509_certificate(certificate)
-        read.verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
+        return x509.load_pem_x509_certificates(pem)
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from error
+
+
+def split_pem(pem: bytes) -> list[bytes]:
+    """Return each certificate in `pem`, at least one. Raises ValueError."""
+    return [each.public_bytes(serialization.Encoding.PEM) for each in _load_all(pem)]
+
+
+def is_issued_by(certificate: bytes, authority: bytes) -> bool:
+    """Return whether the first certificate in `authority` has signed `certificate`."""
+    try:
+        _load_all(certificate)[0].verify_directly_issued_by(_load_all(authority)[0])
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def check_issued(certificate: bytes, key: bytes, authority: bytes, name: str) -> None:
+    """Raise ValueError unless a CA in `authority` has issued `certificate` for `name` and `key`."""
+    damaged = ValueError("it, its key or its CA is damaged, or another CA has signed it")
+    try:
+        read, trusted = _load_all(certificate)[0], split_pem(authority)
         public_key = serialization.load_pem_private_key(key, password=None).public_key()
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
-        raise ValueError("it, its key or its CA is damaged, or another CA has signed it") from None
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise damaged from None
+    if not any(is_issued_by(certificate, each) for each in trusted):
+        raise damaged
     if read.public_key() != public_key:
         raise ValueError("it does not match its key")
     if name not in names_of_pem(certificate)[0]:
@@ -166,7 +219,7 @@ def _builder(
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
     now: datetime.datetime,
-    days: int,
+    until: datetime.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -175,7 +228,7 @@ def _builder(
         .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - BACKDATED)
-        .not_valid_after(now + datetime.timedelta(days=days))
+        .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 

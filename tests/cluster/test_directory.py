@@ -117,7 +117,7 @@ def test_two_rounds_of_an_election_fit_into_the_wait_before_a_takeover(lease_s):
         ),
         *((*MACHINES, "--lease", lease) for lease in ("0.1", "31", "nan", "soon")),
         (*PAIR, "--lease", "1s"),
-        *((*PAIR, "--volume", each) for each in ("r0", "r0=1", "r0=1G", "r0=65TiB", "a/b=1GiB")),
+        *((*PAIR, "--volume", each) for each in ("r0", "r0=1", "r0=1Q", "r0=65TiB", "a/b=1GiB")),
         (*PAIR, "--volume", "r0=1GiB", "--volume", "r0=2GiB"),
         *(
             (*PAIR, "--volume", "r0=1GiB", "--mount", each)

@@ -72,7 +72,8 @@ class Pair:
             pair.other(node).peer_address = node.place.address
         with contextlib.ExitStack() as stack:
             if counted:
-                # The node whose name sorts lower dials: alpha.
+                # Either node dials, so beta gets a dead port and cannot bypass the proxy.
+                beta.peer = ("alpha", PORTS.take())
                 alpha.peer = ("beta", PORTS.take())
                 proxy = CountingProxy(alpha.peer[1], beta.peer_port)
                 pair.wire = stack.enter_context(proxy)

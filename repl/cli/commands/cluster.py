@@ -6,11 +6,13 @@ import dataclasses
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 import click
 
 from repl import units
+from repl.cli.commands.tls import DAYS_DEFAULT, DAYS_MAX
 from repl.cli.output import Session, pass_session
 from repl.config.failover import FailoverSettings
 from repl.errors import UsageError
@@ -27,11 +29,20 @@ _directory = click.option(
     default=".",
     help="The directory that `cluster init` wrote. The default is the current one.",
 )
+_hosts = click.option(
+    "--host",
+    "hosts",
+    metavar="HOST",
+    multiple=True,
+    help="A floating address or host name by which NBD clients with TLS reach either node. May be "
+    "repeated.",
+)
+_JOIN_EACH = "On one machine after the other, run:  replctl cluster join --overwrite BUNDLE"
 
 
 @click.group(no_args_is_help=False)
 def cluster() -> None:
-    """Set up two nodes and a witness, or renew a lost machine."""
+    """Set up two nodes and a witness, replace a lost machine, or renew the certificates."""
 
 
 @cluster.command()
@@ -57,6 +68,7 @@ def cluster() -> None:
     help="The lease_s of [failover], 0.5s to 30s; it also sets etcd's election timeout. The "
     f"default is {FailoverSettings().lease_s:g}s.",
 )
+@_hosts
 @pass_session
 def init(
     session: Session,
@@ -65,6 +77,7 @@ def init(
     volumes: tuple[str, ...],
     mounts: tuple[str, ...],
     lease: str | None,
+    hosts: tuple[str, ...],
 ) -> None:
     """Write a bundle for each machine into DIR, with its configuration and certificates.
 
@@ -92,7 +105,7 @@ def init(
     except ValueError as failure:
         example = "init DIR alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 --volume r0=10GiB"
         raise _invalid(failure, example) from failure
-    directory.create(folder, described)
+    directory.create(folder, described, hosts)
     _list_bundles(session, folder, described, described.machines)
     session.say("Copy each bundle to its machine, and run there:  replctl cluster join BUNDLE")
     session.say(f"Keep {folder} safe: it holds the CA keys, which  replctl cluster replace  needs.")
@@ -213,6 +226,56 @@ def rebuild(session: Session, machines: tuple[str, ...], folder: Path) -> None:
     described = directory.rebuild(folder, addresses)
     _list_bundles(session, folder, described, described.machines)
     session.say("On each machine, run:  replctl cluster join --overwrite BUNDLE")
+
+
+@cluster.command()
+@_directory
+@_hosts
+@click.option(
+    "--days",
+    type=click.IntRange(1, DAYS_MAX),
+    default=DAYS_DEFAULT,
+    show_default=True,
+    help="How long the certificates are valid. None outlives its CA.",
+)
+@pass_session
+def renew(session: Session, folder: Path, hosts: tuple[str, ...], days: int) -> None:
+    """Write bundles with new certificates for all machines.
+
+    Joining one reloads the daemon and restarts the voter, so replication does not pause.
+    """
+    from repl.cluster import directory, pki
+
+    described, warning = directory.renew(folder, hosts, days)
+    _list_bundles(session, folder, described, described.machines)
+    rotation = f"replctl cluster rotate --dir {quote(str(folder))}"
+    if warning:
+        session.say(f"Warning: {warning}. For new CAs:  {rotation}")
+    session.say(_JOIN_EACH)
+    if pki.is_rotating(folder / "nodes"):
+        session.say(f"When all have joined:  {rotation} --finish")
+
+
+@cluster.command()
+@_directory
+@click.option("--finish", is_flag=True, help="Drop the old CAs, once all certificates are renewed.")
+@pass_session
+def rotate(session: Session, folder: Path, finish: bool) -> None:
+    """Replace the CAs for replication and for etcd, without a pause in replication.
+
+    This takes three rounds, each with a join on every machine: rotate, renew, rotate --finish.
+    """
+    from repl.cluster import directory, pki
+
+    described = directory.rotate(folder, finish=finish)
+    _list_bundles(session, folder, described, described.machines)
+    renewal = f"replctl cluster renew --dir {quote(str(folder))}"
+    if not finish and pki.has_expired_authority(folder / "nodes"):
+        session.say(f"The old CAs have expired, so skip these bundles. Next:  {renewal}")
+        return
+    session.say(_JOIN_EACH)
+    if not finish:
+        session.say(f"When all have joined:  {renewal}")
 
 
 def _pairs(texts: Sequence[str], form: str) -> dict[str, str]:

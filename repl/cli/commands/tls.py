@@ -1,12 +1,14 @@
-"""`replctl tls`: create and inspect certificates for nodes and NBD clients, without a daemon."""
+"""`replctl tls`: create, renew and inspect the certificates of nodes and NBD clients."""
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from shlex import quote
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -24,7 +26,7 @@ AUTHORITY_CERTIFICATE = "ca.crt"
 
 @click.group(no_args_is_help=False)
 def tls() -> None:
-    """Create and inspect the certificates that authenticate nodes and NBD clients."""
+    """Create, renew and inspect the certificates that authenticate nodes and NBD clients."""
 
 
 _days = click.option(
@@ -32,20 +34,21 @@ _days = click.option(
     type=click.IntRange(1, DAYS_MAX),
     default=DAYS_DEFAULT,
     show_default=True,
-    help="How long the certificates are valid.",
+    help="How long the certificates are valid. None outlives its CA.",
 )
-
-
-@tls.command()
-@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
-@click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
-@click.option(
+_hosts = click.option(
     "--host",
     "hosts",
     metavar="NODE=HOST",
     multiple=True,
     help="A host name or IP address by which NBD clients reach NODE. May be repeated.",
 )
+
+
+@tls.command()
+@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
+@_hosts
 @_days
 @pass_session
 def init(
@@ -63,7 +66,7 @@ def init(
                 f"{AUTHORITY_CERTIFICATE} is the CA's certificate",
                 "give the node another name, here and in the configurations",
             )
-    made = _make(folder, list(dict.fromkeys(nodes)), _by_node(nodes, hosts), days)
+    made = _make(session, folder, list(dict.fromkeys(nodes)), _by_node(nodes, hosts), days)
     if session.as_json:
         session.object({"folder": str(folder), "files": made})
         return
@@ -90,7 +93,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     """
     for name in names:
         _check_name(name, "a client's name", "replctl tls client DIR backup")
-    made = _make_clients(folder, list(dict.fromkeys(names)), days)
+    made = _make_clients(session, folder, list(dict.fromkeys(names)), days)
     if session.as_json:
         session.object({"folder": str(folder), "files": made})
         return
@@ -102,6 +105,86 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     )
 
 
+@tls.command()
+@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@_hosts
+@_days
+@pass_session
+def renew(
+    session: Session, folder: Path, names: tuple[str, ...], hosts: tuple[str, ...], days: int
+) -> None:
+    """Replace the certificate and key in DIR of each node or client NAME, or of all.
+
+    A certificate keeps its names and addresses, and --host adds one. The old certificate stays
+    valid until it expires.
+    """
+    from repl.cluster import pki
+    from repl.tls.ca import fingerprint_of_pem
+
+    with _changing(folder):
+        known = pki.holders(folder)
+        chosen = list(dict.fromkeys(names or known))
+        nodes = [name for name, holder in known.items() if not holder.is_client]
+        added = _by_node([name for name in nodes if name in chosen], hosts, nodes)
+        made = pki.renewed(folder, _signer(session, folder, days), chosen, added, days)
+        pki.store(folder, made)
+        is_rotating = pki.is_rotating(folder)
+    prints = {name: fingerprint_of_pem(made[known[name].certificate]) for name in chosen}
+    if session.as_json:
+        session.object({"folder": str(folder), "files": list(made), "fingerprints": prints})
+        return
+    for name in made:
+        session.data(str(folder / name))
+    for name in filter(prints.__contains__, nodes):
+        session.say(f"If its peer pins {name}, first add the fingerprint {prints[name]} there.")
+    session.say(
+        "Copy each node's .crt and .key to it, and run there:  replctl config reload\n"
+        "Copy each client's folder to that client."
+    )
+    if is_rotating:
+        session.say(f"When all have theirs:  replctl tls rotate {quote(str(folder))} --finish")
+
+
+@tls.command()
+@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.option("--finish", is_flag=True, help="Drop the old CA, once all certificates are renewed.")
+@pass_session
+def rotate(session: Session, folder: Path, finish: bool) -> None:
+    """Replace the CA in DIR by a new one, without a pause in replication.
+
+    At first ca.crt holds both CAs. Install it everywhere, renew and install all certificates, and
+    then run this command with --finish. It does not need the old CA's key.
+    """
+    from repl.cluster import pki
+
+    with _changing(folder):
+        made = pki.finish_rotation(folder) if finish else pki.begin_rotation(folder, DAYS_DEFAULT)
+        pki.store(folder, made)
+    if session.as_json:
+        session.object({"folder": str(folder), "files": list(made)})
+        return
+    for name in made:
+        session.data(str(folder / name))
+    session.say(
+        "Copy ca.crt to both nodes, and run on each:  replctl config reload\n"
+        "Copy each client's ca-cert.pem to that client."
+    )
+    if not finish:
+        session.say(f"When all have it:  replctl tls renew {quote(str(folder))}")
+
+
+@contextlib.contextmanager
+def _changing(folder: Path) -> Iterator[None]:
+    from repl.cluster.files import locked
+
+    try:
+        with locked(folder):
+            yield
+    except OSError as failure:
+        raise _unusable(failure, folder) from failure
+
+
 def _check_name(name: str, what: str, example: str) -> None:
     if not NAME_PATTERN.fullmatch(name):
         raise UsageError(
@@ -111,12 +194,15 @@ def _check_name(name: str, what: str, example: str) -> None:
         )
 
 
-def _by_node(nodes: Sequence[str], hosts: Sequence[str]) -> dict[str, list[str]]:
+def _by_node(
+    nodes: Sequence[str], hosts: Sequence[str], others: Sequence[str] = ()
+) -> dict[str, list[str]]:
     """Return the hosts of each node. A certificate must not carry another node's name."""
     found: dict[str, list[str]] = {}
     for text in hosts:
         node, _, host = text.partition("=")
-        if node not in nodes or not host.isascii() or not host or host in set(nodes) - {node}:
+        is_other_node = host in {*nodes, *others} - {node}
+        if node not in nodes or not host.isascii() or not host or is_other_node:
             raise UsageError(
                 f"{text!r} is not a valid --host.",
                 "it must be NODE=HOST, where NODE is in this command and HOST is not another node",
@@ -130,37 +216,81 @@ def _by_node(nodes: Sequence[str], hosts: Sequence[str]) -> dict[str, list[str]]
 @click.argument("file", metavar="CERTIFICATE", type=click.Path(readable=False, path_type=Path))
 @pass_session
 def show(session: Session, file: Path) -> None:
-    """Show the names, expiry and fingerprint of CERTIFICATE."""
-    from repl.tls.ca import fingerprint_of_pem, names_of_pem
+    """Show the names, expiry and fingerprint of CERTIFICATE.
 
-    data = _read(file)
+    For a directory of `tls init`, list all its certificates with their expiry.
+    """
+    if file.is_dir():
+        _show_all(session, file)
+        return
+    first, *more = _described(file)
+    if session.as_json:
+        session.object({**first.to_json(), "more": [each.to_json() for each in more]})
+        return
+    for each in (first, *more):
+        session.data(f"names        {', '.join(each.names) or 'none'}")
+        session.data(f"valid until  {each.until:%Y-%m-%d %H:%M} UTC{each.remark}")
+        session.data(f"fingerprint  {each.fingerprint}")
+
+
+class _Shown(NamedTuple):
+    names: list[str]
+    until: datetime.datetime
+    fingerprint: str
+
+    @property
+    def remark(self) -> str:
+        from repl.tls.inspection import WARNING_DAYS
+
+        left = self.until - datetime.datetime.now(datetime.UTC)
+        if left.total_seconds() <= 0:
+            return " (expired)"
+        return " (expires soon)" if left.days < WARNING_DAYS else ""
+
+    def to_json(self) -> dict[str, object]:
+        until = self.until.isoformat()
+        return {"names": self.names, "valid_until": until, "fingerprint": self.fingerprint}
+
+
+def _described(file: Path) -> list[_Shown]:
+    from repl.tls.ca import fingerprint_of_pem, names_of_pem, split_pem
+
     try:
-        fingerprint, (names, until) = fingerprint_of_pem(data), names_of_pem(data)
+        return [
+            _Shown(*names_of_pem(each), fingerprint_of_pem(each)) for each in split_pem(_read(file))
+        ]
     except ValueError as failure:
         raise UsageError(
             f"{file} holds no certificate.", str(failure), "replctl tls init DIR NODE..."
         ) from failure
+
+
+def _show_all(session: Session, folder: Path) -> None:
+    from repl.cluster.pki import holders
+
+    paths = [AUTHORITY_CERTIFICATE, *(each.certificate for each in holders(folder).values())]
+    found = [(path, each) for path in paths for each in _described(folder / path)]
     if session.as_json:
-        session.object(
-            {"names": names, "valid_until": until.isoformat(), "fingerprint": fingerprint}
-        )
+        session.object({"certificates": [{"file": path, **each.to_json()} for path, each in found]})
         return
-    session.data(f"names        {', '.join(names) or 'none'}")
-    session.data(f"valid until  {until:%Y-%m-%d %H:%M} UTC")
-    session.data(f"fingerprint  {fingerprint}")
+    width = max(map(len, paths))
+    for path, each in found:
+        session.data(f"{path:{width}}  until {each.until:%F}{each.remark}  {', '.join(each.names)}")
 
 
-def _make(folder: Path, nodes: list[str], hosts: dict[str, list[str]], days: int) -> list[str]:
+def _make(
+    session: Session, folder: Path, nodes: list[str], hosts: dict[str, list[str]], days: int
+) -> list[str]:
     """Write what is missing; return the names of the files written."""
-    from repl.tls.ca import Authority
+    from repl.tls.ca import Authority, authority_days
 
     now = datetime.datetime.now(datetime.UTC)
     _refuse_taken(folder, [name for node in nodes for name in _files_of(node)])
     files: dict[str, tuple[bytes, int]] = {}
     if os.path.exists(folder / AUTHORITY_CERTIFICATE):
-        authority = _load_authority(folder)
+        authority = _signer(session, folder, days)
     else:
-        authority = Authority.new(now, days)
+        authority = Authority.new(now, authority_days(days))
         pem, key_pem = authority.pem()
         files = {AUTHORITY_CERTIFICATE: (pem, 0o644), "ca.key": (key_pem, 0o600)}
     for node in nodes:
@@ -171,13 +301,13 @@ def _make(folder: Path, nodes: list[str], hosts: dict[str, list[str]], days: int
     return list(files)
 
 
-def _make_clients(folder: Path, names: list[str], days: int) -> list[str]:
+def _make_clients(session: Session, folder: Path, names: list[str], days: int) -> list[str]:
     """Write a folder for each client; return the paths of the files written, below `folder`."""
-    authority = _load_authority(folder)
+    authority = _signer(session, folder, days)
     now = datetime.datetime.now(datetime.UTC)
     # The software can tell a client from a node of the same name, but an operator might not.
     _refuse_taken(folder, [taken for name in names for taken in (name, f"{name}.crt")])
-    own, _ = authority.pem()
+    own = _read(folder / AUTHORITY_CERTIFICATE)
     files: dict[str, tuple[bytes, int]] = {}
     for name in names:
         pem, key_pem = authority.certify_client(name, now, days)
@@ -196,22 +326,23 @@ def _refuse_taken(folder: Path, names: list[str]) -> None:
         raise Refused(
             f"{folder / taken[0]} exists already.",
             "existing files are never overwritten, because they may be in use",
-            f"name only new ones, or remove it:  rm -r {folder / taken[0]}",
+            f"name only new ones, or renew it:  replctl tls renew {quote(str(folder))} NAME",
             code="TLS_FILE_EXISTS",
         )
 
 
-def _load_authority(folder: Path) -> Authority:
-    from repl.tls.ca import Authority
+def _signer(session: Session, folder: Path, days: int) -> Authority:
+    from repl.cluster import pki
 
+    now = datetime.datetime.now(datetime.UTC)
     try:
-        return Authority.load(_read(folder / AUTHORITY_CERTIFICATE), _read(folder / "ca.key"))
-    except ValueError as failure:
-        raise UsageError(
-            f"The CA in {folder} cannot be used.",
-            str(failure),
-            "restore its ca.crt and ca.key, or begin in an empty folder",
-        ) from failure
+        authority = pki.signer(folder, now)
+    except OSError as failure:
+        raise _unusable(failure, folder) from failure
+    if warning := pki.shortened(authority, now, days):
+        rotate = f"replctl tls rotate {quote(str(folder))}"
+        session.say(f"Warning: {warning}. For a new CA:  {rotate}")
+    return authority
 
 
 def _write_all(folder: Path, files: dict[str, tuple[bytes, int]]) -> None:

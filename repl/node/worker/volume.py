@@ -1,4 +1,4 @@
-"""One volume in its worker, from open to close: store, core, data path, dialer and clients.
+"""One volume in its worker, from open to close: store, core, data path, link and clients.
 
 `ServedVolume` runs operator commands and reports the volume's status. If the volume cannot be
 opened, it keeps the error, so that status shows it and `adopt` can fix it.
@@ -14,7 +14,6 @@ import socket
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
@@ -22,15 +21,12 @@ from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, VolumeStatus
 from repl.boot import boot_id
 from repl.core.cluster.permits import AskOperator, Manual
+from repl.core.model.liveness import LinkAdvice
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, operator
 from repl.core.volume import Volume
 from repl.errors import Refused, ReplError
 from repl.events import Note, event
-from repl.link.connection import PeerConnection
-from repl.link.dialer import Dialer
-from repl.link.preamble import Preamble
-from repl.link.tls import TlsSocket
 from repl.node.clock import volume_now_s
 from repl.node.worker import commands, resync_commands
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
@@ -38,7 +34,7 @@ from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
-from repl.node.worker.peer_tls import PeerTls
+from repl.node.worker.peer_link import PeerLink
 from repl.node.worker.resync_commands import RESYNC_COMMANDS
 from repl.node.worker_settings import WorkerSettings
 from repl.node.writeback_watch import WritebackGuard
@@ -76,23 +72,17 @@ class ServedVolume:
         self._on_fatal = on_fatal
         self.name = settings.volume.name
         self._node = settings.node
-        self._peer = settings.peer
-        self._tls = (
-            PeerTls(loop, settings, self._secured, self._refused)
-            if self._peer is not None and settings.tls is not None
-            else None
-        )
+        self._link: PeerLink | None = None
+        if settings.peer is not None:
+            self._link = PeerLink(loop, settings, on_change=on_change, on_event=on_event)
         self._store: Store | None = None
         self._engine: DataPath | None = None
-        self._dialer: Dialer | None = None
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self._forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
         #: A description of the operator who disconnected the volume from its peer. Empty while the
         #: volume may connect.
         self._cut_by = settings.volume.cut_by or ""
-        self._link_failure = ""
-        self._reported_failure = ""
         self._stopping = False
         self._writeback_guard = WritebackGuard(bool(settings.volume.lost_writes), on_watch_fd)
         self._clients = VolumeClients(loop, settings.nbd_limits, settings.nbd_writers)
@@ -169,7 +159,7 @@ class ServedVolume:
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
         self._engine.start()
-        self._start_link()
+        self._update_link()
         self._on_change()
 
     def reconfigure(self, settings: WorkerSettings) -> None:
@@ -177,6 +167,9 @@ class ServedVolume:
         before, self._settings = self._settings, settings
         self._timeouts.reconfigure(settings)
         self._clients.set_limits(settings.nbd_limits)
+        for part in (self._link, self._forwarding):
+            if part is not None:
+                part.reconfigure(settings)
         rate = settings.volume.resync_rate_bytes_max
         if self._engine is not None and rate != before.volume.resync_rate_bytes_max:
             core = self._engine.volume
@@ -227,8 +220,7 @@ class ServedVolume:
         resume: the volume's services count as a client, although they were stopped already.
         """
         self._stopping = True
-        if self._dialer is not None:
-            self._dialer.stop()
+        self._update_link()
         engine, names = self._engine, self._client_names()
         if self._forwarding is not None:
             if self._forwarding.backend.gateway.peer_clients:
@@ -252,11 +244,8 @@ class ServedVolume:
         self._close_engine()
 
     def _close_engine(self) -> None:
-        if self._tls is not None:
-            self._tls.close()
-        if self._dialer is not None:
-            self._dialer.stop()
-            self._dialer = None
+        if self._link is not None:
+            self._link.use(None)
         if self._engine is not None:
             if self._forwarding is not None:
                 self._forwarding.use(None)
@@ -268,59 +257,16 @@ class ServedVolume:
 
     # The link to the peer.
 
-    @property
-    def _address_count(self) -> int:
-        return len(self._peer.addresses) if self._peer is not None else 1
-
-    @property
-    def _dials(self) -> bool:
-        return self._peer is not None and self._node < self._peer.name
-
-    def _start_link(self) -> None:
-        if self._peer is None or not self._dials:
-            return
-        timeouts = self._settings.timeouts
-        self._dialer = Dialer(
-            self._loop,
-            Preamble(self.name, self._node, self._peer.name, self._tls is not None),
-            [(address.host, address.port) for address in self._peer.addresses],
-            self._dialled,
-            self._unreachable,
-            connect_timeout_s=timeouts.connect_timeout_s,
-            backoff_max_s=timeouts.reconnect_backoff_max_s,
-            encrypt=None if self._tls is None else self._tls.encrypt,
-        )
-        if not self._cut_by:
-            self._dialer.start()
-
-    def _dialled(self, sock: socket.socket | TlsSocket) -> None:
-        self._link_failure = ""
-        self._attach_peer(sock)
-
-    def _unreachable(self, reason: str) -> None:
-        refusal = self._tls.take_refusal() if self._tls is not None else None
-        if self._engine is not None:
-            core = self._engine.volume
-            for name in core.peer_names:
-                core.peer_unreachable(name, str(refusal or ""), refusal.code if refusal else "")
-        self._dial_failed(reason)
-
-    def _dial_failed(self, reason: str) -> None:
-        self._link_failure = reason
-        if reason != self._reported_failure:
-            # Emit the event once per reason, not on every retry.
-            self._reported_failure = reason
-            assert self._peer is not None
-            self._emit("PEER_UNREACHABLE", reason, peer=self._peer.name)
+    def _update_link(self) -> None:
+        if self._link is not None:
+            self._link.use(None if self._cut_by or self._stopping else self._engine)
 
     def take_peer(self, sock: socket.socket) -> None:
         """Take an incoming peer connection whose preamble the supervisor has checked."""
-        if self._engine is None or self._cut_by or self._stopping or self._dials:
+        if self._link is None:
             sock.close()
-        elif self._tls is not None:
-            self._tls.take(sock)
         else:
-            self._attach_peer(sock)
+            self._link.take(sock)
 
     def take_link(self, sock: socket.socket) -> None:
         """Take an incoming forwarding link whose preamble the supervisor has checked."""
@@ -329,43 +275,16 @@ class ServedVolume:
         else:
             self._forwarding.take_link(sock)
 
-    def _secured(self, sock: TlsSocket) -> None:
-        """Attach an incoming connection after TLS has authenticated the peer."""
-        if self._engine is None or self._cut_by or self._stopping:
-            sock.close()
-        else:
-            self._attach_peer(sock)
-
-    def _refused(self, reason: str) -> None:
-        self._dial_failed(f"a peer's connection was refused: {reason}")
-
-    def _attach_peer(self, sock: socket.socket | TlsSocket) -> None:
-        assert self._peer is not None and self._engine is not None
-        self._reported_failure = ""
-        engine, name = self._engine, self._peer.name
-        peer = PeerConnection(
-            self._loop,
-            sock,
-            partial(engine.frames_received, name),
-            partial(engine.peer_lost, name),
-            self._settings.timeouts.peer_timeout_s,
-        )
-        engine.add_peer(name, peer)
-        self._on_change()
-
     def _changed(self) -> None:
-        in_sync = self._engine is not None and self._engine.volume.has_peer_in_sync
-        if self._dialer is not None and in_sync:
-            self._dialer.established()
+        if self._link is not None:
+            self._link.on_volume_changed()
         if self._forwarding is not None:
             self._forwarding.on_volume_changed()
         self._on_change()
 
-    def _peer_lost(self, _name: str, reason: str) -> None:
-        self._link_failure = reason
-        if self._dialer is not None and not self._cut_by and not self._stopping:
-            self._dialer.lost()
-        self._on_change()
+    def _peer_lost(self, name: str, reason: str) -> None:
+        assert self._link is not None
+        self._link.on_lost(name, reason)
 
     def take_register_result(self, message: dict[str, Any]) -> None:
         """Take the supervisor's answer to a request for the arbiter."""
@@ -468,13 +387,10 @@ class ServedVolume:
             self._cut_by = "" if enabled else operator(by)
         if self._forwarding is not None and not self._stopping:
             self._forwarding.enable_link(enabled)
+        self._update_link()
         if not enabled:
-            if self._dialer is not None:
-                self._dialer.stop()
             for name in self._settings.peer_names:
                 engine.drop_peer(name, "an operator disconnected it")
-        elif self._dialer is not None and not engine.volume.is_connected:
-            self._dialer.start()
         return {"volume": self.status()}
 
     async def _adopt(self, discard: bool, by: str) -> dict[str, Any]:
@@ -545,6 +461,8 @@ class ServedVolume:
             self.open()
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
+        if self._link is not None:
+            self._link.poll()
         self._tally.report(self._client_names(), time.monotonic())
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
@@ -561,18 +479,18 @@ class ServedVolume:
                 os.getpid(),
             )
         core = self._engine.volume
-        # The core's status lacks the fields that only the worker knows. They are added below.
-        status = cast(VolumeStatus, core.status(self._cut_by))
+
+        def of_core(advice: LinkAdvice) -> VolumeStatus:
+            # The core's status lacks the fields that only the worker knows. They are added below.
+            return cast(VolumeStatus, core.status(self._cut_by, advice))
+
+        link = self._link
+        status = of_core(LinkAdvice()) if link is None else link.status(of_core, self._cut_by)
         space = space_of(self._store.backing) if self._store is not None else None
         primary = self._node if core.is_primary else None
         for peer in status["peers"]:
             if peer["role"] == "primary":
                 primary = peer["name"]
-            if peer["connection_state"] == "disconnected":
-                peer["last_failure"] = self._link_failure
-                peer["enabled"] = not self._cut_by
-                if not self._cut_by and self._dials:
-                    peer["connection_state"] = "connecting"
         names, forwarding = self._client_names(), self._forwarding
         return status | {
             "clients": len(names),

@@ -221,14 +221,18 @@ def test_missing_certificate_is_the_reason_and_a_new_one_is_used_at_once(
     async def script() -> None:
         copied = make_certificates(tmp_path / "own", "server")
         kept = (copied / "server.crt").read_bytes()
+        (copied / "server.crt").unlink()
         async with proxies(copied) as (one, _):
-            await works(copied, one)
-            (copied / "server.crt").unlink()
             async with Call(copied) as call:
                 with pytest.raises(TlsRefused, match="No such file"):
                     await call.secure(one)
             (copied / "server.crt").write_bytes(kept)
             await works(copied, one)
+            (copied / "server.crt").write_bytes(kept[:100])
+            await works(copied, one)
+            moved = make_certificates(tmp_path / "moved", "server")
+            one.use_files(TlsServerFiles(f"{moved}/server.crt", f"{moved}/server.key"))
+            await works(moved, one)
 
     play(script)
 
