@@ -4,8 +4,10 @@ CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a
 frozen or does not serve, a takeover that is due and blocked, services that have failed on the
 primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a stopped
 volume, a silent worker, a slow peer, any other waiting client, services that are held or would not
-start, an automatic failover that would not work, a peer that takes no forwarded requests, or a
-listener that waits for its address.
+start, an automatic failover that would not work, a peer that takes no forwarded requests, replicas
+that differ, or a grow that this node cannot follow. The node is also DEGRADED by a listener that
+waits for its address, a certificate that expires or is unusable, or files that a reload found
+invalid.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -131,6 +133,8 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, reason)
     if volume.disk_full:
         return Finding(Level.DEGRADED, "no space is left for the local replica")
+    if volume.growth is not None and volume.growth.problem is not None:
+        return Finding(Level.DEGRADED, volume.growth.problem.why)
     for peer in volume.peers:
         if not peer.is_in_sync:
             return Finding(Level.DEGRADED, describe_peer(peer))
@@ -144,6 +148,8 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, volume.waiting_clients.why)
     if volume.frozen:
         return Finding(Level.DEGRADED, "frozen: its requests wait")
+    if differences := describe_differences(volume):
+        return Finding(Level.DEGRADED, differences)
     if volume.space_low_bytes is not None:
         free = units.format_size(volume.space_low_bytes)
         return Finding(
@@ -156,6 +162,14 @@ def _degraded(volume: Volume) -> Finding | None:
     if volume.forwarding is not None and volume.forwarding.refusal is not None:
         return Finding(Level.DEGRADED, f"no forwarding: {volume.forwarding.refusal.why}")
     return None
+
+
+def describe_differences(volume: Volume) -> str:
+    """Return how much a verify has found to differ; "" for nothing."""
+    if (found := volume.verify) is None or not found.differing_bytes:
+        return ""
+    ranges = "1 range" if found.range_count == 1 else f"{found.range_count} ranges"
+    return f"the replicas differ in {units.format_size(found.differing_bytes)}, in {ranges}"
 
 
 def describe_slow(peer: Peer, slow: Slow) -> str:
@@ -191,8 +205,8 @@ def judge_node(node: Node) -> Finding:
     found = [(volume, judge_volume(volume)) for volume in node.volumes]
     total = len(found)
     unhealthy = [pair for pair in found if pair[1].level is not Level.OK]
-    if not unhealthy and node.waiting_listeners:
-        return Finding(Level.DEGRADED, f"{node.waiting_listeners[0].why}.")
+    if not unhealthy and (concerns := _concerns(node)):
+        return Finding(Level.DEGRADED, f"{concerns[0]}.")
     if not unhealthy:
         return Finding(Level.OK, _all_healthy(total))
     critical = [pair for pair in unhealthy if pair[1].level is Level.CRITICAL]
@@ -212,6 +226,17 @@ def judge_node(node: Node) -> Finding:
     return Finding(Level.DEGRADED, sentence)
 
 
+def _concerns(node: Node) -> list[str]:
+    """Return what degrades the node apart from its volumes."""
+    found = [listener.why for listener in node.waiting_listeners]
+    found += [problem.why.rstrip(".") for problem in node.certificate_problems]
+    # Another refusal leaves files with which the daemon would start.
+    failure = node.reload_failure
+    if failure is not None and failure.code in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
+        found.append("the last reload found the configuration unusable")
+    return found
+
+
 def _all_healthy(total: int) -> str:
     if total == 0:
         return "no volumes are configured."
@@ -219,11 +244,11 @@ def _all_healthy(total: int) -> str:
 
 
 def check_line(node: Node) -> tuple[Level, str]:
-    """Return what `status --check` prints: each unhealthy volume, then each waiting listener."""
+    """Return what `status --check` prints: each unhealthy volume, then what else degrades."""
     level = judge_node(node).level
     found = [(judge_volume(volume), volume.name) for volume in node.volumes]
     unhealthy = [pair for pair in found if pair[0].level is not Level.OK]
     unhealthy.sort(key=lambda pair: -pair[0].level.value)
     sentences = [f"{name}: {finding.sentence}" for finding, name in unhealthy]
-    sentences += [listener.why for listener in node.waiting_listeners]
+    sentences += _concerns(node)
     return level, f"{level.name} {'; '.join(sentences) or _all_healthy(len(found))}"

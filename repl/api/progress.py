@@ -1,4 +1,4 @@
-"""The progress of a resync as text. The percentage is never negative and never 100.
+"""The progress of a resync or a verify as text. The percentage is never negative and never 100.
 
 While the status shows a resync, it is unfinished, whatever its numbers say.
 """
@@ -6,7 +6,7 @@ While the status shows a resync, it is unfinished, whatever its numbers say.
 from __future__ import annotations
 
 from repl import units
-from repl.api.status import Peer, Resync
+from repl.api.status import Peer, Resync, Verify
 
 PERCENT_MAX = 99.9
 """The highest percentage of an unfinished resync, at the printed precision."""
@@ -23,11 +23,24 @@ def percent(resync: Resync) -> float:
 
 def describe(peer: Peer, resync: Resync) -> str:
     """Return percentage, remainder, rate and time left: "62.3 %   6.1 GiB left ..."."""
-    left = f"{percent(resync):4.1f} %   {units.format_size(resync.remaining_bytes)} left"
     if peer.replication_state == "paused":
-        return f"{left}   {resync.stalled or 'paused'}"
-    if resync.stalled:
-        return f"{left}   stalled: {resync.stalled}"
+        return _described(resync, resync.stalled or "paused")
+    return _described(resync, resync.stalled and f"stalled: {resync.stalled}")
+
+
+def describe_verify(verify: Verify) -> str:
+    """Return the same for a verify or a repair; "" unless one is running or stopped."""
+    if (progress := verify.progress) is None:
+        return ""
+    if verify.state == "stopped":
+        return _described(progress, ": ".join(filter(None, ("stopped", progress.stalled))))
+    return _described(progress, progress.stalled and f"waiting: {progress.stalled}")
+
+
+def _described(resync: Resync, halted: str) -> str:
+    left = f"{percent(resync):4.1f} %   {units.format_size(resync.remaining_bytes)} left"
+    if halted:
+        return f"{left}   {halted}"
     if resync.rate_bytes_per_s < 1:
         return f"{left}   no progress at the moment"
     rate = units.format_rate(resync.rate_bytes_per_s)

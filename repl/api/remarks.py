@@ -28,7 +28,8 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
     for peer in volume.peers:
         if peer.connection_state != "connected":
             yield from _contact(peer, now_s)
-            if peer.last_failure and peer.connection_state != "refused":
+            is_explained = peer.link_problem is not None or peer.connection_state == "refused"
+            if peer.last_failure and not is_explained:
                 yield f"last failure: {peer.last_failure.rstrip('.')}"
         elif peer.resync is not None:
             yield from _away(peer, now_s)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from repl.api.schema import (
     BlockerStatus,
+    ErrorStatus,
     NodeStatus,
     PeerStatus,
     RemovedMemberStatus,
@@ -44,7 +45,7 @@ class Promotable:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """A resync in progress. No amount is negative. `eta_s` is None without an estimate."""
+    """A resync or verify in progress. No amount is negative. `eta_s` is None if it is unknown."""
 
     done_bytes: int
     remaining_bytes: int
@@ -115,6 +116,8 @@ class Peer:
     last_failure: str = ""
     #: None if the daemon does not say.
     is_encrypted: bool | None = None
+    #: Why it is not connected, or keeps losing the connection.
+    link_problem: Blocker | None = None
 
     @property
     def is_in_sync(self) -> bool:
@@ -170,7 +173,7 @@ class Forwarding:
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """A reason why a failover, the services or forwarding would not work now."""
+    """A reason why a failover, a service, a link or the like does not work, or would not."""
 
     code: str
     why: str
@@ -208,6 +211,32 @@ class Attachment:
 
     device: str
     mount_points: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Verify:
+    """What verifies have found, and the latest verify or repair."""
+
+    differing_bytes: int
+    range_count: int
+    #: When the last verify of the whole volume finished.
+    verified_s: float | None
+    is_repair: bool
+    #: "running", "stopped" or "finished"; "" if there was no run.
+    state: str
+    #: None unless it is running or stopped. `stalled` says why it waits or was stopped.
+    progress: Resync | None
+
+
+@dataclass(frozen=True, slots=True)
+class Growth:
+    """A grow that has not finished on both nodes."""
+
+    size_bytes: int
+    remaining_bytes: int
+    #: The peer that has not stored the new size yet; else "".
+    waits_for: str
+    problem: Blocker | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,6 +278,13 @@ class Volume:
     #: "starting", "restarting" or "stopping" while the worker does that; else "".
     worker_transition: str = ""
     attachment: Attachment | None = None
+    verify: Verify | None = None
+    growth: Growth | None = None
+    #: Unreadable sectors that were rewritten from the peer since the worker started.
+    repaired_sectors: int = 0
+    #: The discarded versions that this node keeps, and their size.
+    undo_versions: int = 0
+    undo_bytes: int = 0
 
     @property
     def is_forwarding(self) -> bool:
@@ -281,11 +317,18 @@ class Node:
     #: How long the daemon has run.
     uptime_s: float | None = None
     waiting_listeners: tuple[WaitingListener, ...] = ()
+    certificate_problems: tuple[Blocker, ...] = ()
+    reload_failure: Problem | None = None
+    #: Each reloaded key that is not in effect yet, and what makes it so.
+    pending_keys: tuple[tuple[str, str], ...] = ()
+    #: What went wrong in the hook's last run.
+    hook_failure: str = ""
 
 
 def read_node(status: Mapping[str, object]) -> Node:
     """Interpret the result of `GET /v1/status`."""
     node = conform(NodeStatus, status)
+    config, hook = node.get("config"), node.get("hook")
     return Node(
         name=node.get("node") or UNKNOWN,
         volumes=tuple(map(_volume, node.get("volumes", ()))),
@@ -295,6 +338,12 @@ def read_node(status: Mapping[str, object]) -> Node:
             for listener in node.get("listeners", ())
             if listener.get("waiting")
         ),
+        reload_failure=_error(config.get("failure"), "it was refused") if config else None,
+        pending_keys=tuple(
+            (change.get("key") or UNKNOWN, change.get("next", ""))
+            for change in (config.get("pending", ()) if config else ())
+        ),
+        hook_failure=hook.get("last_failure", "") if hook else "",
     )
 
 
@@ -304,7 +353,9 @@ def read_volume(status: Mapping[str, object]) -> Volume:
 
 
 def _volume(volume: VolumeStatus) -> Volume:
-    problem, space, export = _problem(volume), volume.get("space"), volume.get("export")
+    problem = _error(volume.get("problem"), "the volume could not be opened")
+    space, export = volume.get("space"), volume.get("export")
+    undo, sectors = volume.get("undo"), volume.get("repaired_sectors")
     has_no_worker = "worker_pid" in volume and not volume["worker_pid"]
     code = "" if problem is None else problem.code
     return Volume(
@@ -338,6 +389,33 @@ def _volume(volume: VolumeStatus) -> Volume:
         io_fallback=_io_fallback(volume),
         worker_transition=_worker_transition(volume, code),
         attachment=_attachment(volume),
+        verify=_verify(volume),
+        repaired_sectors=sectors.get("total", 0) if sectors else 0,
+        undo_versions=undo.get("versions", 0) if undo else 0,
+        undo_bytes=undo.get("used_bytes", 0) if undo else 0,
+    )
+
+
+def _verify(volume: VolumeStatus) -> Verify | None:
+    if (found := volume.get("verify")) is None:
+        return None
+    run, progress = found.get("run"), None
+    if run and run.get("state") in ("running", "stopped"):
+        progress = Resync(
+            done_bytes=run.get("done_bytes", 0),
+            remaining_bytes=run.get("remaining_bytes", 0),
+            rate_bytes_per_s=run.get("rate_bytes_per_s", 0),
+            eta_s=run.get("eta_s"),
+            stalled=run.get("reason", ""),
+            rate_limit_bytes_per_s=run.get("rate_limit_bytes_per_s", 0),
+        )
+    return Verify(
+        differing_bytes=found.get("differing_bytes", 0),
+        range_count=found.get("range_count", 0),
+        verified_s=found.get("verified_s"),
+        is_repair=run is not None and run.get("kind") == "repair",
+        state=run.get("state", "") if run else "",
+        progress=progress,
     )
 
 
@@ -421,10 +499,10 @@ def _services(volume: VolumeStatus) -> Services | None:
     )
 
 
-def _problem(volume: VolumeStatus) -> Problem | None:
-    if (error := volume.get("problem")) is None:
+def _error(error: ErrorStatus | None, what_by_default: str) -> Problem | None:
+    if error is None:
         return None
-    what = error.get("what") or "the volume could not be opened"
+    what = error.get("what") or what_by_default
     return Problem(error.get("code") or UNKNOWN, what, error.get("why", ""), error.get("next", ""))
 
 

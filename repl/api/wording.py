@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from repl import units
 from repl.api import health, remarks
 from repl.api.health import Level
-from repl.api.status import Node, Peer, Volume
+from repl.api.status import Blocker, Node, Peer, Volume
 
 Line = tuple[str, str]
 
@@ -75,9 +76,9 @@ def link(peer: Peer) -> str:
         state = f"up {peer.round_trip_s * 1000:.1f} ms"
     else:
         state = "up"
-    if peer.is_encrypted is None:
-        return state
-    return f"{state}, {'encrypted' if peer.is_encrypted else 'not encrypted'}"
+    if peer.is_encrypted is not None:
+        state += ", encrypted" if peer.is_encrypted else ", not encrypted"
+    return state if peer.link_problem is None else f"{state}  [{peer.link_problem.code}]"
 
 
 def device(volume: Volume) -> str:
@@ -106,7 +107,8 @@ def _manual_failover(volume: Volume) -> str:
     is_primary, promotable = volume.role == "primary", volume.promotable
     standby = volume.peers[0].name if is_primary else "this node"
     if volume.is_in_sync:
-        return f"ready: {standby} has every write"
+        doubt = ", but the replicas differ" if health.describe_differences(volume) else ""
+        return f"ready: {standby} has every write{doubt}"
     if any(peer.is_split_brain for peer in volume.peers):
         return "not ready: the replicas have diverged"
     if not is_primary and promotable is not None and promotable.ok:
@@ -116,10 +118,45 @@ def _manual_failover(volume: Volume) -> str:
     return f"not ready: {standby} is not in sync"
 
 
+def verified(volume: Volume) -> str:
+    """Return what verifies have found, and when; "" if there is nothing to say."""
+    if (found := volume.verify) is None:
+        return ""
+    when = remarks.moment(found.verified_s)
+    last = f"the last full verify ended at {when}" if when else ""
+    differences = health.describe_differences(volume) or (last and "no difference is known")
+    return "; ".join(filter(None, (differences, last)))
+
+
+def growth(volume: Volume) -> str:
+    """Return the state of a grow; "" unless one is under way."""
+    if (found := volume.growth) is None:
+        return ""
+    parts = [f"to {units.format_size(found.size_bytes)}"]
+    if found.problem is not None:
+        parts.append(f"not possible here  [{found.problem.code}]")
+    if found.remaining_bytes:
+        parts.append(f"{units.format_size(found.remaining_bytes)} left to zero")
+    if found.waits_for:
+        parts.append(f"waiting for {found.waits_for}")
+    return ", ".join(parts)
+
+
+def undo(volume: Volume) -> str:
+    """Return the discarded versions that this node keeps; "" for none."""
+    if not (count := volume.undo_versions):
+        return ""
+    versions = "1 discarded version" if count == 1 else f"{count} discarded versions"
+    return f"{versions}, {units.format_size(volume.undo_bytes)}:  replctl undo list {volume.name}"
+
+
 def summaries(volume: Volume) -> Iterator[Line]:
-    """Yield the state of the volume's device, failover, services and clients, if it has them."""
+    """Yield one line for each thing that the volume has, such as a device or services."""
     for label, summary in (
         ("Device", device),
+        ("Growing", growth),
+        ("Verified", verified),
+        ("Undo", undo),
         ("Failover", failover),
         ("Services", remarks.services),
         ("Clients", remarks.clients),
@@ -133,10 +170,40 @@ def node_explanations(node: Node) -> Iterator[Line]:
     for listener in node.waiting_listeners:
         yield "Why", f"{listener.why}."
         yield "Next", listener.next_step
+    for problem in node.certificate_problems:
+        yield from _advice("Why", problem)
+    if (failure := node.reload_failure) is not None:
+        yield "What", f"the last reload changed nothing. {failure.what}  [{failure.code}]"
+        yield from (("Why", line) for line in failure.why.splitlines())
+        yield "Next", failure.next_step
+    for key, next_step in node.pending_keys:
+        yield "Note", f"the new value of {key} is not in effect yet."
+        yield "Next", next_step
+    if node.hook_failure:
+        yield "Note", f"the hook's last run failed: {node.hook_failure}"
+
+
+def _advice(label: str, problem: Blocker) -> Iterator[Line]:
+    yield label, f"{problem.why}  [{problem.code}]"
+    if problem.next_step:
+        yield "Next", problem.next_step
 
 
 def explanations(volume: Volume) -> Iterator[Line]:
-    """Yield what is wrong with a volume, why, and what to run."""
+    """Yield what is wrong with a volume, why, and what to run. Then what else deserves a look."""
+    yield from _main_explanation(volume)
+    for peer in volume.peers:
+        # Unless the peer is in sync, the daemon has put the problem into the volume's `why`.
+        if peer.link_problem is not None and peer.link_problem.why.rstrip(".") not in volume.why:
+            yield from _advice("Note", peer.link_problem)
+    if count := volume.repaired_sectors:
+        sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
+        yield "Note", f"{sectors} rewritten from the peer; check this node's disk."
+    if (verify := volume.verify) and verify.state == "stopped" and not verify.is_repair:
+        yield "Note", f"to continue the verify:  replctl verify {volume.name} --resume"
+
+
+def _main_explanation(volume: Volume) -> Iterator[Line]:
     finding, problem = health.judge_volume(volume), volume.problem
     why, next_step = volume.why, volume.next_step
     if volume.worker_transition:
@@ -151,6 +218,8 @@ def explanations(volume: Volume) -> Iterator[Line]:
     elif (blocker := health.services_blocker(volume)) and blocker.why == finding.sentence:
         why = f"{blocker.why}; {why}" if why else f"{blocker.why}."
         next_step = blocker.next_step
+    elif volume.growth is not None and volume.growth.problem is not None:
+        why, next_step = volume.growth.problem.why, volume.growth.problem.next_step
     elif not why and finding.level is not Level.OK:
         why = f"{finding.sentence}."
     if not next_step and finding.level is not Level.OK:
@@ -172,6 +241,11 @@ def _default_next_step(volume: Volume) -> str:
     if volume.role == "secondary" and not connected and volume.promotable is not None:
         # For a disconnected secondary, show what its promotion would need.
         return volume.promotable.next_step
+    if volume.is_in_sync and health.describe_differences(volume):
+        return (
+            f"see the ranges:  replctl verify {volume.name} --show;  then keep one node's data:  "
+            f"replctl verify {volume.name} --repair --from NODE"
+        )
     if volume.space_low_bytes is not None:
         return f"free some space under the backing of {volume.name} on this node"
     if volume.is_in_sync and volume.failover is not None and volume.failover.blockers:

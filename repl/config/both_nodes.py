@@ -116,7 +116,7 @@ def _listen_address(own: Any) -> str | None:
     if len(texts) == 1:
         return str(texts[0])
     try:
-        ports = {parse_address(text.strip(), kinds.PEER_PORT).port for text in texts}
+        ports = {parse_address(str(text).strip(), kinds.PEER_PORT).port for text in texts}
     except ValueError:
         return None
     return f"*:{ports.pop()}" if len(ports) == 1 else None

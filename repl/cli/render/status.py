@@ -11,7 +11,7 @@ from typing import TextIO
 from repl import units
 from repl.api import health, wording
 from repl.api.health import Level
-from repl.api.progress import describe, percent
+from repl.api.progress import describe, describe_verify, percent
 from repl.api.schema import NodeStatus, conform
 from repl.api.status import Node, Peer, Volume, read_node
 from repl.api.wording import Line
@@ -114,3 +114,7 @@ def _progress(volume: Volume, is_unicode: bool) -> Iterable[Line]:
             bar = progress.bar(percent(peer.resync), is_unicode)
             yield "Resync", f"{bar}  {way.get(peer.replication_state, '')}"
             yield "", describe(peer, peer.resync)
+    if (verify := volume.verify) is not None and verify.progress is not None:
+        label = "Repair" if verify.is_repair else "Verify"
+        yield label, progress.bar(percent(verify.progress), is_unicode)
+        yield "", describe_verify(verify)
