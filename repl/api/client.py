@@ -84,6 +84,10 @@ class Client:
         """Return the volume's discarded versions on this node, and each node's room for more."""
         return self._request("GET", f"/v1/volumes/{quote(name)}/undo")
 
+    def verify(self, name: str) -> dict[str, Any]:
+        """Return what verifying the volume has found, with all ranges."""
+        return self._request("GET", f"/v1/volumes/{quote(name)}/verify")
+
     def act(
         self,
         name: str,

@@ -161,30 +161,25 @@ def test_interrupt_ends_quietly(
     assert replctl("wait", "r0", "--for", "primary").exit_status == 130
 
 
-def test_start_imports_nothing_heavy() -> None:
-    code = (
-        "import sys\nfrom repl.cli.main import main\nstatus = main(['version'])\n"
-        "heavy = {'pydantic', 'rich', 'aiohttp', 'asyncio', 'structlog', 'uvloop'}\n"
-        "sys.exit(status or ','.join(sorted(heavy & sys.modules.keys())) or 0)"
-    )
-    environment = {**os.environ, "REPL_SOCKET": "/nonexistent/repld.sock"}
-    done = subprocess.run(
-        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=60
-    )
-    assert done.returncode == 0, done.stderr
-
-
-def test_status_check_needs_no_drawing(daemon: FakeDaemon) -> None:
+@pytest.mark.parametrize("arguments", [["status"], ["status", "--check"], ["version"]])
+def test_start_imports_only_what_the_verb_needs(daemon: FakeDaemon, arguments: list[str]) -> None:
     daemon.serve_status(recorded.status(recorded.volume()))
     code = (
-        "import sys\nfrom repl.cli.main import main\nstatus = main(['status', '--check'])\n"
-        "sys.exit(status or ','.join({'rich', 'pydantic'} & sys.modules.keys()) or 0)"
+        "import sys\nbefore = set(sys.modules)\nfrom repl.cli.main import main\n"
+        "status = main(sys.argv[1:])\nprint(*sys.modules.keys() - before)\nsys.exit(status)"
     )
-    environment = {**os.environ, "REPL_SOCKET": daemon.socket_path}
-    done = subprocess.run(
-        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=60
-    )
-    assert (done.returncode, done.stdout) == (0, "OK 1 volume is healthy.\n"), done.stderr
+    command = [sys.executable, "-c", code, "--socket", daemon.socket_path, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    modules = set(done.stdout.splitlines()[-1].split())
+    packages = {name.partition(".")[0] for name in modules}
+    assert packages - sys.stdlib_module_names == {"click", "repl"}
+    assert not packages & {"asyncio", "tomllib", "subprocess", "logging", "difflib"}
+    assert {
+        name for name in modules if name.startswith(("repl.cli.commands.", "repl.config."))
+    } == {
+        f"repl.cli.commands.{arguments[0]}",
+        "repl.config.constants",
+    }
 
 
 def test_reader_that_leaves_early_causes_no_traceback(daemon: FakeDaemon) -> None:

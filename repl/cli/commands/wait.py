@@ -7,8 +7,6 @@ may just be starting.
 
 from __future__ import annotations
 
-import shutil
-import sys
 import time
 from dataclasses import dataclass
 from typing import Any
@@ -18,18 +16,14 @@ import click
 from repl import units
 from repl.api import health
 from repl.api.client import READ_TIMEOUT_S
-from repl.api.progress import describe
+from repl.api.progress import describe, percent
 from repl.api.status import Volume, read_volume
 from repl.cli import names
-from repl.cli.output import Session, pass_session, write
-from repl.cli.render import progress
-from repl.cli.render.page import is_unicode
+from repl.cli.output import Session, pass_session
+from repl.cli.progress_line import ProgressLine
 from repl.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
-from repl.sanitize import one_line
 
 POLL_INTERVAL_S = 0.25
-PROGRESS_INTERVAL_S = 3.0
-"""The time between two progress lines, where a line cannot be redrawn."""
 UNREACHABLE_GRACE_S = 15.0
 STARTING_GRACE_S = 3.0
 REQUEST_TIMEOUT_MIN_S = 0.5
@@ -76,7 +70,7 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     than --timeout.
     """
     started_s = time.monotonic()
-    with _ProgressLine(plain) as line:
+    with ProgressLine(plain) as line:
         volume = _wait(session, name, state, timeout_s, line)
     waited_s = round(time.monotonic() - started_s, 3)
     if session.as_json:
@@ -90,7 +84,7 @@ def _in_words(state: str) -> str:
 
 
 def _wait(
-    session: Session, name: str, state: str, timeout_s: float | None, line: _ProgressLine
+    session: Session, name: str, state: str, timeout_s: float | None, line: ProgressLine
 ) -> Volume:
     now_s = last_contact_s = time.monotonic()
     deadline_s = None if timeout_s is None else now_s + timeout_s
@@ -112,7 +106,7 @@ def _wait(
             outcome = judge(volume, state)
             if outcome.reached:
                 return volume
-            line.show(volume)
+            _show_resync(line, volume)
         now_s = time.monotonic()
         if deadline_s is not None and now_s >= deadline_s:
             waited = units.format_duration(timeout_s or 0.0)
@@ -172,41 +166,8 @@ def _judge_services(volume: Volume) -> Outcome:
     return Outcome(False, f"they are {volume.services.state}, and its role is {volume.role}")
 
 
-class _ProgressLine:
-    """The progress of a running resync on stderr: one redrawn line, or periodic lines."""
-
-    def __init__(self, plain: bool) -> None:
-        self._stream = sys.stderr
-        self._is_terminal = self._stream.isatty()
-        self._plain = plain
-        self._shown_cells = 0
-        self._next_plain_s = 0.0
-
-    def __enter__(self) -> _ProgressLine:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        if self._shown_cells:
-            self._redraw("")
-            self._stream.write("\r")
-            self._stream.flush()
-
-    def show(self, volume: Volume) -> None:
-        """Show the first resync of `volume`, on a terminal or with --progress."""
-        running = [(peer, peer.resync) for peer in volume.peers if peer.resync is not None]
-        if not running or not (self._is_terminal or self._plain):
+def _show_resync(line: ProgressLine, volume: Volume) -> None:
+    for peer in volume.peers:
+        if peer.resync is not None:
+            line.show(volume.name, describe(peer, peer.resync), percent(peer.resync))
             return
-        peer, resync = running[0]
-        words = one_line(progress.line(peer, resync, is_unicode(self._stream)))
-        if self._is_terminal:
-            self._redraw(f"{volume.name}  {words}")
-        elif time.monotonic() >= self._next_plain_s:
-            self._next_plain_s = time.monotonic() + PROGRESS_INTERVAL_S
-            write(self._stream, f"{volume.name}  {one_line(describe(peer, resync))}")
-            self._stream.flush()
-
-    def _redraw(self, text: str) -> None:
-        cells = text[: shutil.get_terminal_size().columns - 1]
-        self._stream.write("\r" + cells + " " * (self._shown_cells - len(cells)))
-        self._stream.flush()
-        self._shown_cells = len(cells)

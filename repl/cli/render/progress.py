@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import math
 
-from repl.api.progress import describe, percent
-from repl.api.status import Peer, Resync
-
 BAR_CELLS = 30
 _EIGHTHS = " ▏▎▍▌▋▊▉"
 
@@ -19,8 +16,3 @@ def bar(share_percent: float, unicode: bool) -> str:
         return "[" + "#" * full + "-" * (BAR_CELLS - full) + "]"
     partial = _EIGHTHS[part] if part else ""
     return "█" * full + partial + "─" * (BAR_CELLS - full - len(partial))
-
-
-def line(peer: Peer, resync: Resync, unicode: bool) -> str:
-    """Return the bar and its description."""
-    return f"{bar(percent(resync), unicode)}  {describe(peer, resync)}"

@@ -30,13 +30,12 @@ def resyncing_peer(**fields: Any) -> tuple[Peer, Resync]:
     remaining_bytes=ANY_NUMBER,
     rate_bytes_per_s=ANY_NUMBER,
     eta_s=ANY_NUMBER,
-    unicode=st.booleans(),
 )
-def test_progress_is_at_least_zero_and_below_a_hundred(unicode: bool, **fields: Any) -> None:
+def test_progress_is_at_least_zero_and_below_a_hundred(**fields: Any) -> None:
     peer, resync = resyncing_peer(**fields)
     share = percent(resync)
     assert 0 <= share < 100
-    text = progress.line(peer, resync, unicode)
+    text = describe(peer, resync)
     assert "100.0 %" not in text
     assert not any(part.startswith("-") and part[1:2].isdigit() for part in text.split())
     assert "nan" not in text and "inf" not in text
