@@ -82,6 +82,9 @@ PROOFS = {
     "repl/store/metadata/file.py::make_volumes_dir": _OPENS,
     "repl/store/metadata/file.py::sync_dir": _OPENS,
     "repl/store/open.py::_finish_creation": _OPENS,
+    "repl/store/renaming.py::_rename": (
+        "store/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
+    ),
     "repl/store/undo.py::UndoArea.__init__": _UNDO_RESUMED,
     "repl/store/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",
     "repl/store/undo.py::UndoArea._stop_saving": _SAVED_FIRST,

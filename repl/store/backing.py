@@ -130,7 +130,7 @@ class Backing:
         self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
         self._layers = layers_of(path)
         self._marker: TruncationMarker | None = None
-        #: The markers of smaller sizes. Another thread may still be looking at one.
+        #: The markers of earlier sizes. Another thread may still be looking at one.
         self._old_markers: list[TruncationMarker] = []
         #: Set while a discarded version is kept whole (docs/internals/undo.md).
         self.saver: Saver | None = None
@@ -194,7 +194,6 @@ class Backing:
 
     def resize(self, size_bytes: int) -> None:
         """Use the first `size_bytes` from now on. The backing must have them."""
-        assert size_bytes >= self.size_bytes
         self.size_bytes = size_bytes
         # A marker that is gone stays in place, as the evidence of a truncation.
         if self._marker is not None and self._marker.is_intact():

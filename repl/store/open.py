@@ -33,8 +33,11 @@ from repl.store.block_identity import attachment_of
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import OPENING_COMMIT, Loaded, Metadata
 from repl.store.metadata.format import DIRTY_ID, PEER_SLOTS, Layout
+from repl.store.renaming import take_metadata
 from repl.store.samples import Sampler
 from repl.store.stamp import BackingKind, Stamp, difference
+from repl.store.undo import UndoArea
+from repl.undo.file import folder_of
 
 RandomId = Callable[[], int]
 
@@ -47,6 +50,7 @@ class Store:
     maps: Bitmaps
     metadata: Metadata
     backing: Backing
+    undo: UndoArea
     #: Messages about damage found in the metadata.
     reports: list[str]
     #: Risks that the operator should know of, as (event code, sentence).
@@ -106,16 +110,22 @@ def open_store(
     with _explained(request), contextlib.ExitStack() as undo:
         metafile.make_volumes_dir(state_dir)
         file = metafile.open_locked(request.metadata_path, name)
-        if file is None:
-            if os.path.lexists(backing_path):
-                # Report an unusable path first, so that the error never suggests an adoption that
-                # would fail.
-                _check_path(request)
-                with contextlib.closing(Backing.open(backing_path, name)) as backing:
+        former = ""
+        if file is None and os.path.lexists(backing_path):
+            # Report an unusable path first, so that the error never suggests an adoption that
+            # would fail.
+            _check_path(request)
+            with contextlib.closing(Backing.open(backing_path, name)) as backing:
+                former = take_metadata(state_dir, name, backing)
+                if (file := metafile.open_locked(request.metadata_path, name)) is None:
                     raise _unknown(request, backing)
+        if file is None:
             file = _create_metadata(request, _creating_stamp(request), known_zeroes=True)
         undo.callback(file.close)
         store = _open_with(request, file, undo)
+        if former:
+            text = f"{name} has the backing of {former}, and has taken over its metadata"
+            store.warnings.append(("VOLUME_RENAMED", text))
         undo.pop_all()
         return store
 
@@ -289,8 +299,10 @@ def _open_with(
     for peer in request.peer_names:
         if peer not in loaded.maps.dirty:
             loaded.maps.dirty[peer] = Bitmaps.empty(record.size_bytes, (peer,)).dirty[peer]
+    folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
+    area = UndoArea(folder, backing, record.node_id, trusted=trusted)
     return Store(
-        record, loaded.maps, loaded.metadata, backing, loaded.reports, warnings, sampler, file
+        record, loaded.maps, loaded.metadata, backing, area, loaded.reports, warnings, sampler, file
     )
 
 

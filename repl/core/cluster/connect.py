@@ -19,7 +19,7 @@ from repl.core.cluster.token_renewal import TokenRenewal
 from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import AWAITED, MIRROR, SOURCE_ACTIONS, Action, Decision, decide
 from repl.core.handshake.hello import Hello
-from repl.core.model import throttle
+from repl.core.model import throttle, undo
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
@@ -160,6 +160,7 @@ class Session:
             "disk_state": fields.text("disk_state", 40),
         }
         self.peer.their_throttle = throttle.settings_from(fields)
+        self.peer.undo_room = undo.room_from(fields)
         self.token_renewal.on_status(fields)
         if fields.has("notice"):
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)

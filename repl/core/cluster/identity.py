@@ -202,7 +202,7 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
         given_up = theirs.discarded_id == known.node_id
         if decision.action in SOURCE_ACTIONS and not (volume.is_primary or given_up):
             assert known.node_id not in possibly_newer(record), "a newer replica would be forgotten"
-        known = replace(known, node_id=theirs.node_id, tokens=(), base_from=0, base_to=0)
+        known = PeerRecord(peer.name, theirs.node_id, contact_lost_s=known.contact_lost_s)
     shown = 0 if theirs.fresh else theirs.lineage[0].id
     if within(record.lineage, shown, known.base_from, known.base_to):
         # Narrow the bitmap base to the generation that the peer actually stored. Otherwise, if a

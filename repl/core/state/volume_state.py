@@ -39,9 +39,11 @@ from repl.core.model.states import (
 )
 from repl.core.model.throttle import Throttle, ThrottleSettings
 from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
+from repl.core.model.undo import Room, room_to_json
 from repl.core.model.verdict import Verdict
 from repl.core.model.write import Write
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
+from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
 from repl.events import Note, event
 
@@ -143,6 +145,9 @@ class VolumeState:
         #: Describes the write that found the backing's filesystem full. Empty while none is
         #: waiting.
         self.full = ""
+        self.sectors = Sectors(self)
+        #: The room in this node's undo area; None until the caller has reported it.
+        self.undo_room: Room | None = None
         #: The node id of the replica that an operator has just discarded in favour of the peer's.
         self.discarded_id = discarded_id
         #: Whether this node has a gateway (`export = "any"`). Its hello says so.
@@ -523,6 +528,8 @@ class Peer:
         self.peer_status: dict[str, str] = {}
         #: The peer's resync settings: pause and rate limit.
         self.their_throttle = ThrottleSettings()
+        #: The room in the peer's undo area; None if the peer reports none.
+        self.undo_room: Room | None = None
         self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
 
     # Queries for the rest of the core.
@@ -710,6 +717,7 @@ class Peer:
         """Queue this node's role, disk state and resync throttle, with `more` fields."""
         volume = self.volume
         body = {"role": volume.role_text, "disk_state": volume.disk_state_text}
+        more = room_to_json(volume.undo_room) | more
         self.send_control(Type.STATUS, body | throttle.settings_to_json(volume.throttle.own) | more)
 
     def send_numbered(

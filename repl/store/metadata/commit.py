@@ -209,6 +209,10 @@ class Metadata:
         """Set the backing's stamp. It is stored with the next superblock record."""
         self._state.body = replace(self._state.body, stamp=stamp)
 
+    def set_volume(self, name: str) -> None:
+        """Set the volume's name. It is stored with the next superblock record."""
+        self._state.body = replace(self._state.body, volume=name)
+
     def prepare(self, commit: Commit, samples: Samples | None = None) -> Prepared:
         """Compute the writes for a commit. Call it in the order of the commit numbers.
 
@@ -350,6 +354,11 @@ class Loaded:
     metadata: Metadata
 
 
+def read_body(file: MetadataFile, name: str) -> Body:
+    """Return the newest record's body, whichever volume it names. Raises like `Metadata.load`."""
+    return _choose(file, name, "").superblock.body
+
+
 def _choose(file: MetadataFile, name: str, path: str) -> Choice:
     slots_raw = (
         file.pread(superblock_offset(0), SUPERBLOCK_SLOT_BYTES),
@@ -388,13 +397,17 @@ def _peers_of(commit: Commit, record: VolumeRecord) -> list[str]:
 
 
 def _with_slots(slot_names: tuple[str, ...], peers: Iterable[str]) -> tuple[str, ...]:
-    """Return the slot table with a slot for each peer. The caller must ensure that they fit."""
-    names = list(slot_names)
-    for peer in peers:
+    """Return the slot table with a slot for each peer. The caller must ensure that they fit.
+
+    The slot of a name that is not among `peers` is used again.
+    """
+    names, wanted = list(slot_names), list(peers)
+    for peer in wanted:
         assert peer, "a dirty map belongs to a named peer"
         if peer not in names:
-            assert "" in names, f"no slot is left for the dirty map of {peer}"
-            names[names.index("")] = peer
+            free = [slot for slot, name in enumerate(names) if name not in wanted]
+            assert free, f"no slot is left for the dirty map of {peer}"
+            names[free[0]] = peer
     return tuple(names)
 
 

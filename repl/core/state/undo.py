@@ -1,0 +1,26 @@
+"""Asking the data path to keep a replica's content before an operator's command overwrites it."""
+
+from __future__ import annotations
+
+from repl.core.model.undo import Cause, Room
+from repl.core.state.volume_state import VolumeState
+
+__all__ = ["Cause", "keep_version", "set_room"]
+
+
+def keep_version(volume: VolumeState, cause: Cause) -> None:
+    """Keep the replica's present content. It may be overwritten after the next requested commit.
+
+    An inconsistent replica is no version of the volume. Keeping it would also end the version
+    that the interrupted resync began with.
+    """
+    if not volume.record.inconsistent:
+        volume.outbox.keep = cause
+        volume.outbox.changed = True
+
+
+def set_room(volume: VolumeState, room: Room) -> None:
+    """Record the room in this node's undo area, and tell the peer of a change."""
+    if room != volume.undo_room:
+        volume.undo_room = room
+        volume.send_status()
