@@ -58,7 +58,6 @@ class ResyncReader:
         self._backing = backing
         self._disk = disk
         self._failed = failed
-        self._block_bytes = 1 << volume.maps.remaining.block_shift
         #: The chunks read in this turn, by number: (data, its pool buffer or None if not pooled).
         self._ready: dict[object, tuple[bytearray | memoryview, Chunk | None]] = {}
         self._pool = ChunkPool(ByteBudget(POOL_BYTES_MAX), POOL_BYTES_MAX, SPARE_BYTES_MAX)
@@ -71,7 +70,8 @@ class ResyncReader:
             start, end = self._data
             if digest or not start <= offset < end or (owner := self._pool.take(length)) is None:
                 # Looking for holes and computing digests are left to a thread.
-                work = partial(self._read_chunk, offset, length, digest)
+                block_bytes = 1 << self._volume.maps.remaining.block_shift if digest else 0
+                work = partial(self._read_chunk, offset, length, block_bytes)
                 self._disk.call(offset, length, work, self._on_found, (peer, number), changes=False)
             elif not self._read_cached(peer, number, offset, length, owner):
                 data = owner.view[:length]
@@ -139,8 +139,8 @@ class ResyncReader:
             owners.append(owner)
         return data
 
-    def _read_chunk(self, offset: int, length: int, digest: bool) -> _Found:
-        """Read a chunk, compute its digests, or find that it is a hole. Runs in a thread."""
+    def _read_chunk(self, offset: int, length: int, block_bytes: int) -> _Found:
+        """Read a chunk, or find that it is a hole. With `block_bytes`, hash it. In a thread."""
         data = self._backing.next_data(offset)
         hole_end = self._backing.size_bytes if data is None else data[0]
         if data is None or hole_end >= offset + length:
@@ -149,8 +149,8 @@ class ResyncReader:
         buffer = bytearray(length)
         self._backing.preadv([buffer], offset)
         self._backing.refuse_if_cut_short()
-        if digest:
-            return _Found(0, digests=digests_of(buffer, self._block_bytes))
+        if block_bytes:
+            return _Found(0, digests=digests_of(buffer, block_bytes))
         return _Found(0, buffer, data=data)
 
     def _on_found(self, io: Io) -> None:
