@@ -67,6 +67,10 @@ class Store:
         samples = self._sampler.samples_for(commit, idle=idle)
         self.metadata.carry_out(self.metadata.prepare(commit, samples))
 
+    def exempt_from_samples(self, spans: list[tuple[int, int]]) -> None:
+        """Let these ranges (offset, length) change without an intent, after the next commit."""
+        self._sampler.exempt = spans
+
     def close(self) -> None:
         """Close both files. No thread may be using them.
 

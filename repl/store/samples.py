@@ -71,6 +71,9 @@ class Sampler:
         #: Offsets of written pieces that have no current sample, oldest first.
         self._pending: dict[int, None] = {}
         self._started = False
+        #: The ranges (offset, length) that a repair changes without an intent. Any thread may
+        #: replace the list. From the next commit on, no sample lies in them.
+        self.exempt: list[tuple[int, int]] = []
 
     def compare(self) -> Comparison:
         """Read the sampled pieces and compare them. Call it before the first commit."""
@@ -94,6 +97,7 @@ class Sampler:
         Pass `idle` only if no write is in flight or waiting. A clean close is sealed only then.
         """
         before, self._record = self._record, commit.record or self._record
+        exempt = self.exempt  # before any read, because the repair may end during this call
         self._note_writes()
         previous = self._apply_intents(commit)
         seal = idle and self._record.clean and self._flush()
@@ -119,6 +123,10 @@ class Sampler:
         self._take(offset for offset in due if seal or not self._is_marked(offset))
         if self._spread and self._pending:
             self._take_early_evidence()
+        for offset, length in exempt:
+            for piece in range(offset - offset % PIECE_BYTES, offset + length, PIECE_BYTES):
+                if self._checksums.pop(piece, None) is not None:
+                    due.append(piece)
         if due or self._stored.sealed != seal or len(self._checksums) != len(self._stored.pieces):
             pieces = tuple(Sample(*item) for item in self._checksums.items())
             self._stored = replace(self._stored, pieces=pieces, sealed=seal)

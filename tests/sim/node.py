@@ -212,6 +212,8 @@ class Node:
             self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata)
+        for listener in self.world.on_start:
+            listener(self)
         self.turn(lambda: None)
         self._tick()
         return True
@@ -453,6 +455,8 @@ class Node:
                 self.world.pacemaker.request(self, message)
             elif isinstance(message, RegisterRequest):
                 self.world.register.request(self, message)
+        if box.verify is not None:
+            self.world.on_verify_jobs(self, box.verify)
         if box.commit is not None:
             self.effect()
             self.work.commit(box.commit)

@@ -193,6 +193,7 @@ class Session:
             arbiter=volume.arbiter_id,
             lease_s=volume.lease_s,
             forwards=volume.forwards,
+            verifies=volume.verifies,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

@@ -152,6 +152,8 @@ class VolumeState:
         self.discarded_id = discarded_id
         #: Whether this node has a gateway (`export = "any"`). Its hello says so.
         self.forwards = False
+        #: Whether this node can verify and repair. Its hello says so.
+        self.verifies = False
         #: Whether this node allows wide regions of write intents, and long recoveries.
         self.wide_intents = True
 
