@@ -145,7 +145,7 @@ def test_off_a_terminal_progress_is_silent_unless_asked_for(
 def test_plain_progress_comes_every_few_seconds(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wait_module, "PROGRESS_INTERVAL_S", 0.0)
+    monkeypatch.setattr("repl.cli.progress_line.PLAIN_INTERVAL_S", 0.0)
     daemon.on("GET", VOLUME, *[(200, recorded.resyncing())] * 3, (200, recorded.volume()))
     assert len(replctl("wait", "r0", "--for", "in-sync", "--progress").err.splitlines()) == 4
 
