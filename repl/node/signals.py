@@ -42,16 +42,25 @@ def blocked(numbers: frozenset[signal.Signals]) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def report(numbers: frozenset[signal.Signals], log: Callable[[str], object]) -> None:
+def report(
+    numbers: frozenset[signal.Signals],
+    log: Callable[[str], object],
+    on_hangup: Callable[[str], object] | None = None,
+) -> None:
     """Start a thread that calls `log` with a sentence for each of the signals that arrives.
 
-    The signals must be blocked in all threads. Those that arrived earlier are reported first.
+    For SIGHUP it calls `on_hangup` instead, if given, with the signal's name and sender. The
+    signals must be blocked in all threads. Those that arrived earlier are reported first.
     """
 
     def collect() -> None:
         while True:
             received = signal.sigwaitinfo(numbers)
             sender = f" from process {received.si_pid}" if received.si_pid else ""
-            log(f"Ignored {signal.Signals(received.si_signo).name}{sender}.")
+            named = f"{signal.Signals(received.si_signo).name}{sender}"
+            if received.si_signo == signal.SIGHUP and on_hangup is not None:
+                on_hangup(named)
+            else:
+                log(f"Ignored {named}.")
 
     threading.Thread(target=collect, name="signals", daemon=True).start()

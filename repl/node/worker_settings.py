@@ -37,6 +37,7 @@ class WorkerVolume:
     wide_intents: bool = True
     resync_rate_bytes_max: int = 0
     export: str = "primary"
+    undo_bytes_max: int = 4 << 30
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -45,6 +46,15 @@ class WorkerVolume:
     cut_by: str | None = None
     #: Whether the kernel reported a writeback error, possibly only to the previous worker.
     lost_writes: bool | None = None
+
+    def succeeding(self, before: WorkerVolume) -> WorkerVolume:
+        """Return these settings with the state of `before`. A new rate replaces an operator's."""
+        order, rate = before.resync_order, self.resync_rate_bytes_max
+        if order is not None and rate != before.resync_rate_bytes_max:
+            order = order | {"rate_limit_bytes_per_s": rate}
+        return dataclasses.replace(
+            self, resync_order=order, cut_by=before.cut_by, lost_writes=before.lost_writes
+        )
 
     def to_json(self) -> Message:
         """Return the `volume` object of the message."""
@@ -110,6 +120,7 @@ class WorkerSettings:
                 ),
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 export=volume.export,
+                undo_bytes_max=volume.undo_bytes_max,
             ),
             state_dir=config.node.state_dir,
             peer=None if peer is None else WorkerPeer(peer.name, peer.addresses, peer.fingerprint),

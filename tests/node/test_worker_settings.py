@@ -48,6 +48,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     assert settings.peer.addresses[0] == Address("fe80::2%eth0", 7790)
     message = settings.to_message()
     assert message["volume"].pop("export") == "primary"
+    assert message["volume"].pop("undo_bytes_max") == 4 << 30
     assert message["volume"].pop("cache") == "writeback"
     assert message["volume"].pop("wide_intents") is True
     assert {key: message[key] for key in MESSAGE} == MESSAGE

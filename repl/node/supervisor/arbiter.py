@@ -7,14 +7,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
 from typing import Any, Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.background import spawn
 from repl.config.failover import FailoverSettings
+from repl.config.settings import Config
 from repl.core.model.failover import RegisterRequest, RegisterResult
+from repl.errors import ConfigInvalid
 from repl.etcd.client import EtcdClient, EtcdError, client_context
 from repl.etcd.voters import VoterWatch
+from repl.node.supervisor import file_work
+from repl.node.supervisor.lifecycle import Lifecycle
+from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.worker_process import WorkerProcess
 
 #: Less than the time for which the core waits for a result.
 PATIENCE_MAX_S: Final = 4.0
@@ -45,6 +52,33 @@ class EtcdArbiter:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._client.close()
+
+    def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
+        worker.serve_register = self.serve
+
+    async def remove(self, _volume: str) -> None:
+        """Leave the volume's record in etcd, because the peer may still need it.
+
+        Its key is the volume's random id, so it is in the way of no later volume.
+        """
+
+    def is_managing(self, _volume: str) -> bool:
+        return False
+
+    async def prepare(self, config: Config, _undo: AsyncExitStack) -> Commit | None:
+        """Read the certificates for a reload. Only new connections to the voters use them."""
+        if (files := config.failover.tls_files(self._node)) is None:
+            return None
+        try:
+            context = await file_work.run(client_context, files)
+        except OSError as error:
+            what = f"Cannot use the certificates in {config.failover.certificates}."
+            raise ConfigInvalid(what, str(error), f"replctl config check {config.file}") from None
+
+        async def commit() -> None:
+            self._client.use_context(context)
+
+        return commit
 
     def serve(self, request: RegisterRequest, reply: Callable[[RegisterResult], object]) -> None:
         """Start a worker's request, and call `reply` when it has ended."""

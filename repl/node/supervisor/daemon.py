@@ -16,12 +16,14 @@ from typing import NoReturn
 
 import repl
 from nbdserver.linux.process import raise_descriptor_limit
+from repl.background import spawn
 from repl.config.settings import Config, load_config
 from repl.errors import ReplError, UsageError
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.supervisor import systemd
 from repl.node.supervisor.failures import FailureWatch
+from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
 from repl.node.supervisor.worker_process import WORKER_COMMAND
 from repl.spawn import open_closed_streams
@@ -62,7 +64,7 @@ def refuse_without_assertions() -> None:
 
 
 async def run(config: Config, worker_command: Sequence[str]) -> None:
-    """Run the node until SIGTERM or SIGINT, then stop it cleanly.
+    """Run the node until SIGTERM or SIGINT, then stop it cleanly. SIGHUP reloads it.
 
     Raises ReplError if it cannot start, or if it was stopped by an internal error.
     """
@@ -72,8 +74,12 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
         loop.add_signal_handler(number, stop_asked.set)
     failures = FailureWatch(loop, stop_asked.set)
     supervisor = Supervisor(config, worker_command=worker_command)
+    log, hangups = logs.logger("node"), Hangups(loop)
+    signals.report(signals.IGNORED, log.info, hangups.on_signal)
     await supervisor.start()
-    log = logs.logger("node")
+    for note in config.notes:
+        log.info(note)
+    reloading = spawn(loop, hangups.serve(supervisor.reloader), "reload on SIGHUP", essential=True)
     try:
         systemd.notify(f"READY=1\nSTATUS={len(config.volumes)} volumes")
         await _wait_for(stop_asked)
@@ -81,6 +87,7 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
         systemd.notify("STOPPING=1")
     finally:
         await supervisor.stop()
+        reloading.cancel()
     if failures.fatal is not None:
         raise failures.fatal
 
@@ -104,7 +111,6 @@ def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> in
         arguments = parse_arguments(argv)
         config = load_config(arguments.config)
         logs.configure(arguments.log_format)
-        signals.report(signals.IGNORED, logs.logger("node").info)
         raise_descriptor_limit()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run(config, worker_command or WORKER_COMMAND))

@@ -11,8 +11,8 @@ crowding out those of others. The next event that passes the limit carries the s
 
 `EventFile` keeps the events across a restart of the daemon.
 `STATE_DIR/events.ndjson` holds one event per line. At `FILE_BYTES_MAX` it is rotated to
-`events.1.ndjson`, which bounds the total size. A separate thread does the writing, so a hung disk
-loses events but does not delay the daemon.
+`events.1.ndjson`, which bounds the total size. The writing goes through `file_work`, so a hung
+disk loses events but does not delay the daemon.
 
 The files are never synced. A power loss may lose the newest lines, and a torn last line is skipped
 on loading. No decision depends on these files.
@@ -25,8 +25,6 @@ import contextlib
 import json
 import logging
 import os
-import queue
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -34,8 +32,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from repl.api.commands import JsonObject
+from repl.background import spawn
 from repl.control.events import Batch
 from repl.events import EVENTS
+from repl.node.supervisor import file_work
 from repl.sanitize import escaped, escaped_strings
 
 EVENTS_MAX: Final = 4096
@@ -47,7 +47,7 @@ FILE_NAME: Final = "events.ndjson"
 OLDER_NAME: Final = "events.1.ndjson"
 #: The file is rotated when it reaches this size.
 FILE_BYTES_MAX: Final = 1 << 20
-#: The most events queued for the writer thread. Further ones are not stored.
+#: The most events queued for writing. Further ones are not stored.
 WAITING_MAX: Final = 1024
 #: After an unclean stop, the last numbers used may not have been stored. Skip this many, to avoid
 #: reusing one.
@@ -194,53 +194,58 @@ class EventFile:
         self._path = Path(state_dir) / FILE_NAME
         self._older = Path(state_dir) / OLDER_NAME
         self._file_bytes_max = file_bytes_max
-        self._waiting: queue.Queue[JsonObject | None] = queue.Queue(WAITING_MAX)
+        self._waiting: list[JsonObject] = []
+        self._has_work = asyncio.Event()
+        self._is_closing = False
         #: The number of events that were not stored because the disk hung, was full or failed.
         self.lost = 0
         self._failing = False
-        self._thread = threading.Thread(target=self._run, name="events", daemon=True)
+        self._task: asyncio.Task[None] | None = None
 
-    def load(self, events_max: int) -> tuple[list[JsonObject], int]:
+    async def load(self, events_max: int) -> tuple[list[JsonObject], int]:
         """Return the newest stored events, and the number after which numbering continues."""
-        events = [*_read(self._older), *_read(self._path)][-events_max:]
+        events: list[JsonObject] = []
+        for path in (self._older, self._path):
+            with contextlib.suppress(OSError):
+                events += _parse(await file_work.read_bytes(path))
         if not events:
             return [], 0
         last: int = events[-1]["number"]
         clean = events[-1]["code"] == "DAEMON_STOPPED"
-        return events, last if clean else last + SKIPPED_NUMBERS
+        return events[-events_max:], last if clean else last + SKIPPED_NUMBERS
 
     def start(self) -> None:
-        """Start the writer thread."""
-        self._thread.start()
+        """Start to write."""
+        self._task = spawn(asyncio.get_running_loop(), self._run(), "store events", essential=True)
 
     def keep(self, event: JsonObject) -> None:
         """Queue an event for writing. If the queue is full, count it in `lost` instead."""
-        try:
-            self._waiting.put_nowait(event)
-        except queue.Full:
+        if len(self._waiting) >= WAITING_MAX:
             self.lost += 1
-
-    def close(self) -> None:
-        """Stop the writer thread, waiting up to `CLOSE_TIMEOUT_S` for it to write the queue."""
-        if not self._thread.is_alive():
             return
-        with contextlib.suppress(queue.Full):
-            self._waiting.put_nowait(None)
-            self._thread.join(CLOSE_TIMEOUT_S)
+        self._waiting.append(event)
+        self._has_work.set()
 
-    def _run(self) -> None:
-        while (event := self._waiting.get()) is not None:
-            batch = [event]
-            with contextlib.suppress(queue.Empty):
-                while (more := self._waiting.get_nowait()) is not None:
-                    batch.append(more)
-                self._store(batch)
-                return
-            self._store(batch)
+    async def close(self) -> None:
+        """Stop writing, after up to `CLOSE_TIMEOUT_S` for the events in the queue."""
+        if self._task is not None:
+            self._is_closing = True
+            self._has_work.set()
+            await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT_S)
+            self._task.cancel()
 
-    def _store(self, batch: list[JsonObject]) -> None:
+    async def _run(self) -> None:
+        while self._waiting or not self._is_closing:
+            if self._waiting:
+                batch, self._waiting = self._waiting, []
+                await self._store(batch)
+            else:
+                self._has_work.clear()
+                await self._has_work.wait()
+
+    async def _store(self, batch: list[JsonObject]) -> None:
         try:
-            self._write(batch)
+            await self._write(batch)
         except Exception as error:  # Events are not worth stopping the volumes for.
             self.lost += len(batch)
             if not self._failing:
@@ -249,29 +254,21 @@ class EventFile:
         else:
             self._failing = False
 
-    def _write(self, batch: list[JsonObject]) -> None:
+    async def _write(self, batch: list[JsonObject]) -> None:
         data = "".join(json.dumps(event) + "\n" for event in batch).encode()
-        with self._path.open("ab") as file:
-            if file.tell() and not _ends_a_line(self._path):
-                data = b"\n" + data
-            file.write(data)
-            full = file.tell() >= self._file_bytes_max
-        if full:
-            os.replace(self._path, self._older)
+        async with file_work.opened(self._path, "a+b") as file:
+            if size_bytes := await file.tell():
+                await file.seek(-1, os.SEEK_END)
+                if await file.read(1) != b"\n":
+                    data = b"\n" + data
+            await file.write(data)
+        if size_bytes + len(data) >= self._file_bytes_max:
+            await file_work.run(os.replace, self._path, self._older)
 
 
-def _ends_a_line(path: Path) -> bool:
-    with path.open("rb") as file:
-        file.seek(-1, os.SEEK_END)
-        return file.read(1) == b"\n"
-
-
-def _read(path: Path) -> Iterator[JsonObject]:
+def _parse(data: bytes) -> Iterator[JsonObject]:
     """Yield a file's events, skipping torn lines, unknown codes and numbers that do not ascend."""
-    try:
-        text = path.read_bytes()[-2 * FILE_BYTES_MAX :].decode("utf-8", "replace")
-    except OSError:
-        return
+    text = data[-2 * FILE_BYTES_MAX :].decode("utf-8", "replace")
     number = 0
     for line in text.splitlines():
         with contextlib.suppress(ValueError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from repl import errors
@@ -35,7 +35,8 @@ def is_opening(volume: VolumeStatus) -> bool:
 class Lifecycle:
     """The starts and stops of one volume. They run one at a time, in their order of arrival.
 
-    `emit` takes an event's code, text and fields.
+    `emit` takes an event's code, text and fields. `before_start` runs before a stopped volume
+    starts again, and may replace `services`.
     """
 
     def __init__(
@@ -44,12 +45,14 @@ class Lifecycle:
         worker: WorkerProcess,
         services: VolumeServices,
         emit: Callable[..., None],
+        before_start: Callable[[], Awaitable[None]],
     ) -> None:
         self._node = config.node.name
         self._is_managed = config.failover.engine == "pacemaker"
         self._worker = worker
-        self._services = services
+        self.services = services
         self._emit = emit
+        self._before_start = before_start
         self._turn = asyncio.Lock()
         self._is_closing = False
 
@@ -65,6 +68,12 @@ class Lifecycle:
         self._is_closing = True
         await self._worker.stop()
 
+    async def retire(self) -> None:
+        """End the services and the worker for good, because the volume is removed."""
+        async with self._turn:
+            await self.services.close()
+            await self.close()
+
     async def start(self, by: str, timeout_s: float, is_wanted: Callable[[], bool]) -> None:
         """Start the volume unless it runs, and wait until it is open. Raises ReplError.
 
@@ -72,9 +81,11 @@ class Lifecycle:
         """
         worker = self._worker
         async with self._turn:
+            if worker.why_stopped is not None and not self._is_closing:
+                await self._before_start()
             if self._is_closing:
-                what = f"{worker.name} was not started."
-                raise Refused(what, "the daemon is stopping", "start repld", code="SHUTTING_DOWN")
+                what, why = f"{worker.name} was not started.", "it is removed, or the daemon stops"
+                raise Refused(what, why, "replctl status", code="SHUTTING_DOWN")
             if not is_wanted():
                 raise caller_gone("start")
             if worker.why_stopped is not None:
@@ -114,8 +125,8 @@ class Lifecycle:
     async def _demote(self, by: str, drop_clients: bool) -> None:
         """Give up the role first, so that the volume does not resume it at its next start."""
         args, volume = {"drop_clients": drop_clients, "by": by}, await self._worker.ask_volume()
-        if self._services.handles("demote", args):
-            await self._services.request("demote", args)
+        if self.services.handles("demote", args):
+            await self.services.request("demote", args)
         elif volume["clients"] and not drop_clients:
             name = volume["name"]
             raise Refused(

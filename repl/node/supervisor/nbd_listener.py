@@ -38,6 +38,7 @@ from nbdserver.protocol import Info, Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
 from repl.api.schema import NegotiationStatus, VolumeStatus
+from repl.config.settings import Config
 from repl.node.contexts import contexts_of
 from repl.node.logs import logger
 from repl.node.supervisor.waiting_clients import Refusals
@@ -81,11 +82,10 @@ class NbdListener:
         self._workers = workers
         self._hold_secondary = hold_secondary
         self._limits = limits or Limits()
-        waiting_bytes = min(self._limits.waiting_bytes, LEFTOVER_BYTES_MAX)
         self._server = Server(
             self,
             self._on_agreed,
-            dataclasses.replace(self._limits, waiting_bytes=waiting_bytes),
+            _for_negotiation(self._limits),
             tls,
             tls_files,
             proxy_lost,
@@ -94,6 +94,13 @@ class NbdListener:
         #: Both are keyed by volume name.
         self._held: Counter[str] = Counter()
         self._refusals: defaultdict[str, Refusals] = defaultdict(Refusals)
+
+    def reconfigure(self, config: Config) -> None:
+        """Apply a new configuration to the clients that negotiate from now on."""
+        self._clients = {name: volume.clients for name, volume in config.volumes.items()}
+        self._hold_secondary = config.nbd.when_secondary == "hold"
+        self._limits = config.nbd.limits
+        self._server.set_limits(_for_negotiation(self._limits))
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept clients on a listening socket until cancelled, then close it."""
@@ -173,7 +180,7 @@ class NbdListener:
                 await worker.changed(HOLD_RECHECK_S)
             elif (stopped := worker.why_stopped) is not None:
                 # A device must not wait for the volume: its users could not be stopped meanwhile.
-                if is_device or not self._hold_secondary:
+                if is_device or not self._hold_secondary or worker.name not in self._workers:
                     advice = stopped.next_step
                     return Refusal(Reply.ERR_UNKNOWN, f"{stopped.what.rstrip('.')}; {advice}")
                 await worker.changed(HOLD_RECHECK_S)
@@ -264,9 +271,14 @@ class NbdListener:
         name = agreed.export.name
         with sock, wire or contextlib.nullcontext():
             sockets = [sock] if wire is None else [sock, wire]
-            if not self._workers[name].pass_socket(message, *sockets):
+            worker = self._workers.get(name)
+            if worker is None or not worker.pass_socket(message, *sockets):
                 self._log.warning(
                     "Disconnected a client: the worker cannot accept it now.",
                     volume=name,
                     client=client,
                 )
+
+
+def _for_negotiation(limits: Limits) -> Limits:
+    return dataclasses.replace(limits, waiting_bytes=min(limits.waiting_bytes, LEFTOVER_BYTES_MAX))

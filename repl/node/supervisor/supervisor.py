@@ -8,8 +8,8 @@ Start order: lock, listening sockets, control server, workers, peer and NBD list
 come first so that an address in use stops the daemon before anything runs. A TCP address that the
 machine lacks is waited for in the background.
 
-Stop order: the volumes' services, NBD and peer listeners, all workers in parallel, control server,
-sockets, lock.
+Stop order: reloads, the volumes' services, NBD and peer listeners, all workers in parallel, control
+server, sockets, lock.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from repl.api.health import judge_node, judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
 from repl.api.status import read_node, read_volume
 from repl.background import spawn
-from repl.config.addresses import Address
 from repl.config.settings import Config, VolumeSettings
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
@@ -43,20 +42,21 @@ from repl.node.caller import Caller
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
+from repl.node.supervisor import file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
-from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.pacemaker.resource import Resource, move_advice
+from repl.node.supervisor.pacemaker.resource import move_advice
 from repl.node.supervisor.peer_listener import PeerListener
-from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.reload.listeners import Listeners
+from repl.node.supervisor.reload.reloader import Order, Reloader
 from repl.node.supervisor.sockets import Listener, listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
-from repl.node.supervisor.tcp_listener import Serve, TcpListener
+from repl.node.supervisor.tcp_listener import Serve
+from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
 from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
-from repl.node.worker_settings import WorkerSettings
 
 CONTROL_MODE: Final = 0o600
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
@@ -75,36 +75,25 @@ class Supervisor:
         worker_command: Sequence[str] = WORKER_COMMAND,
         worker_times: WorkerTimes | None = None,
     ) -> None:
-        self._config = config
-        times = worker_times or WorkerTimes(silent_s=config.timeouts.worker_timeout_s)
-        self.workers: dict[str, WorkerProcess] = {
-            name: WorkerProcess(
-                WorkerSettings.of(config, volume),
-                command=worker_command,
-                times=times,
-                on_event=partial(self._record, name),
-            )
-            for name, volume in config.volumes.items()
-        }
-        self._services = {
-            name: VolumeServices(config, volume, self.workers[name], partial(self._emit_for, name))
-            for name, volume in config.volumes.items()
-        }
-        self._lifecycles = {
-            name: Lifecycle(config, worker, self._services[name], partial(self._emit_for, name))
-            for name, worker in self.workers.items()
-        }
-        self._arbiter: EtcdArbiter | PacemakerLink | None = None
+        self._volumes = Volumes(config, self._record, worker_command, worker_times)
+        self.workers = self._volumes.workers
+        self._listeners = Listeners(self._emit)
+        self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
         self._nbd_listener: NbdListener | None = None
         self._peer_listener: PeerListener | None = None
         self._streams: EventStreams | None = None
-        self._tcp_listeners: list[TcpListener] = []
         self._event_file = EventFile(config.node.state_dir)
         self.events = EventRing(keep=self._event_file.keep)
         self._up = False
         self._started_s = time.monotonic()
         self._stack = AsyncExitStack()
+        #: The servers that a reload may start. They close after their listeners.
+        self._servers = AsyncExitStack()
         self._log = logger("node").bind(node=config.node.name)
+
+    @property
+    def _config(self) -> Config:
+        return self.reloader.config
 
     async def start(self) -> None:
         """Start everything. Raises ReplError, with nothing left running or changed."""
@@ -129,62 +118,68 @@ class Supervisor:
     async def _start(self) -> None:
         node, nbd = self._config.node, self._config.nbd
         self._stack.callback(StateDirLock(node.state_dir).close)
-        self.events.resume(*self._event_file.load(EVENTS_MAX))
+        self.events.resume(*await self._event_file.load(EVENTS_MAX))
         self._event_file.start()
-        self._stack.callback(self._event_file.close)
+        self._stack.push_async_callback(self._event_file.close)
         self._stack.callback(self._emit_stopped)
         control = self._own(listen_unix(node.control, CONTROL_MODE, "[node] control"))
         nbd_unix = None
         if nbd.socket is not None:
             nbd_unix = self._own(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket"))
-        nbd_tcp = await self._open_tcp(nbd.listen, "[nbd] listen")
-        peers = await self._open_tcp(node.listen, "[node] listen")
-        metrics = await self._open_tcp(node.metrics, "[node] metrics")
+        self._stack.push_async_callback(self._listeners.close)
+        self._listeners.add("[nbd] listen", lambda config: config.nbd.listen, self._serve_nbd)
+        self._listeners.add("[node] listen", lambda config: config.node.listen, self._serve_peers)
+        self._listeners.add(
+            "[node] metrics", lambda config: config.node.metrics, self._serve_metrics
+        )
+        await self._listeners.open(self._config)
+        await self._volumes.free_names()
 
         control_server = ControlServer(control.sock, self, self.events)
         self._streams = control_server.streams
         self._stack.push_async_callback(control_server.close)
         await control_server.start()
-        if metrics is not None:
-            await self._serve_metrics(metrics)
+        await self._stack.enter_async_context(self._servers)
         self._open_arbiter()
         self._nbd_listener = self._make_nbd_listener()
+        self.reloader.follow(self._nbd_listener.reconfigure)
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
         self._stack.push_async_callback(self._nbd_listener.end_tls)
-        self._stack.push_async_callback(self._stop_workers)
-        for lifecycle in self._lifecycles.values():
-            lifecycle.open()
-        if peers is not None:
-            self._accept_peers(peers)
+        self._stack.push_async_callback(self._volumes.stop_workers)
+        for volume in self._volumes:
+            volume.lifecycle.open()
+        self._open_peer_listener()
         self._stack.push_async_callback(self._nbd_listener.close)
-        if nbd_tcp is not None:
-            self._serve_tcp(nbd_tcp, self._nbd_listener.serve)
+        # Register `close` a second time, so that accepting stops before the servers are closed.
+        self._stack.push_async_callback(self._listeners.close)
+        await self._listeners.start()
         if nbd_unix is not None:
             serving = self._nbd_listener.serve(nbd_unix.sock)
             name = f"accept on {nbd_unix.text}"
             task = spawn(asyncio.get_running_loop(), serving, name, essential=True)
             self._stack.callback(task.cancel)
-        self._stack.push_async_callback(self._stop_services)
-        for services in self._services.values():
-            services.open()
+        self._stack.push_async_callback(self._volumes.stop_services)
+        for volume in self._volumes:
+            volume.lifecycle.services.open()
+        self._stack.push_async_callback(self.reloader.close)
+        await self.reloader.open()
 
     def _open_arbiter(self) -> None:
         config = self._config
+        arbiter: EtcdArbiter | PacemakerLink
         if config.failover.engine == "etcd":
-            self._arbiter = etcd = EtcdArbiter(config.failover, config.node.name, self._emit)
-            for worker in self.workers.values():
-                worker.serve_register = etcd.serve
+            arbiter = EtcdArbiter(config.failover, config.node.name, self._emit)
+            self.reloader.subscribe(arbiter.prepare)
         elif config.failover.engine == "pacemaker":
-            resources = {
-                name: Resource(
-                    config, worker, self._lifecycles[name], partial(self._emit_for, name)
-                )
-                for name, worker in self.workers.items()
-            }
-            self._arbiter = PacemakerLink(config.node.name, resources, self.workers, self._emit)
-        if self._arbiter is not None:
-            self._stack.push_async_callback(self._arbiter.close)
+            arbiter = PacemakerLink(config.node.name, self._emit, self._emit_for)
+            self.reloader.follow(arbiter.reconfigure)
+        else:
+            return
+        self._volumes.arbiter = arbiter
+        self._stack.push_async_callback(arbiter.close)
+        for volume in self._volumes:
+            arbiter.add(config, volume.worker, volume.lifecycle)
 
     def _make_nbd_listener(self) -> NbdListener:
         config = self._config
@@ -209,21 +204,7 @@ class Supervisor:
         self._stack.callback(listener.close)
         return listener
 
-    async def _open_tcp(self, address: Address | None, setting: str) -> TcpListener | None:
-        if address is None:
-            return None
-        listener = TcpListener(address, setting, self._emit)
-        self._stack.push_async_callback(listener.close)
-        await listener.open()
-        self._tcp_listeners.append(listener)
-        return listener
-
-    def _serve_tcp(self, listener: TcpListener, serve: Serve) -> None:
-        # Register `close` a second time, so that accepting stops before the server is closed.
-        self._stack.push_async_callback(listener.close)
-        listener.start(serve)
-
-    def _accept_peers(self, listener: TcpListener) -> None:
+    def _open_peer_listener(self) -> None:
         self._peer_listener = peers = PeerListener(
             self._config.node.name,
             self._config.node.insecure,
@@ -233,22 +214,24 @@ class Supervisor:
             [name for name, volume in self._config.volumes.items() if volume.export == "any"],
         )
         self._stack.push_async_callback(peers.close)
-        self._serve_tcp(listener, peers.serve)
+        self.reloader.follow(peers.reconfigure)
 
-    async def _serve_metrics(self, listener: TcpListener) -> None:
+    async def _serve_peers(self) -> Serve:
+        assert self._peer_listener is not None
+        return self._peer_listener.serve
+
+    async def _serve_nbd(self) -> Serve:
+        assert self._nbd_listener is not None
+        return self._nbd_listener.serve
+
+    async def _serve_metrics(self) -> Serve:
         # Import it only if metrics are configured: the import takes 0.1 s.
         from repl.control.metrics import MetricsServer
 
         server = MetricsServer(self)
-        self._stack.push_async_callback(server.close)
+        self._servers.push_async_callback(server.close)
         await server.start()
-        self._serve_tcp(listener, server.serve)
-
-    async def _stop_services(self) -> None:
-        await asyncio.gather(*(services.close() for services in self._services.values()))
-
-    async def _stop_workers(self) -> None:
-        await asyncio.gather(*(lifecycle.close() for lifecycle in self._lifecycles.values()))
+        return server.serve
 
     # Events.
 
@@ -294,7 +277,13 @@ class Supervisor:
         return self._node_status(worker.last_volume() for worker in self.workers.values())
 
     async def volume(self, name: str) -> VolumeStatus:
-        return self._completed(await self._worker(name).ask_volume())
+        volume = await self._worker(name).ask_volume()
+        self._worker(name)  # a reload may have removed it meanwhile
+        return self._completed(volume)
+
+    async def reload(self, args: Message) -> Message:
+        args = args | {"by": args.get("by") or "an operator"}
+        return dict(await self.reloader.reload(Order(**args)))
 
     async def request(
         self,
@@ -307,8 +296,9 @@ class Supervisor:
         try:
             return await self._request(name, verb, args, timeout_s, caller_fd)
         except Refused as refusal:
-            if isinstance(self._arbiter, PacemakerLink) and name in self._arbiter.resources:
-                raise self._arbiter.resources[name].with_advice(refusal) from None
+            arbiter = self._volumes.arbiter
+            if isinstance(arbiter, PacemakerLink) and name in arbiter.resources:
+                raise arbiter.resources[name].with_advice(refusal) from None
             raise
 
     async def _request(
@@ -326,12 +316,14 @@ class Supervisor:
                 self._check_peer(self._config.volumes[name], args.get(key), known is own)
         if verb in ("start", "stop") or verb.startswith("pacemaker-"):
             return await self._run_or_stop(name, verb, args, timeout_s, caller_fd)
+        if verb == "metadata-dump" and worker.why_stopped is not None:
+            return await _stored_metadata(self._config.node.state_dir, name)
         if verb == "switch" and self._config.failover.engine == "pacemaker":
             raise self._switch_refusal(name, args["to"])
-        if self._services[name].handles(verb, args):
+        if self._volumes[name].lifecycle.services.handles(verb, args):
             if not _is_waiting(caller_fd, math.inf):
                 raise caller_gone(verb)
-            return await self._services[name].request(verb, args)
+            return await self._volumes[name].lifecycle.services.request(verb, args)
         result = await worker.request(verb, args, timeout_s, caller_fd)
         if verb in THROTTLE_VERBS:
             # A restarted worker must get the same resync pause and rate limit.
@@ -353,12 +345,12 @@ class Supervisor:
         is_wanted = partial(_is_waiting, caller_fd, volume_now_s() + timeout_s)
         by = args.get("by") or "an operator"
         if verb == "start":
-            await self._lifecycles[name].start(by, timeout_s, is_wanted)
+            await self._volumes[name].lifecycle.start(by, timeout_s, is_wanted)
         elif verb == "stop":
-            await self._lifecycles[name].stop(by, drop_clients=args["drop_clients"])
-        elif isinstance(self._arbiter, PacemakerLink):
+            await self._volumes[name].lifecycle.stop(by, drop_clients=args["drop_clients"])
+        elif isinstance(arbiter := self._volumes.arbiter, PacemakerLink):
             action = verb.removeprefix("pacemaker-")
-            return await self._arbiter.resources[name].request(action, args, timeout_s, is_wanted)
+            return await arbiter.resources[name].request(action, args, timeout_s, is_wanted)
         else:
             raise Refused(
                 f"Pacemaker cannot manage {name} on {self._config.node.name}.",
@@ -390,10 +382,13 @@ class Supervisor:
             "version": repl.__version__,
             "build": build.kind(),
             "nbd": exports,
-            "listeners": [listener.status() for listener in self._tcp_listeners],
+            "listeners": self._listeners.status(),
+            "config": self.reloader.status(),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
-            "volumes": [self._completed(volume) for volume in volumes],
+            "volumes": [
+                self._completed(volume) for volume in volumes if volume["name"] in self.workers
+            ],
         }
         return status | {"health": judge_node(read_node(status)).to_json()}
 
@@ -401,9 +396,9 @@ class Supervisor:
         """Add what the worker does not see, such as services and waiting clients, then health."""
         if self._peer_listener is not None:
             volume = self._peer_listener.with_mismatch(volume)
-        if self._arbiter is not None:
-            volume = self._arbiter.with_blockers(volume)
-        volume = self._services[volume["name"]].with_services(volume)
+        if self._volumes.arbiter is not None:
+            volume = self._volumes.arbiter.with_blockers(volume)
+        volume = self._volumes[volume["name"]].lifecycle.services.with_services(volume)
         if (nbd := self._nbd_listener) is not None:
             run = Path(self._config.node.control).parent
             held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)
@@ -448,6 +443,16 @@ class Supervisor:
                 f"replctl status {volume.name}",
                 code="NO_SUCH_PEER",
             )
+
+
+async def _stored_metadata(state_dir: str, name: str) -> Message:
+    """Answer `metadata-dump` for a volume that has no worker."""
+    from repl.store.metadata.dump import dump_json, dump_text
+
+    return {
+        "text": await file_work.run(dump_text, state_dir, name),
+        "metadata": await file_work.run(dump_json, state_dir, name),
+    }
 
 
 def _is_waiting(caller_fd: int | None, until_s: float) -> bool:

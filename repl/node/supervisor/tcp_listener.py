@@ -41,7 +41,7 @@ class TcpListener:
 
     def __init__(self, address: Address, setting: str, emit: Callable[..., None]) -> None:
         """`setting` is the configuration key. `emit(code, text, **fields)` emits an event."""
-        self._address = address
+        self.address = address
         self._setting = setting
         self._emit = emit
         self._resolver = Resolver(address)
@@ -49,8 +49,9 @@ class TcpListener:
         self._accepting: dict[Endpoint, asyncio.Task[None]] = {}
         #: The bound endpoints that the address currently resolves to and that this machine has.
         self._usable: list[Endpoint] = []
-        #: Why no socket is listening, and the command to run. Both are empty while one listens.
-        self._why = self._next = ""
+        #: Why no socket is listening: the bare cause, the sentence, and the command to run. All are
+        #: empty while one listens.
+        self.obstacle = self._why = self._next = ""
         self._task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
@@ -76,7 +77,7 @@ class TcpListener:
         """Return this listener's element of `listeners` in the status."""
         return {
             "setting": self._setting,
-            "address": str(self._address),
+            "address": str(self.address),
             "listening": [str(endpoint) for endpoint in self._usable],
             "waiting": bool(self._why),
             "why": self._why,
@@ -86,7 +87,7 @@ class TcpListener:
     async def _watch(self, serve: Serve) -> None:
         loop = asyncio.get_running_loop()
         # Emit no event for a numeric address that works from the start.
-        is_numeric = numeric_host(self._address.host) is not None
+        is_numeric = numeric_host(self.address.host) is not None
         reported = ("", set(self._usable) if is_numeric else set())
         while True:
             for endpoint, listener in self._bound.items():
@@ -101,7 +102,7 @@ class TcpListener:
             await self._check()
 
     def _emit_state(self) -> None:
-        fields = {"setting": self._setting, "address": str(self._address)}
+        fields = {"setting": self._setting, "address": str(self.address)}
         if self._why:
             self._emit("ADDRESS_WAITING", f"{self._why}. Next: {self._next}", **fields)
         else:
@@ -110,7 +111,7 @@ class TcpListener:
 
     async def _check(self) -> ReplError | None:
         """Make the sockets match the address. Return a failure that needs an operator, if any."""
-        host = self._address.host
+        host = self.address.host
         try:
             async with asyncio.timeout(LOOKUP_S):
                 wanted = await self._resolver.resolve(LOOKUP_S / 2)
@@ -125,7 +126,7 @@ class TcpListener:
             failure = self._bind(endpoint) or failure
         self._usable = [each for each in wanted if each in self._bound and _is_present(each)]
         if failure is not None:
-            self._note(failure.why, f"ss -ltnp 'sport = :{self._address.port}'")
+            self._note(failure.why, f"ss -ltnp 'sport = :{self.address.port}'")
         else:
             hosts = " or ".join(sorted(endpoint.host for endpoint in wanted))
             self._note(f"no network interface of this machine is ready with {hosts}", "ip address")
@@ -136,12 +137,13 @@ class TcpListener:
 
     def _note(self, reason: str, command: str) -> None:
         """If no socket is listening, record the reason and the command to run. Else clear them."""
-        self._why = self._next = ""
+        self.obstacle = self._why = self._next = ""
         if not self._usable:
-            self._why = f"{self._setting} waits for {self._address}: {reason}"
+            self.obstacle = reason
+            self._why = f"{self._setting} waits for {self.address}: {reason}"
             self._next = (
                 f"{command}   (repld keeps trying; if the address is wrong, correct "
-                f"{self._setting} and restart repld)"
+                f"{self._setting}, then:  replctl config reload)"
             )
 
     def _bind(self, endpoint: Endpoint) -> ReplError | None:

@@ -106,7 +106,7 @@ def with_waiting_clients(
         cause, step = record.frozen or "its monitor process has ended", ""
     elif is_retrying:
         cause = "the volume has reached its limit on clients"
-        step = "disconnect a client, or raise `clients` in [nbd.limits] and restart repld"
+        step = "disconnect a client, or raise `clients` in [nbd.limits] and reload"
     else:
         cause = "no request has completed for several seconds"
         step = volume["next"] or f"check the disk under the backing of {name}:  dmesg | tail"

@@ -120,6 +120,10 @@ class _Run:
     #: True once the worker has pushed a status. Only then is it sent requests.
     up: bool = False
     heard_since_check: bool = False
+    #: Whether the worker takes the message `reconfigure`. One of an older release would exit.
+    takes_settings: bool = False
+    #: A reload has changed the settings, and the worker has not been sent them.
+    has_old_settings: bool = False
 
 
 class WorkerProcess:
@@ -191,6 +195,30 @@ class WorkerProcess:
     def cut_by(self) -> str:
         """The operator who disconnected the volume from its peer, or "" if it may connect."""
         return self._settings.volume.cut_by or ""
+
+    # New settings.
+
+    def reconfigure(self, settings: WorkerSettings, times: WorkerTimes) -> None:
+        """Use these settings from now on. While a worker runs, only live keys may differ.
+
+        The worker is sent equal settings too, because the files that they name may be new.
+        """
+        before, self._times = self._settings, times
+        self._settings = replace(settings, volume=settings.volume.succeeding(before.volume))
+        if (run := self._run) is not None:
+            run.has_old_settings |= self._settings != before or run.takes_settings or not run.up
+            self._send_settings(run)
+
+    @property
+    def has_old_settings(self) -> bool:
+        """Whether the running worker is of a release that cannot take the new settings."""
+        run = self._run
+        return run is not None and run.up and run.has_old_settings and not run.takes_settings
+
+    def _send_settings(self, run: _Run) -> None:
+        if run.has_old_settings and run.takes_settings and self.state is not WorkerState.STOPPING:
+            message = self._settings.to_message() | {"kind": "reconfigure"}
+            run.has_old_settings = not run.channel.send(message)
 
     # Starting and stopping.
 
@@ -363,6 +391,8 @@ class WorkerProcess:
                 self._last_volume = escaped_strings(volume)
                 if "cut_by" in volume:
                     self.remember_disconnect(volume["cut_by"])
+                run.takes_settings = message.get("takes_settings", False)
+                self._send_settings(run)
                 if self.state is WorkerState.STARTING:
                     self._mark_running(run)
                     pid = run.process.pid
@@ -506,8 +536,9 @@ class WorkerProcess:
     async def _watch(self, run: _Run) -> str:
         # Use the short check interval during startup too: a worker may hang just after its first
         # message, and `silent_s` applies from then on.
-        step_s, silent_steps = self._times.silent_s / WATCH_STEPS, 0
+        silent_steps = 0
         while not run.exited.is_set():
+            step_s = self._times.silent_s / WATCH_STEPS
             if self._stop_asked.is_set():
                 return await self._stop_run(run)
             if run.channel.closed:

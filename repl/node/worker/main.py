@@ -92,6 +92,8 @@ class Worker:
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
         elif kind in ("register", "cluster"):
             volume.take_register_result(message)
+        elif kind == "reconfigure":
+            volume.reconfigure(WorkerSettings.from_message(message))
         elif kind == "stop":
             self._spawn(self._stop(volume, resume=bool(message.get("resume"))))
         else:
@@ -184,7 +186,8 @@ class Worker:
     def _push(self) -> None:
         self._push_scheduled = False
         if self._volume is not None and self._channel.queued < 4:
-            self._channel.send({"kind": "status", "volume": self._volume.status()})
+            status = self._volume.status()
+            self._channel.send({"kind": "status", "volume": status, "takes_settings": True})
 
     def _event(self, note: Note) -> None:
         event = {"time_s": time.time(), **note._asdict()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from repl.node.supervisor.event_log import (
     WAITING_MAX,
     EventFile,
 )
+from tests.support.blocking_file import blocking
 
 
 def event(number: int, code: str = "PEER_SLOW", **fields: Any) -> dict[str, Any]:
@@ -29,22 +31,29 @@ def event(number: int, code: str = "PEER_SLOW", **fields: Any) -> dict[str, Any]
     }
 
 
-def stored(folder: Path, *events: dict[str, Any], **options: Any) -> None:
-    file = EventFile(str(folder), **options)
-    file.start()
-    for one in events:
-        file.keep(one)
-    file.close()
-    assert file.lost == 0
+def stored(folder: Path, *events: dict[str, Any], lost: int = 0, **options: Any) -> None:
+    async def scenario() -> None:
+        file = EventFile(str(folder), **options)
+        file.start()
+        for one in events:
+            file.keep(one)
+        await file.close()
+        assert file.lost == lost
+
+    asyncio.run(scenario())
+
+
+def loaded(folder: Path, events_max: int) -> tuple[list[dict[str, Any]], int]:
+    return asyncio.run(EventFile(str(folder)).load(events_max))
 
 
 def test_nothing_is_stored_at_first(tmp_path: Path) -> None:
-    assert EventFile(str(tmp_path)).load(10) == ([], 0)
+    assert loaded(tmp_path, 10) == ([], 0)
 
 
 def test_what_was_stored_is_read_back_in_order(tmp_path: Path) -> None:
     stored(tmp_path, event(1), event(2, peer="beta"), event(3, "DAEMON_STOPPED"))
-    assert EventFile(str(tmp_path)).load(10) == (
+    assert loaded(tmp_path, 10) == (
         [event(1), event(2, peer="beta"), event(3, "DAEMON_STOPPED")],
         3,
     )
@@ -52,13 +61,13 @@ def test_what_was_stored_is_read_back_in_order(tmp_path: Path) -> None:
 
 def test_after_an_unclean_stop_no_number_is_given_twice(tmp_path: Path) -> None:
     stored(tmp_path, event(1), event(2))
-    _, last = EventFile(str(tmp_path)).load(10)
+    _, last = loaded(tmp_path, 10)
     assert last == 2 + SKIPPED_NUMBERS
 
 
 def test_only_the_newest_are_read_back(tmp_path: Path) -> None:
     stored(tmp_path, *(event(number) for number in range(1, 31)))
-    events, _ = EventFile(str(tmp_path)).load(10)
+    events, _ = loaded(tmp_path, 10)
     assert [one["number"] for one in events] == list(range(21, 31))
 
 
@@ -82,9 +91,9 @@ def test_a_torn_or_strange_line_is_passed_over_and_written_behind(
     stored(tmp_path, event(1), event(2))
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(tail)
-    assert [one["number"] for one in EventFile(str(tmp_path)).load(10)[0]] == [1, 2]
+    assert [one["number"] for one in loaded(tmp_path, 10)[0]] == [1, 2]
     stored(tmp_path, event(2000))
-    assert [one["number"] for one in EventFile(str(tmp_path)).load(10)[0]] == [1, 2, 2000]
+    assert [one["number"] for one in loaded(tmp_path, 10)[0]] == [1, 2, 2000]
 
 
 def test_files_stay_bounded_and_the_older_one_is_read_too(tmp_path: Path) -> None:
@@ -92,23 +101,31 @@ def test_files_stay_bounded_and_the_older_one_is_read_too(tmp_path: Path) -> Non
         stored(tmp_path, event(number), file_bytes_max=2000)
     sizes = [(tmp_path / name).stat().st_size for name in (FILE_NAME, OLDER_NAME)]
     assert max(sizes) < 2500
-    events, _ = EventFile(str(tmp_path)).load(1000)
+    events, _ = loaded(tmp_path, 1000)
     numbers = [one["number"] for one in events]
     assert numbers == list(range(numbers[0], 101)) and len(numbers) > 10
 
 
 def test_a_disk_that_fails_costs_events_and_nothing_else(tmp_path: Path) -> None:
-    file = EventFile(str(tmp_path / "missing"))
-    file.start()
-    file.keep(event(1))
-    file.close()
-    assert file.lost == 1
+    stored(tmp_path / "missing", event(1), lost=1)
 
 
-def test_a_disk_that_hangs_delays_nobody(tmp_path: Path) -> None:
-    file = EventFile(str(tmp_path))
-    # Its thread was never started: nothing is ever taken from the queue.
-    for number in range(1, WAITING_MAX + 11):
-        file.keep(event(number))
-    assert file.lost == 10
-    file.close()
+def test_a_file_that_blocks_costs_events_and_delays_neither_the_loop_nor_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("repl.node.supervisor.event_log.CLOSE_TIMEOUT_S", 0.01)
+    (tmp_path / FILE_NAME).touch()
+
+    async def scenario() -> None:
+        file = EventFile(str(tmp_path))
+        file.start()
+        file.keep(event(1))
+        while not is_awaited():
+            await asyncio.sleep(0.01)
+        for number in range(2, WAITING_MAX + 12):
+            file.keep(event(number))
+        await file.close()
+        assert file.lost == 10 and is_awaited()
+
+    with blocking(tmp_path / FILE_NAME) as is_awaited:
+        asyncio.run(scenario())

@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.background import spawn
+from repl.config.settings import Config
 from repl.core.model.failover import Blocker, ClusterRequest, ClusterView
+from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.pacemaker.fencer import Fencer
 from repl.node.supervisor.pacemaker.notes import Notes
 from repl.node.supervisor.pacemaker.resource import Resource
@@ -45,34 +47,23 @@ class _Peer:
 class PacemakerLink:
     """One node's use of Pacemaker. Create it in a running loop, and `close` it.
 
-    `resources` and `workers` are by volume. `emit` takes an event's code, text and fields.
+    `emit` takes an event's code, text and fields. `emit_for` takes a volume's name before them.
     """
 
-    def __init__(
-        self,
-        node: str,
-        resources: Mapping[str, Resource],
-        workers: Mapping[str, WorkerProcess],
-        emit: Callable[..., None],
-    ) -> None:
-        self.resources = resources
+    def __init__(self, node: str, emit: Callable[..., None], emit_for: Callable[..., None]) -> None:
+        #: Both are by volume.
+        self.resources: dict[str, Resource] = {}
+        self._workers: dict[str, WorkerProcess] = {}
         self._node = node
-        self._workers = workers
         self._emit = emit
+        self._emit_for = emit_for
         self._notes = Notes(node)
-        self._peers = {
-            each.peer: _Peer(Fencer(each.peer, self._is_managed, emit), FencingCount())
-            for each in resources.values()
-            if each.peer
-        }
+        self._peers: dict[str, _Peer] = {}
         #: The newest request of each volume that no read has begun for.
         self._waiting: dict[str, tuple[ClusterRequest, Reply]] = {}
         self._has_work = asyncio.Event()
         self._is_unreachable = False
         self._summary: Summary | None = None
-        for name, worker in workers.items():
-            worker.serve_cluster = partial(self._serve, name)
-            worker.watchers.append(partial(self._on_status, name))
         loop = asyncio.get_running_loop()
         self._tasks = [
             spawn(loop, self._keep_reading(), "ask Pacemaker", essential=True),
@@ -91,6 +82,37 @@ class PacemakerLink:
             await resource.close()
         with contextlib.suppress(PacemakerError, TimeoutError):
             await asyncio.wait_for(self._notes.publish(), WITHDRAW_S)
+
+    # Volumes.
+
+    def add(self, config: Config, worker: WorkerProcess, lifecycle: Lifecycle) -> None:
+        """Serve a volume, or take the new peer of one that is stopped."""
+        name = worker.name
+        if name not in self.resources:
+            emit = partial(self._emit_for, name)
+            self.resources[name] = Resource(config, worker, lifecycle, emit)
+            self._workers[name] = worker
+            worker.serve_cluster = partial(self._serve, name)
+            worker.watchers.append(partial(self._on_status, name))
+        self.reconfigure(config)
+
+    def reconfigure(self, config: Config) -> None:
+        """Take a new configuration."""
+        for resource in self.resources.values():
+            resource.reconfigure(config)
+            if resource.peer and resource.peer not in self._peers:
+                fencer = Fencer(resource.peer, self._is_managed, self._emit)
+                self._peers[resource.peer] = _Peer(fencer, FencingCount())
+
+    async def remove(self, volume: str) -> None:
+        """Forget a volume. Its stop has withdrawn its note and its wish for a fencing."""
+        await self.resources[volume].close()
+        self._workers.pop(volume).watchers.clear()
+        del self.resources[volume]
+
+    def is_managing(self, volume: str) -> bool:
+        """Return whether a resource of Pacemaker has taken the volume over."""
+        return bool(self.resources[volume].name)
 
     # Requests.
 
@@ -124,6 +146,8 @@ class PacemakerLink:
                 continue
             self._on_outcome("")
             for volume, (request, reply) in batch.items():
+                if volume not in self.resources:
+                    continue  # it was removed during the read
                 peer = self._peers[request.peer]
                 stops = peer.fencings.count + self.resources[volume].stops.count
                 is_fencing = (
@@ -181,7 +205,8 @@ class PacemakerLink:
             await asyncio.sleep(BLOCKED_INTERVAL_S / 4)
 
     def _is_managed(self, volume: str, summary: Summary) -> bool:
-        return (self.resources[volume].name, self._node) in summary.managed
+        resource = self.resources.get(volume)
+        return resource is not None and (resource.name, self._node) in summary.managed
 
     def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
         """Return the volume's status with the failover blockers that concern the cluster."""

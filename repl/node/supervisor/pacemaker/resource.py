@@ -51,10 +51,9 @@ class Resource:
         emit: Callable[..., None],
     ) -> None:
         self._node = config.node.name
-        self.peer = next(iter(config.volumes[worker.name].peers), "")
         self.stops = StopCount()
-        self._grace_s = config.timeouts.worker_timeout_s + RESTART_GRACE_S
         self._worker = worker
+        self.reconfigure(config)
         self._lifecycle = lifecycle
         self._emit = emit
         #: None until the agent has named the resource.
@@ -66,6 +65,11 @@ class Resource:
         self._unsettled_since_s: float | None = None
         self._promotion: asyncio.Task[None] | None = None
         worker.watchers.append(self._on_status)
+
+    def reconfigure(self, config: Config) -> None:
+        """Take a new configuration. The peer changes only while the volume is stopped."""
+        self.peer = next(iter(config.volumes[self._worker.name].peers), "")
+        self._grace_s = config.timeouts.worker_timeout_s + RESTART_GRACE_S
 
     @property
     def name(self) -> str:

@@ -79,7 +79,7 @@ def status_of(
                 "node": lacking,
                 "code": "SERVICES_MISSING",
                 "why": f"{lacking} has no `start` list for {site.volume}, and would run no service",
-                "next": f"add it to [volumes.{site.volume}] on {lacking}, and restart repld there",
+                "next": f"add it to [volumes.{site.volume}] on {lacking}, and reload there",
             }
         )
     elif start and start["digest"] != _start_list(runner)["digest"]:
@@ -89,7 +89,7 @@ def status_of(
                 "code": "SERVICES_DIFFER",
                 "why": f"{peer} has another `start` list than {site.node}: {start['names']}",
                 "next": f"make `start` in [volumes.{site.volume}] the same on both nodes, "
-                "and restart repld where it has changed",
+                "and reload where it has changed",
             }
         )
     status: ServicesStatus = {

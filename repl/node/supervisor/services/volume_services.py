@@ -109,6 +109,11 @@ class VolumeServices:
             task.cancel()
         await asyncio.gather(*self._tasks, self._calls.close(), return_exceptions=True)
 
+    @property
+    def has_started(self) -> bool:
+        """Whether any service may be running."""
+        return self._runner.has_started
+
     def with_services(self, volume: VolumeStatus) -> VolumeStatus:
         """Return the volume's status with `services`, and with their failover blockers."""
         status = reports.status_of(self._runner, self._site, self._peer, self._theirs)
@@ -150,7 +155,7 @@ class VolumeServices:
             raise Refused(
                 f"{self._site.volume} has no services on {self._site.node}.",
                 "its configuration has no `start` list",
-                f"add one to [volumes.{self._site.volume}], and restart repld",
+                f"add one to [volumes.{self._site.volume}], then:  replctl config reload",
                 code="NO_SERVICES",
             )
         elif verb == "services-start":

@@ -59,11 +59,12 @@ class Cluster:
             volumes={name: SimpleNamespace(peers=("beta",)) for name in self.workers},
             timeouts=SimpleNamespace(worker_timeout_s=0),
         )
-        self.resources = {
-            name: resource.Resource(config, worker, None, self.emit)
-            for name, worker in self.workers.items()
-        }
-        self.link = link.PacemakerLink("alpha", self.resources, self.workers, self.emit)
+        self.link = link.PacemakerLink(
+            "alpha", self.emit, lambda _volume, *event, **fields: self.emit(*event, **fields)
+        )
+        for worker in self.workers.values():
+            self.link.add(config, worker, None)
+        self.resources = self.link.resources
 
     def emit(self, code, _text, **_fields):
         self.events.append(code)

@@ -1,0 +1,133 @@
+"""`replctl volume create`: write a volume's file into `conf.d`, and reload."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+import click
+
+from repl import errors, units
+from repl.cli import config_edits, names, sizes
+from repl.cli.output import Session, pass_session
+from repl.cluster.toml_text import to_toml
+from repl.config.files import read_files
+from repl.config.settings import Config, load_config
+from repl.errors import Refused, UsageError
+from repl.sanitize import one_line
+
+#: The problems of a new volume that are no reason to take it back.
+_EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")
+
+
+@click.command()
+@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.option(
+    "--size",
+    "size_bytes",
+    metavar="SIZE",
+    type=sizes.VOLUME_SIZE,
+    help="Such as 10G. It may be left out for a backing that exists.",
+)
+@click.option(
+    "--backing",
+    metavar="PATH",
+    help="A block device or a file. By default a new file beside the other volumes' files.",
+)
+@click.option("--peer", metavar="NODE", type=names.NODE, help="By default the node's only peer.")
+@click.option("--no-peer", is_flag=True, help="Keep a single replica.")
+@pass_session
+def create(
+    session: Session,
+    name: str,
+    size_bytes: int | None,
+    backing: str | None,
+    peer: str | None,
+    no_peer: bool,
+) -> None:
+    """Add VOL on this node while the daemon runs. Then run it on the peer too."""
+    if peer and no_peer:
+        raise _usage(name, "--peer and --no-peer contradict each other", f"--peer {peer}")
+    if size_bytes is None and not (backing and os.path.exists(backing)):
+        raise _usage(name, "a new backing needs a size", "")
+    if backing is not None and not (backing and backing.isprintable()):
+        raise _usage(name, f"{backing!r} cannot be the path of a backing", "--backing PATH")
+    with config_edits.editing(session.client, name) as (main, node):
+        config, file = load_config(main, node), main.parent / "conf.d" / f"{name}.toml"
+        _check_name_is_free(config, name, file)
+        peers = [] if no_peer else [peer] if peer else _only_peer(config, name)
+        path = os.path.abspath(backing) if backing else _new_backing(config, name)
+        table: dict[str, Any] = {"size": _size_text(size_bytes)} if size_bytes else {}
+        # Where the files describe both nodes, they must stay fit to be copied to the peer.
+        is_shared = peers and node in read_files(str(main)).values.get("peers", {})
+        table |= {"backing": path, "peers": sorted([node, *peers]) if is_shared else peers}
+        edits = {file: to_toml({"volumes": {name: table}}).encode()}
+        plan = config_edits.apply(session.client, main, edits, create=name)
+        volume = session.client.volume(name)
+        if (problem := volume["problem"]) and problem["code"] not in _EXPECTED_CODES:
+            config_edits.apply(session.client, main, {file: None}, remove=name)
+            cause = errors.from_json(problem)
+            advice = "correct that, or choose another --backing or --size, and repeat the command"
+            why = f"{cause.what} {cause.why}"
+            raise type(cause)(f"{name} was not created.", why, advice, code=cause.code)
+    size_bytes = volume["size_bytes"] or size_bytes
+    command = f"replctl volume create {name}"
+    command += f" --size {_size_text(size_bytes)}" if size_bytes else ""
+    command += f" --backing {quote(path)}" if backing else ""
+    command += f" --peer {node}" if peer else ""
+    if session.as_json:
+        on_peer = command if peers else None
+        created = {"file": str(file), "backing": path, "run_on_peer": on_peer}
+        session.object(created | {"volume": volume, "notes": plan["notes"]})
+        return
+    size = f" ({units.format_size(size_bytes)})" if size_bytes else ""
+    session.say(one_line(f"Added {name}{size} on {node}, with the backing {path}, in {file}."))
+    for note in plan["notes"]:
+        session.say(one_line(note))
+    if peers:
+        session.say(f"Unless {peers[0]} has it already, run there:  {one_line(command)}")
+
+
+def _check_name_is_free(config: Config, name: str, file: Path) -> None:
+    if name in config.volumes:
+        why, advice = f"{config.node.name} has a volume of that name", f"replctl status {name}"
+    elif os.path.lexists(file):
+        why, advice = f"{file} exists, and is not overwritten", "rename that file"
+    else:
+        return
+    raise Refused(f"Cannot create {name}.", why, advice, code="VOLUME_EXISTS")
+
+
+def _only_peer(config: Config, name: str) -> list[str]:
+    if len(config.peers) > 1:
+        raise _usage(name, f"this node has several peers: {', '.join(config.peers)}", "--peer NODE")
+    return list(config.peers)
+
+
+def _new_backing(config: Config, name: str) -> str:
+    """Return a path that does not exist. A removed volume's file may have the plain name."""
+    used = [volume.backing for volume in config.volumes.values()]
+    folders = {os.path.dirname(path) for path in used if not Path(path).is_block_device()}
+    folders = {folder for folder in folders if not f"{folder}/".startswith("/dev/")}
+    if len(folders) > 1:
+        why = f"the other backings are in several directories: {', '.join(sorted(folders))}"
+        raise _usage(name, why, "--backing PATH")
+    stem = os.path.join(folders.pop() if folders else config.node.state_dir, name)
+    paths = (f"{stem}.img" if n == 1 else f"{stem}.{n}.img" for n in itertools.count(1))
+    return next(path for path in paths if not os.path.lexists(path) and path not in used)
+
+
+def _size_text(size_bytes: int) -> str:
+    """Return the exact size, in the largest unit that divides it."""
+    for unit, shift in (("TiB", 40), ("GiB", 30), ("MiB", 20)):
+        if size_bytes % (1 << shift) == 0:
+            return f"{size_bytes >> shift}{unit}"
+    return f"{size_bytes >> 10}KiB"
+
+
+def _usage(name: str, why: str, options: str) -> UsageError:
+    command = f"replctl volume create {name} --size SIZE {options}"
+    return UsageError(f"Cannot create {name}.", why, command.rstrip())

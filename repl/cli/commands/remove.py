@@ -1,0 +1,88 @@
+"""`replctl volume remove`: take a volume out of the configuration files, and reload."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from repl.api.status import read_volume
+from repl.api.usage import local_use
+from repl.cli import config_edits, names
+from repl.cli.confirm import confirm_by_name
+from repl.cli.output import Session, pass_session
+from repl.config.editing import without_volume
+from repl.config.files import files_of
+from repl.config.text import parse
+from repl.errors import Refused
+from repl.sanitize import one_line
+
+
+@click.command()
+@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.option("--delete-data", is_flag=True, help="Also delete its backing file and its metadata.")
+@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@pass_session
+def remove(session: Session, name: str, delete_data: bool, confirm: str | None) -> None:
+    """Remove VOL from this node while the daemon runs. It must not be mounted or in use.
+
+    Its data stays, unless --delete-data is given. The peer keeps its replica.
+    """
+    client = session.client
+    volume: Any = client.volume(name)
+    if (refusal := local_use(volume)) is not None:
+        raise refusal
+    command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")
+    confirm_by_name(
+        name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data)
+    )
+    with config_edits.editing(client, name) as (main, _node):
+        edits = _edits(main, name)
+        doomed = name if delete_data else ""
+        plan = config_edits.apply(client, main, edits, remove=name, delete_data=doomed)
+    files, peers = [str(path) for path in edits], [peer["name"] for peer in volume["peers"]]
+    if session.as_json:
+        on_peer = command if peers else None
+        session.object(
+            {"removed": name, "files": files, "run_on_peer": on_peer, "notes": plan["notes"]}
+        )
+        return
+    for line in (f"Removed {name} from this node and from {', '.join(files)}.", *plan["notes"]):
+        session.say(one_line(line))
+    if peers:
+        session.say(f"If {peers[0]} still has it, remove it there with:  {command}")
+
+
+def _stake(fields: Any, delete_data: bool) -> str:
+    volume = read_volume(fields)
+    data = "Its backing file is DELETED." if delete_data else "Its data stays in its backing."
+    lines = [f"{volume.name} will be stopped and removed from this node. {data}"]
+    for peer in fields["peers"]:
+        if peer["role"] == "primary":
+            lines.append(f"{peer['name']} is primary, and loses its redundancy.")
+    if not (volume.peers and volume.is_in_sync):
+        lines.append("No other replica is known to have all of its data.")
+    return "\n".join(lines)
+
+
+def _edits(main: Path, name: str) -> config_edits.Edits:
+    """Return the files without the volume. A file of `conf.d` with nothing else is deleted."""
+    edits: dict[Path, bytes | None] = {}
+    for path in map(Path, files_of(str(main))):
+        data = path.read_bytes()
+        try:
+            table = parse(data)
+            if name not in table.get("volumes", {}):
+                continue
+            is_alone = path != main and table == {"volumes": {name: table["volumes"][name]}}
+            edits[path] = None if is_alone else without_volume(data, name)
+        except ValueError as problem:
+            raise Refused(
+                f"Cannot remove {name} from {path}.",
+                str(problem),
+                f"remove it there yourself, then:  replctl volume stop {name}; "
+                "replctl config reload",
+                code="CONFIG_NOT_EDITED",
+            ) from None
+    return edits

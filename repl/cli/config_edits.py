@@ -1,0 +1,136 @@
+"""Editing the running daemon's configuration files, for `volume create` and `volume remove`.
+
+`replctl` writes the files, because the daemon's unit may not. An edit is taken back if the daemon
+refuses it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, cast
+
+from repl.api.client import Client
+from repl.api.schema import ReloadResult
+from repl.errors import DaemonUnreachable, PermissionRefused, Refused, ReplError, UsageError
+
+#: The new content of each file; None deletes it.
+Edits = Mapping[Path, bytes | None]
+
+
+def ask_for_reload(client: Client, **arguments: Any) -> ReloadResult:
+    """Return the daemon's plan. Raises ReplError."""
+    try:
+        return cast(ReloadResult, client.reload(arguments))
+    except UsageError:
+        if "config" in client.status():
+            raise
+        raise _daemon_too_old() from None
+
+
+def _daemon_too_old() -> Refused:
+    """Return the error for a daemon that has not been restarted since an upgrade."""
+    return Refused(
+        "The running repld cannot reload its configuration.",
+        "it is of an older release than this replctl",
+        "systemctl restart repld",
+        code="DAEMON_TOO_OLD",
+    )
+
+
+@contextlib.contextmanager
+def editing(client: Client, volume: str) -> Iterator[tuple[Path, str]]:
+    """Keep other such commands out, and yield the main file and the node's name.
+
+    Raises Refused if the files have other changes, which the reload would apply unasked.
+    An OSError becomes a ReplError.
+    """
+    status = client.status()
+    if "config" not in status:
+        raise _daemon_too_old()
+    file = Path(status["config"]["file"])
+    try:
+        with _opened(file.parent) as folder:
+            fcntl.flock(folder, fcntl.LOCK_EX)
+            changes = ask_for_reload(client, dry_run=True)["changes"]
+            if changes:
+                raise Refused(
+                    f"Nothing was done with {volume}: the files have changes that are not applied.",
+                    f"a reload would also change {', '.join(each['key'] for each in changes)}",
+                    "replctl config reload --dry-run;  then apply or undo them",
+                    code="RELOAD_PENDING",
+                )
+            yield file, status["node"]
+    except OSError as error:
+        what, why = f"Cannot change {error.filename or file}.", str(error.strerror)
+        if isinstance(error, PermissionError):
+            raise PermissionRefused(what, why, "run the command as root") from None
+        advice = "correct that, then repeat the command"
+        raise ReplError(what, why, advice, code="CONFIG_NOT_EDITED") from None
+
+
+def apply(client: Client, main: Path, edits: Edits, **arguments: Any) -> ReloadResult:
+    """Write the files and reload. Raises ReplError and OSError.
+
+    The files are restored, unless it is unknown whether the daemon has applied them.
+    """
+    before = {path: path.read_bytes() if path.exists() else None for path in edits}
+    is_sent = False
+    try:
+        _write_all(edits, main)
+        # A refused dry run leaves no failure in the status.
+        ask_for_reload(client, **arguments, dry_run=True)
+        is_sent = True
+        return ask_for_reload(client, **arguments)
+    except BaseException as error:
+        is_refusal = isinstance(error, ReplError) and error.code != "TIMED_OUT"
+        if not is_sent or (is_refusal and not isinstance(error, DaemonUnreachable)):
+            _write_all(before, main)
+        raise
+
+
+def _write_all(edits: Edits, main: Path) -> None:
+    for path, data in edits.items():
+        if data == (path.read_bytes() if path.exists() else None):
+            continue
+        if data is None:
+            path.unlink()
+        else:
+            _replace(path.resolve(), data, main)
+        with _opened(path.resolve().parent) as folder:
+            os.fsync(folder)
+
+
+def _replace(path: Path, data: bytes, main: Path) -> None:
+    """Replace a file atomically. A new one gets the owner and mode of the main file."""
+    like = os.stat(path if path.exists() else main)
+    if not path.parent.exists():
+        path.parent.mkdir()
+        path.parent.chmod(0o755)
+    fd, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
+    try:
+        with open(fd, "wb") as stream:
+            stream.write(data)
+            stream.flush()
+            with contextlib.suppress(PermissionError):
+                os.fchown(fd, like.st_uid, like.st_gid)
+            os.fchmod(fd, stat.S_IMODE(like.st_mode))
+            os.fsync(fd)
+        os.replace(temporary, path)
+    except BaseException:
+        os.unlink(temporary)
+        raise
+
+
+@contextlib.contextmanager
+def _opened(folder: Path) -> Iterator[int]:
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield fd
+    finally:
+        os.close(fd)

@@ -1,0 +1,32 @@
+"""Reloads on SIGHUP. Their result is in the log, the events and the status."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from repl.errors import ReplError
+from repl.node.supervisor.reload.reloader import Order, Reloader
+
+
+class Hangups:
+    """The signals that wait for a reload. Those that arrive during one cause one more."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._arrived = asyncio.Event()
+        self._by = ""
+
+    def on_signal(self, by: str) -> None:
+        """Ask for a reload. Any thread may call this."""
+        self._by = by
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
+            self._loop.call_soon_threadsafe(self._arrived.set)
+
+    async def serve(self, reloader: Reloader) -> None:
+        """Reload after each signal, until cancelled."""
+        while True:
+            await self._arrived.wait()
+            self._arrived.clear()
+            with contextlib.suppress(ReplError):  # an event has reported it
+                await reloader.reload(Order(self._by))

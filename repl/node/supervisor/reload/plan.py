@@ -1,0 +1,128 @@
+"""The plan of a reload: what changes now, what waits, and what forbids the reload."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from repl.api.schema import ChangeStatus, VolumeStatus
+from repl.config import backing_checks, diff
+from repl.config.diff import Change, Effect
+from repl.config.settings import Config, VolumeSettings
+from repl.errors import ConfigInvalid, Refused
+from repl.node.supervisor.lifecycle import is_opening
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The way from the running configuration to `wanted`."""
+
+    wanted: Config
+    #: The configuration after the reload: `wanted`, without the changes that wait.
+    config: Config
+    added: list[str]
+    removed: list[str]
+    #: The changed volumes that could not be opened. They serve no client, so they restart at once.
+    reopened: list[str]
+    changes: list[Change]
+
+
+def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Plan:
+    """Return the plan. Raises Refused if a change needs a restart of the daemon."""
+    found = diff.changes(running, wanted)
+    if blocked := [each for each in found if each.effect is Effect.DAEMON]:
+        raise Refused(
+            f"{', '.join(each.key for each in blocked)} cannot change while repld runs.",
+            "\n".join(map(describe, blocked)),
+            "undo that and reload again, or apply everything with:  systemctl restart repld",
+            code="RELOAD_NEEDS_RESTART",
+        )
+    waiting = {each.volume for each in found if each.effect is not Effect.LIVE}
+    reopened = [name for name in volumes if name in waiting and _has_failed(volumes[name])]
+    config = diff.as_running(wanted, running, reopened)
+    return Plan(
+        wanted,
+        config,
+        added=[name for name in wanted.volumes if name not in running.volumes],
+        removed=[name for name in running.volumes if name not in wanted.volumes],
+        reopened=reopened,
+        changes=diff.changes(running, config),
+    )
+
+
+def _has_failed(volume: VolumeStatus) -> bool:
+    problem = volume["problem"]
+    return problem is not None and problem["code"] != "VOLUME_STOPPED" and not is_opening(volume)
+
+
+def pending(
+    running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]
+) -> list[ChangeStatus]:
+    """Return the changes that wait for an operator, each with its command."""
+    found = []
+    for change in diff.changes(running, wanted):
+        name = change.volume
+        if change.effect is Effect.VOLUME:
+            found.append(to_status(change, restart_advice(running, name)))
+        elif change.effect is Effect.GROW and name in volumes:
+            size_bytes, wanted_bytes = volumes[name]["size_bytes"], wanted.volumes[name].size_bytes
+            if not wanted_bytes or wanted_bytes == size_bytes:
+                continue
+            advice = f"replctl volume grow {name} {wanted_bytes}"
+            if wanted_bytes < size_bytes:
+                advice = f"a volume cannot shrink; write  size = {size_bytes}"
+            found.append(to_status(change, advice) | {"old": str(size_bytes)})
+    return found
+
+
+def restart_advice(config: Config, volume: str) -> str:
+    """Return the commands that restart one volume on this node."""
+    if config.failover.engine == "pacemaker":
+        return f"crm_resource --restart --resource CLONE --node {config.node.name}"
+    return f"replctl volume stop {volume} && replctl volume start {volume}"
+
+
+def to_status(change: Change, advice: str = "") -> ChangeStatus:
+    """Return a change as the control API shows it."""
+    return {
+        "key": change.key,
+        "volume": change.volume,
+        "effect": change.effect.value,
+        "old": change.old,
+        "new": change.new,
+        "next": advice,
+    }
+
+
+def describe(change: Change) -> str:
+    """Return a change as one line."""
+    return f"{change.key}: {change.old or 'none'} -> {change.new or 'none'}"
+
+
+def check_backings(running: Config, wanted: Config) -> None:
+    """Raise ConfigInvalid if a backing that is new in `wanted` cannot be used. Blocks."""
+    problems = [
+        f"volumes.{name}.backing: {problem}"
+        for name, volume in wanted.volumes.items()
+        if name not in running.volumes or running.volumes[name].backing != volume.backing
+        if (problem := _backing_problem(volume))
+    ]
+    if problems:
+        raise ConfigInvalid(
+            f"Cannot use the configuration {wanted.file} on this machine.",
+            "\n".join(problems),
+            "correct it, then:  replctl config reload",
+        )
+
+
+def _backing_problem(volume: VolumeSettings) -> str:
+    try:
+        problem = backing_checks.path_problem(volume.backing)
+    except OSError as error:
+        return f"{volume.backing}: {error.strerror}"
+    if problem is not None:
+        return f"{problem.cause}. {problem.advice}".rstrip()
+    size_bytes = backing_checks.size_of(volume.backing)
+    if size_bytes and size_bytes < (volume.size_bytes or 0):
+        return f"{volume.backing} has {size_bytes} bytes; the volume needs {volume.size_bytes}"
+    return ""

@@ -1,0 +1,109 @@
+"""What a removed volume leaves in the state directory. All functions block.
+
+Its metadata stays, so that the volume continues with a short resync if it is added again. A marker
+beside the metadata records the removal. Without the marker, a missing or foreign backing means an
+unmounted or wrong disk, and keeps the volume closed. With it, the name is free for a new volume.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+from pathlib import Path
+from typing import Final
+
+from repl.config.settings import VolumeSettings
+from repl.errors import ReplError
+from repl.store.metadata import file as metafile
+from repl.store.open import Store, open_store
+from repl.store.stamp import BackingKind
+
+MARKER_VERSION: Final = 1
+
+
+def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
+    """Record the removal of a stopped volume. Return a note for the operator. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        _marker(state_dir, volume.name).write_bytes(_marker_text(state_dir, volume.name))
+        return f"The data of {volume.name} stays in {volume.backing}."
+    return ""
+
+
+def delete_data(state_dir: str, volume: VolumeSettings) -> str:
+    """Delete a stopped volume's metadata and backing file. Return a note for the operator.
+
+    It deletes only a file that the metadata identifies as the volume's. Raises OSError.
+    """
+    name, backing = volume.name, volume.backing
+    if not mark_removed(state_dir, volume):
+        return f"Nothing was deleted: {name} has no metadata that identifies {backing}."
+    try:
+        store = _open(state_dir, volume)
+    except ReplError as error:
+        return f"Nothing was deleted: {error.what} {error.why}"
+    with contextlib.closing(store):
+        is_file = store.backing.kind is BackingKind.FILE
+        if is_file:
+            os.unlink(os.path.realpath(backing))
+            if os.path.islink(backing):
+                os.unlink(backing)
+        os.unlink(metafile.metadata_path(state_dir, name))
+    _marker(state_dir, name).unlink()
+    if is_file:
+        return f"Deleted {backing} and the metadata of {name}."
+    return f"Deleted the metadata of {name}. The device {backing} was not overwritten."
+
+
+def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> str:
+    """Retire a removed volume's metadata, unless it belongs to the backing of `volume`.
+
+    is_new: an operator has declared the volume to be new, so no marker is needed.
+    Returns a note for the operator. Raises OSError and ReplError.
+    """
+    name, note, marker = volume.name, "", _marker(state_dir, volume.name)
+    try:
+        expected = _marker_text(state_dir, name)
+        is_removed = is_new or marker.read_bytes() == expected
+    except FileNotFoundError:
+        is_removed = False
+    if is_removed and _is_another_volume(state_dir, volume):
+        file = metafile.open_locked(metafile.metadata_path(state_dir, name), name)
+        if file is not None:
+            with contextlib.closing(file):
+                note = f"The metadata of the former {name} is now {file.retire()}."
+    with contextlib.suppress(FileNotFoundError):
+        marker.unlink()
+    return note
+
+
+def _is_another_volume(state_dir: str, volume: VolumeSettings) -> bool:
+    if not os.path.lexists(volume.backing):
+        return True
+    try:
+        _open(state_dir, volume).close()
+    except ReplError as error:
+        return error.code == "BACKING_FOREIGN"
+    return False
+
+
+def _open(state_dir: str, volume: VolumeSettings) -> Store:
+    return open_store(
+        state_dir,
+        volume.name,
+        volume.size_bytes,
+        volume.backing,
+        volume.peers,
+        lambda: secrets.randbits(63) or 1,
+    )
+
+
+def _marker(state_dir: str, name: str) -> Path:
+    return Path(metafile.volumes_dir(state_dir), f"{name}.removed")
+
+
+def _marker_text(state_dir: str, name: str) -> bytes:
+    """Return a marker that is void once the metadata is written again, as by an older release."""
+    modified_ns = os.stat(metafile.metadata_path(state_dir, name)).st_mtime_ns
+    return json.dumps({"version": MARKER_VERSION, "metadata_modified_ns": modified_ns}).encode()

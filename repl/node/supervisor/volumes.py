@@ -1,0 +1,227 @@
+"""The node's volumes, each with its worker, services and lifecycle. A reload changes the set."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol
+
+from repl.api.schema import VolumeStatus
+from repl.api.usage import in_use, local_use
+from repl.config.settings import Config, VolumeSettings
+from repl.errors import ReplError
+from repl.events import event
+from repl.node.ipc import Message
+from repl.node.supervisor import file_work, removed_volumes
+from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
+from repl.node.worker_settings import WorkerSettings
+
+#: How long a reload waits for the volumes that it has started to open.
+OPEN_TIMEOUT_S: Final = 30.0
+STATE_DIR_TIMEOUT_S: Final = 30.0
+
+
+class Arbiter(Protocol):
+    """The link to etcd or Pacemaker."""
+
+    def add(self, config: Config, worker: WorkerProcess, lifecycle: Lifecycle) -> None:
+        """Serve a volume. It is called again before each start with other settings."""
+
+    async def remove(self, volume: str) -> None:
+        """Forget a volume that has stopped."""
+
+    def is_managing(self, volume: str) -> bool:
+        """Return whether the arbiter decides when the volume runs."""
+
+    def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
+        """Return the volume's status with the arbiter's failover blockers."""
+
+
+@dataclass(slots=True)
+class Volume:
+    """One volume's parts. `settings` are those of its last start."""
+
+    settings: VolumeSettings
+    worker: WorkerProcess
+    lifecycle: Lifecycle
+
+
+class Volumes:
+    """All volumes. `record` takes a volume's name and an event or log line."""
+
+    def __init__(
+        self,
+        config: Config,
+        record: Callable[[str, Message], None],
+        worker_command: Sequence[str],
+        worker_times: WorkerTimes | None,
+    ) -> None:
+        self._node = config.node.name
+        self._state_dir = config.node.state_dir
+        self._record = record
+        self._command = worker_command
+        self._times = worker_times
+        self._volumes: dict[str, Volume] = {}
+        #: The listeners share this dictionary, and so see added and removed volumes.
+        self.workers: dict[str, WorkerProcess] = {}
+        self.arbiter: Arbiter | None = None
+        #: Returns the configuration with which the named volume starts now.
+        self.config_for_start: Callable[[str], Config] = lambda _name: config
+        for name in config.volumes:
+            self._make(config, name)
+
+    def __getitem__(self, name: str) -> Volume:
+        return self._volumes[name]
+
+    def __iter__(self) -> Iterator[Volume]:
+        return iter(self._volumes.values())
+
+    # With the daemon.
+
+    async def free_names(self) -> None:
+        """Deal with the metadata of volumes that were removed, and are configured again."""
+        for volume in self:
+            await self._in_state_dir(removed_volumes.free_name, volume.settings)
+
+    async def stop_services(self) -> None:
+        await asyncio.gather(*(volume.lifecycle.services.close() for volume in self))
+
+    async def stop_workers(self) -> None:
+        await asyncio.gather(*(volume.lifecycle.close() for volume in self))
+
+    # Adding and changing.
+
+    async def add(self, config: Config, name: str, by: str, is_new: bool) -> str:
+        """Start a volume, unless Pacemaker decides that. Return a note for the operator."""
+        note = await self._in_state_dir(removed_volumes.free_name, config.volumes[name], is_new)
+        volume = self._make(config, name)
+        if self.arbiter is not None:
+            self.arbiter.add(config, volume.worker, volume.lifecycle)
+        self._emit(name, "VOLUME_ADDED", f"{by} added {name} on {self._node}", by=by)
+        volume.lifecycle.open()
+        volume.lifecycle.services.open()
+        return note
+
+    def reconfigure(self, config: Config) -> None:
+        """Give each worker the settings that can change while it runs."""
+        for name, worker in self.workers.items():
+            settings = WorkerSettings.of(config, config.volumes[name])
+            worker.reconfigure(settings, self._times_of(config))
+
+    async def reopen(self, name: str, by: str) -> None:
+        """Restart a volume that could not be opened, so that it tries its new settings."""
+        lifecycle = self[name].lifecycle
+        with contextlib.suppress(ReplError):  # `problems` reports it
+            await lifecycle.stop(by, drop_clients=False)
+            await lifecycle.start(by, OPEN_TIMEOUT_S, lambda: True)
+
+    async def settle(self, started: Sequence[str]) -> None:
+        """Wait until the workers have taken their settings, and the `started` ones have opened."""
+        await asyncio.gather(*(worker.ask_volume() for worker in self.workers.values()))
+        left_s = OPEN_TIMEOUT_S
+        for worker in (self.workers[name] for name in started):
+            while left_s > 0 and is_opening(worker.last_volume()):
+                left_s -= await worker.changed(left_s)
+
+    def problems(self, names: Sequence[str]) -> Iterator[str]:
+        """Yield a note for each of these volumes that is not open."""
+        for name in names:
+            if (problem := self.workers[name].last_volume()["problem"]) is not None:
+                yield f"{problem['what']} Why: {problem['why']} Next: {problem['next']}"
+
+    def _make(self, config: Config, name: str) -> Volume:
+        settings, emit = config.volumes[name], partial(self._emit, name)
+        worker = WorkerProcess(
+            WorkerSettings.of(config, settings),
+            command=self._command,
+            times=self._times_of(config),
+            on_event=partial(self._record, name),
+        )
+        services = VolumeServices(config, settings, worker, emit)
+        lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
+        self.workers[name] = worker
+        self._volumes[name] = Volume(settings, worker, lifecycle)
+        return self[name]
+
+    async def _before_start(self, name: str) -> None:
+        """Give a stopped volume the settings that have waited for its start."""
+        volume = self[name]
+        if self.config_for_start(name).volumes[name] == volume.settings:
+            return
+        await volume.lifecycle.services.close()
+        config = self.config_for_start(name)
+        volume.settings = settings = config.volumes[name]
+        volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
+        services = VolumeServices(config, settings, volume.worker, partial(self._emit, name))
+        volume.lifecycle.services = services
+        services.open()
+        if self.arbiter is not None:
+            self.arbiter.add(config, volume.worker, volume.lifecycle)
+
+    def _times_of(self, config: Config) -> WorkerTimes:
+        return self._times or WorkerTimes(silent_s=config.timeouts.worker_timeout_s)
+
+    # Removing.
+
+    async def check_removal(self, name: str, is_confirmed: bool) -> None:
+        """Raise Refused if the volume is in use.
+
+        Unless an operator has confirmed the removal, a primary peer counts as a use too. The
+        volume may be missing only because a file was cut off between two tables.
+        """
+        volume = self[name]
+        status, stop = await volume.worker.ask_volume(), f"replctl volume stop {name}"
+        if volume.lifecycle.services.has_started:
+            raise in_use(name, "its services are running", f"replctl services stop {name}")
+        if volume.worker.why_stopped is not None:
+            return
+        if self.arbiter is not None and self.arbiter.is_managing(name):
+            raise in_use(name, "Pacemaker runs it", "stop and delete its resource")
+        if (refusal := local_use(status)) is not None:
+            raise refusal
+        if is_opening(status) or status.get("resume_pending"):
+            raise in_use(name, "it is starting, and clients may be waiting for it", stop)
+        for peer in status["peers"]:
+            if peer["role"] == "primary" and not is_confirmed:
+                why = f"{peer['name']} is primary, and would lose its redundancy"
+                raise in_use(name, why, stop)
+
+    async def stop_for_removal(self, name: str, by: str, undo: AsyncExitStack) -> None:
+        """Stop the volume. Raises ReplError if it has come into use since `check_removal`."""
+        await self.check_removal(name, is_confirmed=True)
+        volume = self[name]
+        if volume.worker.why_stopped is None:
+            await volume.lifecycle.stop(by, drop_clients=False)
+            undo.push_async_callback(self.reopen, name, by)
+
+    async def remove(self, name: str, by: str, delete_data: bool) -> str:
+        """Forget a stopped volume. Return a note on its data for the operator."""
+        volume = self[name]
+        await volume.lifecycle.retire()
+        if self.arbiter is not None:
+            await self.arbiter.remove(name)
+        del self._volumes[name], self.workers[name]
+        finish = removed_volumes.delete_data if delete_data else removed_volumes.mark_removed
+        note = await self._in_state_dir(finish, volume.settings)
+        self._emit(name, "VOLUME_REMOVED", f"{by} removed {name} from {self._node}. {note}", by=by)
+        return note
+
+    async def _in_state_dir(
+        self, work: Callable[..., str], volume: VolumeSettings, *args: object
+    ) -> str:
+        """Return the note of a function of `removed_volumes`, or a note on its failure."""
+        try:
+            async with asyncio.timeout(STATE_DIR_TIMEOUT_S):
+                return await file_work.run(work, self._state_dir, volume, *args)
+        except (OSError, ReplError) as error:
+            why = str(error) or "the disk does not respond"
+            return f"Cannot update the files of {volume.name} in {self._state_dir}: {why}"
+
+    def _emit(self, volume: str, code: str, text: str, **fields: Any) -> None:
+        self._record(volume, event(code, text, fields)._asdict())
