@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from repl.cli.main import main
 from repl.tls.ca import Authority
+from tests.support.released import released_tree
 
 
 def make_certificates(folder: Path, *nodes: str) -> Path:
@@ -71,3 +74,29 @@ def server_folder(folder: Path, node: str) -> Path:
     shutil.copy(folder / f"{node}.key", made / "server-key.pem")
     shutil.copy(folder / "ca.crt", made / "ca-cert.pem")
     return made
+
+
+def issue(folder: Path, node: str, *, days: int, begun_days_ago: int = 0, name: str = "") -> None:
+    """Replace a node's certificate by one with this lifetime, perhaps for another name."""
+    authority = Authority.load((folder / "ca.crt").read_bytes(), (folder / "ca.key").read_bytes())
+    then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=begun_days_ago)
+    certificate, key = authority.certify(name or node, then, days, ["127.0.0.1"])
+    (folder / f"{node}.crt").write_bytes(certificate)
+    (folder / f"{node}.key").write_bytes(key)
+
+
+def make_authority(folder: Path, *, days_left: int) -> Path:
+    """Put a CA into `folder` that ends after this many days, or has ended."""
+    then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=100)
+    folder.mkdir(exist_ok=True)
+    certificate, key = Authority.new(then, 100 + days_left).pem()
+    (folder / "ca.crt").write_bytes(certificate)
+    (folder / "ca.key").write_bytes(key)
+    return folder
+
+
+def make_released_certificates(folder: Path, *nodes: str) -> Path:
+    """Run `tls init` of the last release."""
+    command = [sys.executable, "-m", "repl.cli.main", "tls", "init", str(folder), *nodes]
+    subprocess.run(command, cwd=released_tree(), check=True, capture_output=True)
+    return folder
