@@ -1,0 +1,1 @@
+"""The archive of `replctl report`: collecting its parts, and removing secrets from them."""

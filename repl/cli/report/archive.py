@@ -1,0 +1,119 @@
+"""The content of a report, and its form as a compressed tar archive."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import tarfile
+import time
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from repl.api.client import Client
+from repl.cli.report import sources
+from repl.cli.report.redaction import REMOVED, Redactor
+from repl.cli.report.sources import Missing
+from repl.config.constants import CONTROL_DEFAULT
+from repl.config.files import files_of
+from repl.config.schema import Table
+from repl.config.settings import NodeSettings
+from repl.errors import ReplError
+from repl.sanitize import printable
+
+WITHHELD: Final = (
+    "The data of the volumes.",
+    "Keys, certificates and token files.",
+    "Comments in the configuration.",
+    f"Tokens, passwords, the values of unknown keys and the arguments of commands: {REMOVED}",
+)
+TOKEN_BYTES_MAX: Final = 4096
+
+
+@dataclass(slots=True)
+class Report:
+    """The text of each file, and the reason for each part that is missing."""
+
+    files: dict[str, str] = field(default_factory=dict)
+    missing: dict[str, str] = field(default_factory=dict)
+
+    def packed(self, folder: str) -> bytes:
+        """Return the archive, with the files in `folder`."""
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=6) as archive:
+            for name, text in {"README.txt": self._readme(), **self.files}.items():
+                data = text.encode(errors="replace")
+                member = tarfile.TarInfo(f"{folder}/{name}")
+                member.size, member.mtime = len(data), int(time.time())
+                archive.addfile(member, io.BytesIO(data))
+        return packed.getvalue()
+
+    def _readme(self) -> str:
+        sections = {
+            "Included": list(self.files),
+            "Missing": [f"{name}: {why}" for name, why in self.missing.items()] or ["Nothing."],
+            "Left out on purpose": list(WITHHELD),
+        }
+        lines = [f"Written by `replctl report` at {time.strftime('%F %T %z')}."]
+        for title, items in sections.items():
+            lines += ["", title, *(f"  {item}" for item in items)]
+        return "\n".join(lines) + "\n"
+
+
+def make_report(config: str, client: Client, log: Path | None, timeout_s: float) -> Report:
+    """Collect what can be had. With the default socket, ask the daemon that `config` names."""
+    folder, redactor = Path(config).absolute().parent, Redactor()
+    tables = _read_configuration(config, timeout_s)
+    parts: dict[str, Any] = {n: each for n, each in tables.items() if isinstance(each, Missing)}
+    tables = {name: table for name, table in tables.items() if name not in parts}
+    if tables:
+        parts["configuration.json"] = {
+            name: redactor.configuration(table) for name, table in tables.items()
+        }
+    node = _node_keys(list(tables.values()))
+    tokens = {
+        key: partial(_read_token, folder / path)
+        for key, path in node.items()
+        if key.endswith("token_file")
+    }
+    for token in sources.collect(tokens, timeout_s).values():
+        if isinstance(token, str):
+            redactor.learn(token)
+    if client.socket_path == CONTROL_DEFAULT:
+        client = Client(str(folder / node.get("control", CONTROL_DEFAULT)))
+    state_dir = folder / node.get("state_dir", Table.of(NodeSettings).placeholder.state_dir)
+    parts |= sources.collect(sources.Node(client, state_dir, log, timeout_s).sources(), timeout_s)
+
+    report = Report()
+    for name, part in parts.items():
+        if isinstance(part, Missing):
+            report.missing[printable(name)] = printable(redactor.text(str(part)))
+        elif isinstance(part, str):
+            report.files[name] = printable(redactor.text(part))
+        else:
+            report.files[name] = json.dumps(redactor.json(part), indent=1, default=str) + "\n"
+    return report
+
+
+def _read_configuration(config: str, timeout_s: float) -> dict[str, Any]:
+    """Return each file's table, or a `Missing`. One broken file does not hide the others."""
+    try:
+        files, unlisted = files_of(config), {}
+    except ReplError as failure:
+        files = [config]
+        unlisted = {os.path.join(os.path.dirname(config), "conf.d"): Missing(failure.why)}
+    readers = {file: partial(sources.read_toml, file) for file in files}
+    return sources.collect(readers, timeout_s) | unlisted
+
+
+def _node_keys(tables: list[dict[str, Any]]) -> dict[str, str]:
+    """Return the texts in `[node]`, even if the configuration is invalid."""
+    nodes = [table["node"] for table in tables if isinstance(table.get("node"), dict)]
+    return {key: text for node in nodes for key, text in node.items() if isinstance(text, str)}
+
+
+def _read_token(path: Path) -> str:
+    with path.open(errors="replace") as stream:
+        return stream.read(TOKEN_BYTES_MAX).strip()
