@@ -34,6 +34,7 @@ SPARE_DISK, SPARE_DISK_BYTES = "/dev/vda", 64 << 20
 INSTALLED = {
     "systemd/*.service": "etc/systemd/system",
     "systemd/*.target": "etc/systemd/system",
+    "systemd/*.timer": "etc/systemd/system",
     "systemd/repl-generator": "etc/systemd/system-generators",
     "udev/*.rules": "etc/udev/rules.d",
 }
@@ -51,6 +52,14 @@ def build_image():
     subprocess.run([script, IMAGE, SUITE], check=True, timeout=BUILD_DEADLINE_S)
 
 
+def build_packages():
+    """Build the Debian package in the guest's root. Return its folder, which has etcd's too."""
+    build_image()
+    script = ROOT / "deploy/setup/build-guest-package.sh"
+    subprocess.run([script, IMAGE], check=True, timeout=BUILD_DEADLINE_S)
+    return IMAGE / "packages"
+
+
 class SystemdMachine:
     """A running guest."""
 
@@ -62,10 +71,13 @@ class SystemdMachine:
 
     @classmethod
     @contextmanager
-    def boot(cls, folder, trees):
-        """Boot a guest that can `install` each source tree of `trees` by its name."""
+    def boot(cls, folder, trees, files=()):
+        """Boot a guest that can `install` each source tree of `trees` by its name.
+
+        It can also `fetch` each folder of `files`.
+        """
         build_image()
-        _make_disks(folder, trees)
+        _make_disks(folder, trees, files)
         with (folder / "qemu.log").open("wb") as log:
             process = subprocess.Popen(
                 _qemu_command(folder), stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -87,6 +99,13 @@ class SystemdMachine:
             tar -x -f /dev/vdb -C / --strip-components=1 --no-overwrite-dir {name}
             systemctl daemon-reload
             udevadm control --reload"""
+        )
+
+    def fetch(self, name):
+        """Copy the folder of this name into /root."""
+        self.run(
+            f"""udevadm wait --timeout=120 --initialized=no /dev/vdb
+            tar -x -f /dev/vdb -C /root {name}"""
         )
 
     def write(self, path, text):
@@ -136,7 +155,7 @@ class SystemdMachine:
         return before, found
 
 
-def _make_disks(folder, trees):
+def _make_disks(folder, trees, files):
     overlay = ["qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", IMAGE / "root.img"]
     subprocess.run([*overlay, folder / "root.qcow2"], check=True)
     with (folder / "spare.img").open("wb") as spare:
@@ -145,6 +164,8 @@ def _make_disks(folder, trees):
         for name, tree in trees.items():
             _lay_out(tree, folder / name)
             packages.add(folder / name, name)
+        for each in files:
+            packages.add(each, each.name)
 
 
 def _lay_out(tree, package):
