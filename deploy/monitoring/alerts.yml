@@ -135,7 +135,7 @@ groups:
         expr: repl_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.use }} certificate {{ $labels.name }} has under 30 days left"
+          summary: "The {{ $labels.use }} certificate {{ $labels.name }} has under 30 days left, or cannot be read"
           next: "replctl status"
 
       - alert: ReplReloadFailed

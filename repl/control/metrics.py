@@ -33,6 +33,7 @@ from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.commands import Backend
 from repl.api.schema import (
+    CertificateStatus,
     ConfigStatus,
     EventCounts,
     FailoverStatus,
@@ -46,6 +47,7 @@ from repl.api.schema import (
     ServicesStatus,
     SpaceStatus,
     UndoStatus,
+    VerifyStatus,
     VolumeNbdStatus,
     VolumeStatus,
 )
@@ -192,6 +194,14 @@ _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
+_VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
+# During a renewal, two certificates have the same use and name.
+_CERTIFICATE: Scope[CertificateStatus] = Scope(
+    ("use", "name", "fingerprint"),
+    lambda s: {
+        (c["use"], c["name"], c["fingerprint"][:16]): c for c in s.get("certificates", ())
+    }.items(),
+)
 _CONFIG: Scope[ConfigStatus] = Scope((), lambda s: [((), s["config"])] if "config" in s else [])
 _HOOK: Scope[HookStatus] = Scope((), lambda s: [((), hook)] if (hook := s.get("hook")) else [])
 # Either set of NBD counters is absent until counting has begun.
@@ -212,6 +222,11 @@ def _health(of: NodeStatus | VolumeStatus) -> Value:
 def _request_durations(latency: LatencyStatus) -> Value:
     kinds: tuple[Kind, ...] = ("read", "write", "flush", "other")
     return {str(kind): Buckets(latency["bounds_s"], latency[kind]) for kind in kinds}
+
+
+def _verify_remaining_bytes(verify: VerifyStatus) -> float:
+    run = verify["run"]
+    return run["remaining_bytes"] if run is not None and run["state"] == "running" else 0
 
 
 def _waiting_clients(volume: VolumeStatus) -> dict[str, float]:
@@ -297,6 +312,21 @@ METRICS: Final = (
         "Unreadable sectors of 512 bytes that were rewritten from the peer.",
         lambda volume: found["total"] if (found := volume.get("repaired_sectors")) else None,
     ),
+    _VERIFY.metric(
+        "repl_verify_differing_bytes",
+        "Bytes in which the replicas are known to differ. Absent until a verify has begun.",
+        lambda verify: verify["differing_bytes"],
+    ),
+    _VERIFY.metric(
+        "repl_verify_remaining_bytes",
+        "Bytes that the running verify or repair has yet to process; 0 without one.",
+        _verify_remaining_bytes,
+    ),
+    _VERIFY.metric(
+        "repl_verify_completed_timestamp_seconds",
+        "When the last verify of the whole volume finished.",
+        lambda verify: verify["verified_s"],
+    ),
     _UNDO.metric(
         "repl_undo_versions",
         "Discarded versions of the volume that are kept.",
@@ -376,6 +406,11 @@ METRICS: Final = (
         "NBD clients that were closed because staying connected could have hidden lost writes.",
         lambda forwarding: forwarding["closed_total"],
         by="reason",
+    ),
+    _CERTIFICATE.metric(
+        "repl_certificate_expiry_timestamp_seconds",
+        "When a certificate that this node depends on expires; 0 if it cannot be read.",
+        lambda certificate: certificate["expires_time_s"] or 0,
     ),
     _CONFIG.metric(
         "repl_config_reload_failed",
@@ -478,6 +513,12 @@ METRICS: Final = (
         "repl_peer_split_brain",
         "1 while a split-brain is unresolved, even if the peer is not connected.",
         lambda peer: peer.get("split_brain", False),
+    ),
+    _PEER.metric(
+        "repl_peer_link_problem",
+        "1 for the cause while the link is down or keeps dropping; else 0, with the code `none`.",
+        lambda peer: {found["code"]: 1} if (found := peer.get("link_problem")) else {"none": 0},
+        by="code",
     ),
     _PEER.metric(
         "repl_peer_out_of_sync_bytes",

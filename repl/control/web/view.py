@@ -162,6 +162,9 @@ def _progress(volume: Volume) -> Iterator[JsonObject]:
             way = {"sync-source": "to", "sync-target": "from"}.get(peer.replication_state, "with")
             described = progress.describe(peer, peer.resync)
             yield _bar(f"Resync {way} {peer.name}", progress.percent(peer.resync), described)
+    if (verify := volume.verify) is not None and verify.progress is not None:
+        title = "Repair" if verify.is_repair else "Verify"
+        yield _bar(title, progress.percent(verify.progress), progress.describe_verify(verify))
 
 
 def _bar(title: str, percent: float, described: str) -> JsonObject:

@@ -32,6 +32,13 @@ def test_levels_follow_the_status_and_the_worst_volume_comes_first(
     assert bool(found["advice"]) == (verdict != "ok")
 
 
+@pytest.mark.parametrize(("state", "percents"), [("running", [25.0]), ("finished", [])])
+def test_verify_has_a_bar_until_it_has_finished(state, percents):
+    run = {"kind": "verify", "state": state, "done_bytes": 1, "remaining_bytes": 3}
+    (volume,) = view(recorded.volume(verify={"run": run}))["volumes"]
+    assert [bar["percent"] for bar in volume["progress"]] == percents
+
+
 def test_each_volume_is_explained_exactly_once():
     found = view(recorded.alone("a"), recorded.closed("b"))
     worst, other = found["volumes"]

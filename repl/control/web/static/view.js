@@ -4,9 +4,9 @@ import { html, icon, show } from "./dom.js";
 
 const LEVELS = { ok: "Healthy", degraded: "Degraded", critical: "Critical" };
 const SEVERITIES = { info: "info", warning: "degraded", error: "critical" };
-// A command in a next step ends at two spaces, a semicolon or a remark in brackets.
+// A command in a next step ends at punctuation, two spaces or a remark in brackets.
 const COMMAND =
-  /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) \S+(?: (?!\()\S+)*?)(?=[;,]?(?: {2}| \(|$)|[;,] )/;
+  /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) .+?)(?=[;,] | {2}| \(|\.?$)/;
 
 export function showView(view) {
   const { level } = view.verdict;
@@ -38,7 +38,7 @@ function verdict({ verdict: { level, sentence }, advice }) {
 function lines(pairs) {
   return pairs.length > 0 && html("dl", { class: "lines" }, pairs.map(([word, sentence]) => [
     html("dt", {}, word),
-    html("dd", {}, word === "Next" ? withCommands(sentence) : sentence),
+    html("dd", {}, ["Next", "Note"].includes(word) ? withCommands(sentence) : sentence),
   ]));
 }
 

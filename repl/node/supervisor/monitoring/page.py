@@ -1,0 +1,69 @@
+"""The web page as a part of the supervisor: created on first use, and following each reload."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack
+
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.config.settings import Config
+from repl.control.events import EventSource
+from repl.control.web.access import Access
+from repl.control.web.feed import Feed
+from repl.control.web.server import WebServer, read_files
+from repl.errors import ConfigInvalid
+from repl.node.supervisor import file_work
+from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.tcp_listener import Serve
+
+
+class Page:
+    """The page of one daemon. Call `open`, `make_serve` if it has an address, then `close`."""
+
+    def __init__(
+        self,
+        status: Callable[[], NodeStatus],
+        volumes: Callable[[], Iterable[VolumeStatus]],
+        events: EventSource,
+        emit: Callable[..., None],
+    ) -> None:
+        self._feed = Feed(status, volumes, events)
+        self._emit = emit
+        self._access = Access()
+        self._server: WebServer | None = None
+
+    async def open(self, config: Config) -> None:
+        """Read the token and the certificate. Raises ConfigInvalid."""
+        self._access = await _access_of(config)
+
+    async def make_serve(self) -> Serve:
+        """Start the server, and return the function that serves one listening socket."""
+        files = await file_work.run(read_files)
+        self._server = WebServer(self._feed, files, self._access, self._emit)
+        await self._server.start()
+        return self._server.serve
+
+    async def prepare(self, config: Config, _undo: AsyncExitStack) -> Commit:
+        """Read the token and the certificate again, for a reload. Raises ConfigInvalid."""
+        access = await _access_of(config)
+
+        async def commit() -> None:
+            self._access = access
+            if self._server is not None:
+                self._server.access = access
+
+        return commit
+
+    async def close(self) -> None:
+        if self._server is not None:
+            await self._server.close()
+
+
+async def _access_of(config: Config) -> Access:
+    if config.node.web is None:
+        return Access()
+    try:
+        return await file_work.run(Access.load, config.node)
+    except ValueError as problem:
+        advice = f"correct it, then:  replctl config check {config.file}"
+        raise ConfigInvalid("Cannot serve the web page.", str(problem), advice) from None

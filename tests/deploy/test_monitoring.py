@@ -1,0 +1,176 @@
+"""The alert rules and the dashboard fit the metrics that the daemon makes of its status."""
+
+import json
+import re
+import subprocess
+from collections import defaultdict
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client import generate_latest
+
+from repl.control.metrics import VolumeCollector
+from tests.control import healthy
+from tests.control.healthy import DAY_S
+from tests.support.daemon import ROOT
+from tests.support.web import fences_of
+
+ALERTS = ROOT / "deploy/monitoring/alerts.yml"
+DASHBOARD = json.loads((ROOT / "deploy/monitoring/dashboard.json").read_text())
+PAGE = "docs/operations/monitoring.md"
+QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
+MINUTES = 20
+
+VOLUME = ("volumes", 0)
+PEER = (*VOLUME, "peers", 0)
+BLOCKER = [{"code": "ANY"}]
+#: What is wrong → the alerts that fire, and the changes to the status. A function takes the minute.
+TROUBLES = {
+    "nothing": ((), {}),
+    "daemon": (("ReplDaemonDown",), {("up",): 0}),
+    "split": (
+        ("ReplSplitBrain",),
+        {
+            (*PEER, "split_brain"): True,
+            (*PEER, "in_sync"): False,
+            (*VOLUME, "health", "level"): "critical",
+        },
+    ),
+    "critical": (("ReplVolumeCritical",), {(*VOLUME, "health", "level"): "critical"}),
+    "no primary": (("ReplNoPrimary",), {(*VOLUME, "serving"): False}),
+    "services": (("ReplServicesBlocked",), {(*VOLUME, "services", "blockers"): BLOCKER}),
+    "slow": (
+        ("ReplWritesSlow",),
+        {(*VOLUME, "latency", "write"): lambda minute: healthy.histogram(minute, 2.5)},
+    ),
+    "restarts": (("ReplWorkerRestarting",), {(*VOLUME, "worker_starts_total"): lambda m: m // 3}),
+    "one restart": ((), {(*VOLUME, "worker_starts_total"): lambda m: 1 + m // 15}),
+    "peer lost": (
+        ("ReplRedundancyLost",),
+        {(*PEER, "connection_state"): "connecting", (*VOLUME, "failover", "blockers"): BLOCKER},
+    ),
+    "short resync": ((), {(*PEER, "in_sync"): lambda minute: minute < MINUTES - 3}),
+    "stalled": (
+        ("ReplResyncStalled", "ReplRedundancyLost"),
+        {(*PEER, "in_sync"): False, (*PEER, "resync"): {"remaining_bytes": 1, "stalled": "disk"}},
+    ),
+    "flapping": (
+        ("ReplLinkFlapping",),
+        {(*PEER, "connection_state"): lambda m: "connected" if m % 3 else "connecting"},
+    ),
+    "blocked": (("ReplFailoverBlocked",), {(*VOLUME, "failover", "blockers"): BLOCKER}),
+    "manual failover": ((), {(*VOLUME, "failover"): None}),
+    "voter": (("ReplVoterLost",), {("voters", 0, "usable"): False}),
+    "differ": (("ReplReplicasDiffer",), {(*VOLUME, "verify", "differing_bytes"): 512}),
+    "overdue": (("ReplVerifyOverdue",), {(*VOLUME, "verify", "verified_s"): -40 * DAY_S}),
+    "never verified": ((), {(*VOLUME, "verify"): None}),
+    "sectors": (
+        ("ReplSectorsRepaired",),
+        {(*VOLUME, "repaired_sectors", "total"): lambda m: m // 9},
+    ),
+    "space": (("ReplSpaceLow",), {(*VOLUME, "space", "low"): True}),
+    "expiry": (("ReplCertificateExpiring",), {("certificates", 0, "expires_time_s"): 29 * DAY_S}),
+    "reload": (("ReplReloadFailed",), {("config", "failure"): {"code": "ANY"}}),
+    "hook": (("ReplHookFailing",), {("hook", "timed_out"): lambda minute: minute // 9}),
+}
+
+
+def collector(status):
+    return VolumeCollector(SimpleNamespace(last_status=lambda: status))
+
+
+def samples(status):
+    return [sample for family in collector(status).collect() for sample in family.samples]
+
+
+def scraped_series(changes):
+    """Return promtool's `input_series` for a node that is scraped every minute."""
+    values = defaultdict(list)
+    for minute in range(MINUTES + 1):
+        status = healthy.status(minute) | {"up": 1}
+        for (*path, key), value in changes.items():
+            part = status
+            for step in path:
+                part = part[step]
+            part[key] = value(minute) if callable(value) else value
+        for name, labels, value, *_ in [("up", {}, status["up"]), *samples(status)]:
+            pairs = {"job": "repl", "instance": "alpha:9790", **labels}.items()
+            series = ",".join(f"{key}={json.dumps(text)}" for key, text in pairs)
+            values[f"{name}{{{series}}}"].append(str(float(value)))
+    return [{"series": series, "values": " ".join(each)} for series, each in values.items()]
+
+
+def promtool(*arguments, text=None):
+    program = ROOT / ".cache/promtool/promtool"
+    assert program.exists(), "run deploy/setup/setup.sh slow"
+    done = subprocess.run([program, *arguments], input=text, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def evaluate(folder, cases):
+    """Run `promtool test rules`. A case is a name, changes, and each query's expected samples."""
+    tests = [
+        {
+            "name": name,
+            "interval": "1m",
+            "input_series": scraped_series(changes),
+            "promql_expr_test": [
+                {"expr": query, "eval_time": f"{MINUTES}m", "exp_samples": expected}
+                for query, expected in queries.items()
+            ],
+        }
+        for name, changes, queries in cases
+    ]
+    (folder / "test.json").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
+    promtool("test", "rules", folder / "test.json")
+
+
+def test_queries_name_only_metrics_and_label_values_that_exist():
+    exposed = defaultdict(set)
+    for sample in samples(healthy.status()):
+        exposed[sample.name] |= {*sample.labels.items(), ("instance", "")}
+    variables = [variable["query"] for variable in DASHBOARD["templating"]["list"]]
+    for query in [*QUERIES, *variables, *re.findall(r"expr: (.*)", ALERTS.read_text())]:
+        for name, matchers in re.findall(r"\b(repl_\w+)(?:\{(.*?)\})?", query):
+            assert name in exposed, query
+            for label, value in re.findall(r'(\w+)[=!~]+"(.*?)"', matchers):
+                if value.startswith("$"):
+                    assert label in dict(exposed[name]), query
+                else:
+                    assert (label, value) in exposed[name], query
+
+
+def test_every_alert_has_a_case_and_a_row_in_the_manual():
+    rules = dict(re.findall(r"alert: (\w+).*?severity: (\w+)", ALERTS.read_text(), re.S))
+    assert set(rules) == {alert for alerts, _ in TROUBLES.values() for alert in alerts}
+    assert rules == dict(re.findall(r"\| `(Repl\w+)` \| (\w+) ", (ROOT / PAGE).read_text()))
+
+
+@pytest.mark.slow
+def test_each_trouble_fires_exactly_its_alerts(tmp_path):
+    firing = 'group by (alertname) (ALERTS{alertstate="firing"})'
+    cases = [
+        (name, changes, {firing: [{"labels": f'{{alertname="{a}"}}', "value": 1} for a in alerts]})
+        for name, (alerts, changes) in TROUBLES.items()
+    ]
+    evaluate(tmp_path, cases)
+
+
+@pytest.mark.slow
+def test_each_query_of_the_dashboard_gives_a_number(tmp_path):
+    def filled(query):
+        return re.sub(r"\$\w+", ".+", query.replace("$__rate_interval", "5m"))
+
+    # The comparison drops NaN.
+    queries = {
+        f"group(({filled(query)}) >= 0)": [{"labels": "{}", "value": 1}] for query in QUERIES
+    }
+    evaluate(tmp_path, [("dashboard", {}, queries)])
+
+
+@pytest.mark.slow
+def test_promtool_accepts_the_metrics_and_the_manuals_configuration(tmp_path):
+    promtool("check", "metrics", text=generate_latest(collector(healthy.status())).decode())
+    (fence,) = fences_of(PAGE, "yaml")
+    (tmp_path / "prometheus.yml").write_text(fence.replace("/usr/share/repl", f"{ROOT}/deploy"))
+    promtool("check", "config", "--lint-fatal", tmp_path / "prometheus.yml")
