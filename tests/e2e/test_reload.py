@@ -86,11 +86,12 @@ def test_a_volume_comes_and_goes_while_another_is_written(small_pair, small_ledg
                 assert refusal(node) == "VOLUME_IN_USE"
                 (node.folder / "aside").rename(node.folder / "conf.d/r1.toml")
         assert_promises_kept(pair, alpha, ledger, "r1")
+        (beta.state_dir / "undo/r1").mkdir(parents=True, exist_ok=True)
         ctl(beta, "volume", "remove", "r1", "--confirm", "r1", "--delete-data")
         assert ctl(alpha, "volume", "remove", "r1") == "NOT_CONFIRMED" and file.read_text() == text
         ctl(alpha, "volume", "remove", "r1", "--confirm", "r1")
         assert names(alpha) == names(beta) == ["r0"] and not file.exists()
-        assert not beta.backing("r1").exists() and not list(beta.state_dir.glob("volumes/r1*"))
+        assert not beta.backing("r1").exists() and not list(beta.state_dir.glob("*/r1*"))
         ledger.judge_file(alpha.backing("r1"))
 
 
@@ -245,7 +246,6 @@ def test_refused_commands_leave_the_files_and_foreign_data_alone(small_pair):
 
 @slow
 def test_a_volume_added_under_etcd_fails_over_and_its_name_can_be_used_again(lab):
-    lab.start()
     for _ in range(2):
         for node in lab.nodes:
             node.volumes += (R1,)
@@ -283,7 +283,6 @@ def test_pacemaker_starts_an_added_volume_and_must_stop_it_before_its_removal(ma
     for node in lab.nodes:
         node.wait_volume(lambda v: v["worker_state"] == "stopped", "is stopped", "r1")
         assert reload(node)["removed"] == ["r1"]
-    lab.run("crm_resource", "--resource", "r1-clone", "--delete", "--resource-type", "clone")
     lab.wait_idle()
     lab.assert_promises_kept()
     assert lab.failures() == [] and not lab.power_switch.fenced

@@ -76,6 +76,7 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
     supervisor = Supervisor(config, worker_command=worker_command)
     log, hangups = logs.logger("node"), Hangups(loop)
     signals.report(signals.IGNORED, log.info, hangups.on_signal)
+    supervisor.reloader.follow(lambda new: systemd.notify(f"STATUS={len(new.volumes)} volumes"))
     await supervisor.start()
     for note in config.notes:
         log.info(note)

@@ -59,7 +59,7 @@ class Lifecycle:
     def open(self) -> None:
         """Start the volume with the daemon, unless Pacemaker decides when it runs."""
         if self._is_managed:
-            self._mark_stopped("Pacemaker has not started it since repld started")
+            self.mark_stopped("Pacemaker has not started it since repld started")
         else:
             self._worker.start()
 
@@ -117,7 +117,7 @@ class Lifecycle:
             problem = worker.last_volume()["problem"]
             await worker.stop()
             if problem is None or problem["code"] == "WORKER_SILENT":
-                self._mark_stopped(f"{by} stopped it")
+                self.mark_stopped(f"{by} stopped it")
             else:
                 self._mark_failed(by, errors.from_json(dict(problem)))
             self._emit("VOLUME_STOPPED", f"{by} stopped {worker.name} on {self._node}", by=by)
@@ -145,9 +145,10 @@ class Lifecycle:
         advice = f"replctl volume start {self._worker.name}, and follow its advice"
         if self._is_managed:
             advice += "; then:  crm_resource --cleanup"
-        self._mark_stopped(why, advice)
+        self.mark_stopped(why, advice)
 
-    def _mark_stopped(self, why: str, advice: str = "") -> None:
+    def mark_stopped(self, why: str, advice: str = "") -> None:
+        """Show the volume, which has no worker, as stopped for that reason."""
         name = self._worker.name
         if not advice:
             advice = f"replctl volume start {name}"

@@ -11,16 +11,25 @@ import contextlib
 import json
 import os
 import secrets
+import shutil
 from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
 from repl.errors import ReplError
+from repl.store.findings_file import FindingsFile
 from repl.store.metadata import file as metafile
 from repl.store.open import Store, open_store
 from repl.store.stamp import BackingKind
+from repl.undo.file import folder_of
 
 MARKER_VERSION: Final = 1
+_NOT_ITS_BACKING: Final = (
+    "BACKING_FOREIGN",
+    "BACKING_UNKNOWN",
+    "BACKING_SIZE",
+    "METADATA_MISMATCH",
+)
 
 
 def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
@@ -32,7 +41,7 @@ def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
 
 
 def delete_data(state_dir: str, volume: VolumeSettings) -> str:
-    """Delete a stopped volume's metadata and backing file. Return a note for the operator.
+    """Delete a stopped volume's backing file and its files in the state directory. Return a note.
 
     It deletes only a file that the metadata identifies as the volume's. Raises OSError.
     """
@@ -51,6 +60,9 @@ def delete_data(state_dir: str, volume: VolumeSettings) -> str:
                 os.unlink(backing)
         os.unlink(metafile.metadata_path(state_dir, name))
     _marker(state_dir, name).unlink()
+    Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)
+    with contextlib.suppress(FileNotFoundError):
+        shutil.rmtree(folder_of(state_dir, name))
     if is_file:
         return f"Deleted {backing} and the metadata of {name}."
     return f"Deleted the metadata of {name}. The device {backing} was not overwritten."
@@ -84,7 +96,7 @@ def _is_another_volume(state_dir: str, volume: VolumeSettings) -> bool:
     try:
         _open(state_dir, volume).close()
     except ReplError as error:
-        return error.code == "BACKING_FOREIGN"
+        return error.code in _NOT_ITS_BACKING
     return False
 
 

@@ -104,7 +104,10 @@ class Volumes:
         if self.arbiter is not None:
             self.arbiter.add(config, volume.worker, volume.lifecycle)
         self._emit(name, "VOLUME_ADDED", f"{by} added {name} on {self._node}", by=by)
-        volume.lifecycle.open()
+        try:
+            volume.lifecycle.open()
+        except OSError as error:
+            volume.lifecycle.mark_stopped(f"it could not be started: {error.strerror}")
         volume.lifecycle.services.open()
         return note
 
@@ -182,7 +185,7 @@ class Volumes:
         if volume.worker.why_stopped is not None:
             return
         if self.arbiter is not None and self.arbiter.is_managing(name):
-            raise in_use(name, "Pacemaker runs it", "stop and delete its resource")
+            raise in_use(name, "Pacemaker runs it", f"delete its resource;  then:  {stop}")
         if (refusal := local_use(status)) is not None:
             raise refusal
         if is_opening(status) or status.get("resume_pending"):

@@ -28,5 +28,10 @@ class Hangups:
         while True:
             await self._arrived.wait()
             self._arrived.clear()
-            with contextlib.suppress(ReplError):  # an event has reported it
+            try:
                 await reloader.reload(Order(self._by))
+            except ReplError:
+                continue  # an event has reported it
+            except Exception as error:  # A bug in a reload must not stop the volumes.
+                context = {"message": "A reload failed", "exception": error}
+                self._loop.call_exception_handler(context)

@@ -61,7 +61,7 @@ class Reloader:
         self._listeners = listeners
         self._emit = emit
         self._parts: list[Prepare] = [listeners.prepare]
-        self._followers: list[Callable[[Config], None]] = []
+        self._followers: list[Callable[[Config], object]] = []
         self._loaded_s = time.time()
         self._failure: ReplError | None = None
         self._turn = asyncio.Lock()
@@ -73,7 +73,7 @@ class Reloader:
         """Have a part prepare and commit in every reload, even if no key has changed."""
         self._parts.append(prepare)
 
-    def follow(self, reconfigure: Callable[[Config], None]) -> None:
+    def follow(self, reconfigure: Callable[[Config], object]) -> None:
         """Call a function that cannot fail with each configuration that takes effect."""
         self._followers.append(reconfigure)
 
