@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
-from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.api.schema import BlockerStatus, VolumeStatus, VoterStatus
 from repl.background import spawn
 from repl.config.failover import FailoverSettings
 from repl.config.settings import Config
@@ -102,6 +102,10 @@ class EtcdArbiter:
         except EtcdError as error:
             result = RegisterResult(number, error=str(error))
         reply(result)
+
+    def voters(self) -> list[VoterStatus]:
+        """Return `voters` of the node's status."""
+        return self._watch.voters()
 
     def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
         """Return the volume's status with the failover blockers that concern the voters."""

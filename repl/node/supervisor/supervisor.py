@@ -45,6 +45,8 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
+from repl.node.supervisor.monitoring.hook import Hook
+from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.pacemaker.resource import move_advice
@@ -83,7 +85,11 @@ class Supervisor:
         self._peer_listener: PeerListener | None = None
         self._streams: EventStreams | None = None
         self._event_file = EventFile(config.node.state_dir)
-        self.events = EventRing(keep=self._event_file.keep)
+        self.events = EventRing(keep=self._keep_event)
+        self._hook = Hook(config, self._emit)
+        self.reloader.follow(self._hook.reconfigure)
+        self._page = Page(self.last_status, self._last_volumes, self.events, self._emit)
+        self.reloader.subscribe(self._page.prepare)
         self._up = False
         self._started_s = time.monotonic()
         self._stack = AsyncExitStack()
@@ -121,6 +127,7 @@ class Supervisor:
         self.events.resume(*await self._event_file.load(EVENTS_MAX))
         self._event_file.start()
         self._stack.push_async_callback(self._event_file.close)
+        self._stack.push_async_callback(self._hook.close)
         self._stack.callback(self._emit_stopped)
         control = self._own(listen_unix(node.control, CONTROL_MODE, "[node] control"))
         nbd_unix = None
@@ -132,6 +139,9 @@ class Supervisor:
         self._listeners.add(
             "[node] metrics", lambda config: config.node.metrics, self._serve_metrics
         )
+        self._listeners.add("[node] web", lambda config: config.node.web, self._page.make_serve)
+        self._servers.push_async_callback(self._page.close)
+        await self._page.open(self._config)
         await self._listeners.open(self._config)
         await self._volumes.free_names()
 
@@ -235,6 +245,10 @@ class Supervisor:
 
     # Events.
 
+    def _keep_event(self, entry: dict[str, Any]) -> None:
+        self._event_file.keep(entry)
+        self._hook.on_event(entry)
+
     def _emit_stopped(self) -> None:
         """Emit the final event. In the event file it shows that no later event was lost."""
         if self._up:
@@ -274,7 +288,10 @@ class Supervisor:
         return self._node_status(volumes)
 
     def last_status(self) -> NodeStatus:
-        return self._node_status(worker.last_volume() for worker in self.workers.values())
+        return self._node_status(self._last_volumes())
+
+    def _last_volumes(self) -> list[VolumeStatus]:
+        return [worker.last_volume() for worker in self.workers.values()]
 
     async def volume(self, name: str) -> VolumeStatus:
         volume = await self._worker(name).ask_volume()
@@ -386,10 +403,13 @@ class Supervisor:
             "config": self.reloader.status(),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
+            "hook": self._hook.status(),
             "volumes": [
                 self._completed(volume) for volume in volumes if volume["name"] in self.workers
             ],
         }
+        if isinstance(self._volumes.arbiter, EtcdArbiter):
+            status["voters"] = self._volumes.arbiter.voters()
         return status | {"health": judge_node(read_node(status)).to_json()}
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
