@@ -9,6 +9,7 @@ import pytest
 from repl.config.settings import Config, load_config
 from repl.errors import ConfigInvalid
 from tests.config.test_settings import NBD, load, write
+from tests.support.daemon import ROOT
 
 SHARED = f"""{NBD}
 [peers.alpha]
@@ -92,3 +93,14 @@ def test_doubt_is_refused(load_on, host, text, node, key) -> None:
     with pytest.raises(ConfigInvalid) as refusal:
         load_on(host, text, node)
     assert f": {key}: " in refusal.value.why
+
+
+@pytest.mark.parametrize(("node", "peer"), [("alpha", "beta"), ("beta", "alpha")])
+def test_example_describes_the_pair_of_the_single_examples(node: str, peer: str) -> None:
+    examples = ROOT / "deploy" / "examples"
+    shared, single = (
+        load_config(examples / "both.toml", node),
+        load_config(examples / f"{node}.toml"),
+    )
+    assert (shared.peers, shared.volumes) == (single.peers, single.volumes)
+    assert (shared.node.listen,) == load_config(examples / "both.toml", peer).peers[node].addresses
