@@ -142,11 +142,18 @@ def test_daemon_has_the_volumes_detached_before_it_stops() -> None:
         ('r0 = { backing = "/zz//a/" }\nr1.backing = "/zz/b"', "zz zz-a zz-b"),
         ('backing = "{link}/a"', "zz zz-a"),
         ('# backing = "/zz/a"\ncontrol = "/zz/b"', ""),
+        ('# x\rbacking = { a = "/zz1", b = "/zz2" }\rstate_dir.a = "/zz3"', "zz1 zz2 zz3"),
     ],
 )
-def test_generator_orders_the_daemon_after_the_mounts_of_its_files(tmp_path, config, units):
+@pytest.mark.parametrize(("name", "encoding"), [("repld", "utf-8"), ("conf.d/r0", "utf-16")])
+def test_generator_orders_the_daemon_after_the_mounts_of_its_files(
+    tmp_path, config, units, name, encoding
+):
     (tmp_path / "link").symlink_to("/zz")
-    (tmp_path / "repld.toml").write_text(config.replace("{link}", str(tmp_path / "link")))
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "repld.toml").touch()
+    text = config.replace("{link}", str(tmp_path / "link"))
+    (tmp_path / f"{name}.toml").write_text(text, encoding)
     environment = {**os.environ, "REPL_CONFIG": str(tmp_path / "repld.toml")}
     subprocess.run([UNITS / "repl-generator", tmp_path], env=environment, check=True)
     after = " ".join(settings(tmp_path / "repld.service.d/mounts.conf", "After")).split()
