@@ -14,7 +14,6 @@ import secrets
 from dataclasses import dataclass
 from typing import Any
 
-from repl import units
 from repl.config import kinds
 from repl.config.addresses import Address, numeric_host
 
@@ -86,13 +85,10 @@ class Volume:
 
     def __post_init__(self) -> None:
         _check_name(self.name)
-        size_bytes = units.parse_size(self.size)
-        is_in_range = kinds.SIZE_BYTES_MIN <= size_bytes <= kinds.SIZE_BYTES_MAX
-        if not is_in_range or size_bytes % kinds.BLOCK_BYTES:
-            raise ValueError(
-                f"the size of {self.name} must be 1MiB to 64TiB, and a multiple of "
-                f"{kinds.BLOCK_BYTES} bytes"
-            )
+        try:
+            kinds.volume_size(self.size)
+        except ValueError as problem:
+            raise ValueError(f"the size of {self.name}: {problem}") from problem
         first, *parts = self.mount.split("/")
         is_plain = self.mount.isprintable() and not {"", ".", ".."} & set(parts)
         if first or not is_plain or self.mount.endswith(" "):

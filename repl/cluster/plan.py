@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import tempfile
-import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from repl.cluster.bundle import Bundle
 from repl.cluster.description import Cluster
 from repl.config.files import read_files
 from repl.config.settings import load_config
+from repl.config.text import parse
 from repl.errors import ConfigInvalid, Refused
 
 _DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
@@ -148,7 +148,7 @@ def _plan_configuration(plan: Plan) -> bool:
     cluster, node = plan.bundle.cluster, plan.bundle.machine
     peer, path = cluster.peer_of(node), plan.root / files.CONFIGURATION
     if path.exists():
-        everything, existing = read_files(str(path)).values, tomllib.loads(path.read_text("utf-8"))
+        everything, existing = read_files(str(path)).values, parse(path.read_bytes())
         _check_same_pair(path, everything, node.name, peer.name)
     else:
         everything = existing = configuration.initial(plan.prefix)

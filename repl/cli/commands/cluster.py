@@ -14,6 +14,7 @@ import click
 from repl import units
 from repl.cli.commands.tls import DAYS_DEFAULT, DAYS_MAX
 from repl.cli.output import Session, pass_session
+from repl.config import kinds
 from repl.config.failover import FailoverSettings
 from repl.errors import UsageError
 
@@ -89,6 +90,11 @@ def init(
 
     try:
         sizes, places = _pairs(volumes, "VOL=SIZE"), _pairs(mounts, "VOL=DIRECTORY")
+        for name, size in sizes.items():
+            size_bytes, note = kinds.volume_size(size)
+            if note:
+                session.say(f"The size of {name}: {note}.")
+                sizes[name] = str(size_bytes)
         if unknown := places.keys() - sizes.keys():
             raise ValueError(f"--mount names {min(unknown)!r}, which no --volume defines")
         places = {name: path.rstrip("/") or path for name, path in places.items()}
