@@ -54,12 +54,8 @@ KINDS: Final[dict[str, Kind]] = {
         "One node does not have the volume.",
         f"define the volume under the same name on both nodes, {_RELOAD}",
     ),
-    "LINK_UNKNOWN_NODE": Kind(
-        "One node does not list the other as the volume's peer.",
-        "compare [node] name on each node with the peers of {volume} on the other",
-    ),
     "LINK_WRONG_NODE": Kind(
-        "Another node answers at the peer's address.",
+        "The node at the peer's address has another name, or expects another peer.",
         "compare the name and address in [peers] on each node with [node] on the other",
     ),
     "LINK_TLS_EXPIRED": Kind(
@@ -144,7 +140,7 @@ _REFUSALS: Final = {
     "own-address": "LINK_WRONG_NODE",
     "wrong-node": "LINK_WRONG_NODE",
     "unknown-volume": "LINK_UNKNOWN_VOLUME",
-    "unknown-sender": "LINK_UNKNOWN_NODE",
+    "unknown-sender": "LINK_WRONG_NODE",
     "tls-required": "LINK_TLS_ONE_SIDED",
     "tls-unknown": "LINK_TLS_ONE_SIDED",
     "plaintext": "LINK_PLAINTEXT",

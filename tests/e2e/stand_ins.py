@@ -158,6 +158,7 @@ def systemctl(*arguments):
         units = units if "--now" in arguments else []
     actions = {"start": [start], "enable": [start], "stop": [stop], "disable": [stop]}
     actions |= {"restart": [stop, start], "daemon-reload": []}
+    actions["reload"] = [lambda unit: run_all(unit, "ExecReload")]
     # As under systemd, a job outlives a caller that is killed, and a unit has one job at a time.
     if job := os.fork():
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]))

@@ -1,0 +1,74 @@
+"""Which of the link's recent failures status reports."""
+
+import errno
+
+import pytest
+
+from repl.link import causes
+from repl.link.causes import KINDS, Cause
+from repl.link.diagnosis import ENDED, INCOMING, Diagnosis
+from tests.support.daemon import ROOT
+
+SILENT, CLOSED, PORT = "LINK_SILENT", "LINK_CLOSED", "LINK_PORT_CLOSED"
+
+
+def after(history):
+    """Play (time, source, code) in order. The peer has answered on each connection that ends."""
+    diagnosis = Diagnosis(peer_timeout_s=5, meeting_s=4)
+    for at_s, source, code in history:
+        if source == ENDED:
+            diagnosis.on_answered()
+            diagnosis.on_ended(Cause(code, code), at_s, was_answered=True)
+        else:
+            diagnosis.on_failed(source, Cause(code, f"{code} at {source}"), at_s)
+    return diagnosis
+
+
+@pytest.mark.parametrize(
+    ("history", "now_s", "apart", "connected"),
+    [
+        ([], 0, None, None),
+        ([(0, ENDED, SILENT)], 100, SILENT, None),
+        ([(0, ENDED, CLOSED), (1, "a", PORT)], 2, PORT, None),
+        ([(0, ENDED, "LINK_CORRUPT"), (99, "a", PORT)], 100, PORT, None),
+        ([(0, INCOMING, "LINK_TLS_PIN"), (1, "a", PORT)], 2, "LINK_TLS_PIN", None),
+        ([(0, INCOMING, "LINK_TLS_PIN"), (99, "a", PORT)], 100, PORT, None),
+        ([(0, ENDED, SILENT), (6, ENDED, SILENT)], 7, "LINK_STALLS", "LINK_STALLS"),
+        ([(0, ENDED, SILENT), (6, ENDED, SILENT)], 100, SILENT, None),
+        ([(0, ENDED, SILENT), (100, ENDED, SILENT)], 101, SILENT, None),
+        ([(0, ENDED, SILENT), (6, ENDED, SILENT), (11, "a", PORT)], 12, PORT, "LINK_STALLS"),
+        ([(0, ENDED, CLOSED), (1, ENDED, CLOSED)], 2, CLOSED, None),
+        ([(at_s, ENDED, CLOSED) for at_s in range(3)], 3, "LINK_DROPS", "LINK_DROPS"),
+        ([(at_s, ENDED, "LINK_RESTARTED") for at_s in range(9)], 9, "LINK_RESTARTED", None),
+    ],
+)
+def test_most_telling_recent_cause_is_reported(history, now_s, apart, connected):
+    diagnosis = after(history)
+    found = diagnosis.while_apart(now_s), diagnosis.while_connected(now_s)
+    assert [cause and cause.code for cause in found] == [apart, connected]
+
+
+def test_every_address_that_fails_is_named():
+    cause = after([(0, "a", "LINK_TIMEOUT"), (1, "b", PORT)]).while_apart(2)
+    assert cause == Cause(PORT, f"{PORT} at b; LINK_TIMEOUT at a")
+
+
+@pytest.mark.parametrize(
+    ("number", "code"),
+    [
+        (errno.EMFILE, "LINK_LOCAL"),
+        (errno.EPERM, "LINK_LOCAL"),
+        (errno.EHOSTUNREACH, "LINK_NO_ROUTE"),
+        (errno.ECONNRESET, CLOSED),
+        (-2, "LINK_ADDRESS"),
+    ],
+)
+def test_socket_errors_are_classified(number, code):
+    assert causes.of_error(OSError(number, "text")).code == code
+
+
+def test_manual_lists_every_code_with_its_meaning():
+    page = (ROOT / "docs/operations/link-problems.md").read_text()
+    for code, kind in KINDS.items():
+        assert f"| `{code}` | {kind.meaning.rstrip('.')} |" in page
+        assert "{" not in Cause(code, "").check("r0", "beta")
