@@ -5,7 +5,6 @@ from repl.api.remedies import NOTHING
 REMEDIES = {
     "VERIFY_RUNNING": "Wait for its end, or stop it with `replctl verify VOL --stop`.",
     "VERIFY_RANGE": "Give `--offset` and `--length` within the size that `replctl status` shows.",
-    "VERIFY_INCOMPLETE": "Continue a verify with `replctl verify VOL --resume`. Repeat a repair.",
     "NOTHING_TO_REPAIR": "Run `replctl verify VOL` first. A repair copies only what it has found.",
     "VERIFY_STARTED": NOTHING,
     "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`. Repeat a repair.",

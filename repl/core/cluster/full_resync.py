@@ -27,6 +27,7 @@ from repl.core.model import lineage
 from repl.core.model.lineage import Relation
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.undo import Cause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 
 #: Handshake refusals between replicas of one volume that a reset and a full comparison resolve.
@@ -263,6 +264,7 @@ class FullResync:
         for peer in volume.peers.values():
             peer.drop("this replica needs a full resync")
         volume.cancel_resume()
+        keep_version(volume, Cause.FULL_RESYNC)
         volume.record = volume.record.invalidate()
         text = (
             f"a full resync compares the replica on {volume.node} with {peer_name}'s; "

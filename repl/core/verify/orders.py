@@ -1,0 +1,130 @@
+"""An operator's order to verify or repair: when it is refused, and which run it begins."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from repl.core.model.differences import BLOCK_BYTES
+from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, Run, RunState
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify.pair import Pair
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """The arguments of the command. For each number, 0 means that it was not given."""
+
+    #: For a repair, the name of the node whose replica is kept.
+    source: str = ""
+    offset: int = 0
+    length: int = 0
+    rate_bytes_per_s: int = 0
+    duration_s: int = 0
+    #: Do nothing if a verify of the whole volume has ended within this time.
+    older_than_s: int = 0
+    #: Continue the last verify if it was stopped.
+    resumes: bool = False
+    #: Only decide whether the order would be accepted.
+    is_trial: bool = False
+    by: str = ""
+
+
+def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
+    """Return why the replicas cannot be compared now, or None."""
+    name = volume.name
+    if pair is None:
+        return refused("NO_SUCH_PEER", f"{name} has no second replica", "add a peer to the volume")
+    peer = pair.peer
+    if order.source not in ("", volume.node, peer.name):
+        why = f"{name} has no replica on {order.source}"
+        return refused("NO_SUCH_PEER", why, f"name {volume.node} or {peer.name}")
+    if volume.failed:
+        why = f"the local replica failed: {volume.failed}"
+        return refused("DISK_FAILED", why, f"replctl status {name}")
+    if peer.their_hello is not None and not pair.peer_verifies:
+        why = f"{peer.name} runs a release that cannot verify"
+        return refused("PEER_TOO_OLD", why, f"upgrade {peer.name}, then: replctl verify {name}")
+    if not peer.connected:
+        why = f"{peer.name} is not connected"
+        return refused("PEER_NOT_IN_SYNC", why, f"replctl status {name}   (it shows why)")
+    if not peer.is_established:
+        why = f"{peer.name} is connected, but the replicas are not in sync"
+        return refused("PEER_NOT_IN_SYNC", why, f"replctl wait {name} --for in-sync")
+    return None
+
+
+def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict:
+    """Return the run that the order begins, or a verdict if it begins none."""
+    name, size_bytes = volume.name, volume.size_bytes
+    end = order.offset + order.length if order.length else size_bytes
+    if order.offset >= size_bytes or end > size_bytes:
+        why = f"the range does not lie within the {size_bytes} bytes of {name}"
+        return refused("VERIFY_RANGE", why, f"replctl verify {name}")
+    start, end = (
+        order.offset - order.offset % BLOCK_BYTES,
+        min(end + -end % BLOCK_BYTES, size_bytes),
+    )
+    run = Run(
+        id=volume.random_id(),
+        source_id=_node_id(volume, order.source),
+        start=start,
+        end=end,
+        cursor=start,
+        is_whole=end - start == size_bytes,
+        by=order.by[:TEXT_CHARACTERS_MAX],
+        started_s=volume.wall_clock_s,
+        rate_bytes_per_s=order.rate_bytes_per_s,
+        until_s=order.duration_s and volume.wall_clock_s + order.duration_s,
+    )
+    last = findings.run
+    age_s = abs(volume.wall_clock_s - findings.verified_s)
+    if findings.running is None and findings.verified_s and age_s < order.older_than_s:
+        return granted(f"{name} was verified {age_s} s ago")
+    if last is not None and last.state is RunState.RUNNING:
+        return _beside(volume, last, run, order)
+    if run.source_id and not any(
+        each.start < end and start < each.end for each in findings.differences
+    ):
+        return refused("NOTHING_TO_REPAIR", "no difference is known", f"replctl verify {name}")
+    is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id
+    if order.resumes and last is not None and is_resumable:
+        return _continued(last, run)
+    return run
+
+
+def _node_id(volume: VolumeState, name: str) -> int:
+    if not name:
+        return 0
+    return volume.record.node_id if name == volume.node else volume.peers[name].node_id
+
+
+def _beside(volume: VolumeState, running: Run, run: Run, order: Order) -> Run | Verdict:
+    """Leave the work to the run that is running. New limits apply to the rest of it."""
+    has_range = bool(order.offset or order.length)
+    is_same_range = (run.start, run.end) == (running.start, running.end)
+    covers = is_same_range or order.resumes or (running.is_whole and not has_range)
+    if running.source_id != run.source_id or not covers:
+        return refused(
+            "VERIFY_RUNNING",
+            f"another {running.kind} of {volume.name} is running",
+            f"wait for its end, or: replctl verify {volume.name} --stop",
+        )
+    if order.rate_bytes_per_s in (0, running.rate_bytes_per_s) and not order.duration_s:
+        return granted(f"the {running.kind} of {volume.name} is already running")
+    rate = run.rate_bytes_per_s or running.rate_bytes_per_s
+    until_s = run.until_s or running.until_s
+    return _continued(running, replace(run, rate_bytes_per_s=rate, until_s=until_s))
+
+
+def _continued(last: Run, run: Run) -> Run:
+    """Return a run with the range and the progress of `last`, and the limits of `run`."""
+    return replace(
+        run,
+        start=last.start,
+        end=last.end,
+        cursor=last.cursor,
+        is_whole=last.is_whole,
+        started_s=last.started_s,
+        repaired_bytes=last.repaired_bytes,
+    )

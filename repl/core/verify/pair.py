@@ -1,0 +1,153 @@
+"""The two replicas as the leader of a comparison sees them, and the follower's side of that.
+
+Requests are valid for one *term*. A term lasts while the replicas are in sync on one connection,
+and neither the roles nor the generation change. During a term, only the leader can issue client
+writes, so its reservations hold for both replicas. The follower declines every request while it is
+primary or changes its role.
+
+**No repair is written after its reservation has ended.** The leader ends a term with VERIFY_CANCEL
+before it releases a reservation. That frame precedes every write that the release lets through.
+A repair that is already in the disk's queue is ordered before those writes by the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from repl.core.model.verify_jobs import Result
+from repl.core.state.volume_state import Peer
+from repl.core.verify import requests
+from repl.core.verify.replica import Replica
+from repl.core.verify.requests import DECLINED, Request, Then
+from repl.core.wire import Frame, PeerError, Type
+
+#: The most requests of the peer that this node works on. Further ones are declined.
+SERVED_MAX = 128
+
+
+class Pair:
+    """The requests in flight to both replicas, and those of the peer to this one."""
+
+    def __init__(self, peer: Peer) -> None:
+        self.peer = peer
+        self.replica = Replica(peer)
+        self._volume = peer.volume
+        #: Counts the terms. `_facts` describes the current one, and is None between two.
+        self._term = 0
+        self._facts: tuple[int, bool, int, int] | None = None
+        self._number = 0
+        #: This node's requests to either replica: (request, callback, whether the peer has it).
+        self._open: dict[int, tuple[Request, Then, bool]] = {}
+        self._served = 0
+        #: Called when a term has ended, after VERIFY_CANCEL and before the declined callbacks.
+        self.on_term_ended: Callable[[], None] = lambda: None
+
+    @property
+    def peer_verifies(self) -> bool:
+        """Whether the connected peer knows the frames of a comparison."""
+        hello = self.peer.their_hello
+        return hello is not None and hello.verifies
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node leads: the primary does, and without one the lower node id."""
+        if self._volume.is_primary or self.peer.peer_status.get("role") == "primary":
+            return self._volume.is_primary
+        return self._volume.record.node_id < self.peer.node_id
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request is in flight."""
+        return bool(self._open or self._served)
+
+    def check_term(self) -> bool:
+        """End the term if its conditions have changed. Return whether requests may be made."""
+        volume, peer, facts = self._volume, self.peer, None
+        is_changing = volume.is_changing_role or volume.is_changing_generation or peer.is_leaving
+        is_healthy = not (volume.failed or volume.abandoned_writes)
+        if peer.is_established and self.peer_verifies and is_healthy and not is_changing:
+            generation = volume.record.generation.id
+            facts = (peer.connection_number, volume.is_primary, generation, volume.size_bytes)
+        if facts != self._facts:
+            if self._facts is not None:
+                self.end_term()
+            self._facts = facts
+        return facts is not None
+
+    def end_term(self) -> None:
+        """Decline all requests in flight, on both nodes."""
+        self._term += 1
+        facts, self._facts = self._facts, None
+        ended, self._open = self._open, {}
+        is_connected = facts is not None and facts[0] == self.peer.connection_number
+        if is_connected and any(is_remote for _request, _then, is_remote in ended.values()):
+            self.peer.send(Type.VERIFY_CANCEL)
+        self.on_term_ended()
+        for _request, then, _is_remote in ended.values():
+            then(DECLINED)
+
+    # The leader.
+
+    def ask(self, request: Request, then: Then, *, is_remote: bool) -> None:
+        """Ask one replica, and call `then` once. The caller must have checked the term."""
+        assert self._facts is not None, "a request outside a term"
+        self._number += 1
+        self._open[self._number] = request, then, is_remote
+        if is_remote:
+            requests.send_request(self.peer, self._number, request)
+        else:
+            is_valid = partial(self._is_term, self._term)
+            self.replica.carry_out(request, is_valid, partial(self._on_result, self._number))
+
+    def ask_both(self, request: Request, then: Callable[[Result, Result], None]) -> None:
+        """Ask both replicas, and call `then` with the local and the remote result."""
+        results: dict[bool, Result] = {}
+
+        def collect(is_remote: bool, result: Result) -> None:
+            results[is_remote] = result
+            if len(results) == 2:
+                then(results[False], results[True])
+
+        self.ask(request, partial(collect, True), is_remote=True)
+        self.ask(request, partial(collect, False), is_remote=False)
+
+    def on_answer(self, frame: Frame) -> None:
+        """Handle VERIFY_ANSWER. One to a request of an earlier term is ignored."""
+        number = frame[1]
+        entry = self._open.get(number)
+        if number > self._number or (entry is not None and not entry[2]):
+            raise PeerError("VERIFY_ANSWER: it answers no request")
+        if entry is not None:
+            self._on_result(number, requests.result_from(frame, entry[0]))
+
+    def _on_result(self, number: int, result: Result) -> None:
+        self.check_term()
+        if (entry := self._open.pop(number, None)) is not None:
+            entry[1](result)
+
+    def _is_term(self, term: int) -> bool:
+        return self.check_term() and self._term == term
+
+    # The follower.
+
+    def on_ask(self, frame: Frame) -> None:
+        """Handle VERIFY_ASK. Each one gets its answer, unless the connection ends."""
+        peer, number, request = self.peer, frame[1], requests.request_from(frame)
+        if not self.check_term() or self._volume.is_primary or self._served >= SERVED_MAX:
+            requests.send_result(peer, number, DECLINED)
+            return
+        is_valid, connection = partial(self._is_term, self._term), peer.connection_number
+
+        def answer(result: Result) -> None:
+            self._served -= 1
+            if peer.connection_number == connection:
+                requests.send_result(peer, number, result if is_valid() else DECLINED)
+
+        self._served += 1
+        self.replica.carry_out(request, is_valid, answer)
+
+    def on_cancel(self) -> None:
+        """Handle VERIFY_CANCEL: write nothing more for the peer's earlier requests."""
+        if not self._volume.is_primary:
+            self.end_term()

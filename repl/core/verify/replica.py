@@ -1,0 +1,92 @@
+"""The local replica's part in a comparison: it carries out requests of this node or of its peer.
+
+A repair changes blocks without a write intent. An intent would start a crash-recovery resync after
+a crash, and that could overwrite the good block with the bad one. None is needed either: an
+interrupted write leaves blocks that differed before, and that are still listed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from repl.core.model import verify_jobs as jobs
+from repl.core.model.differences import Span
+from repl.core.model.verify_jobs import Result
+from repl.core.state.undo import Cause, keep_version
+from repl.core.state.volume_state import Peer
+from repl.core.verify.requests import DECLINED, Request, Step, Then
+
+
+class Replica:
+    """The jobs of this node's disk for comparisons with one peer."""
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._volume = peer.volume
+        self._jobs: dict[int, Then] = {}
+        #: The spans that are about to be written, or written and not yet durable.
+        self._changing: list[Span] = []
+        #: Whether the next repair of a block is the first of its run.
+        self.keeps_version = False
+
+    def on_job_done(self, number: int, result: Result) -> None:
+        """Continue with the result of a job."""
+        self._jobs.pop(number)(result)
+
+    def wake(self, delay_s: float, then: Callable[[], None]) -> None:
+        """Call `then` after a delay that may be shorter than a tick."""
+        self._volume.outbox.add_verify_job(jobs.Wake(self._number(lambda _result: then()), delay_s))
+
+    def carry_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+        """Carry out a request. A write is declined unless `is_valid` holds when it is issued."""
+        volume, step = self._volume, request.step
+        if request.offset + request.length > volume.size_bytes:
+            then(DECLINED)  # the peer has grown first
+        elif step is Step.DIGEST:
+            job = jobs.Digest(self._number(then), request.offset, request.length, request.detail)
+            volume.outbox.add_verify_job(job)
+        elif step is Step.READ:
+            volume.outbox.add_verify_job(jobs.Read(self._number(then), request.spans))
+        elif step is Step.SYNC:
+            volume.syncs.request(lambda: then(Result()))
+        else:
+            self._prepare_write(request, is_valid, then)
+
+    def _number(self, then: Then) -> int:
+        number = self._volume.next_chunk()
+        self._jobs[number] = then
+        return number
+
+    def _prepare_write(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+        volume, spans, is_mend = self._volume, request.spans, request.step is Step.MEND
+        if is_mend and not all(volume.sectors.may_repair(*span) for span in spans):
+            volume.outbox.add_verify_job(jobs.Fail(f"read at {spans[0][0]}: too many bad sectors"))
+            return
+        if self.keeps_version and not is_mend:
+            self.keeps_version = False
+            keep_version(volume, Cause.REPAIR)
+
+        def write() -> None:
+            if is_valid():
+                job = jobs.Write(self._number(on_written), spans, request.data, is_mend)
+                volume.outbox.add_verify_job(job)
+            else:
+                end(DECLINED)
+
+        def on_written(result: Result) -> None:
+            volume.syncs.request(lambda: on_durable(result))
+
+        def on_durable(result: Result) -> None:
+            for offset, length in spans if is_mend and not result.error else ():
+                volume.sectors.on_repaired(offset, length, self._peer.name)
+            end(result)
+
+        def end(result: Result) -> None:
+            for span in spans:
+                self._changing.remove(span)
+            volume.outbox.add_verify_job(jobs.Exempt(list(self._changing)))
+            then(result)
+
+        self._changing += spans
+        volume.outbox.add_verify_job(jobs.Exempt(list(self._changing)))
+        volume.commits.request(write)

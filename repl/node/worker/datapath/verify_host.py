@@ -1,0 +1,97 @@
+"""The threads, descriptor and file that verifying needs in a worker. They are made on first use."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from nbdserver.disk.threads import Done, IoThreads
+from repl.core.model.differences import Span
+from repl.core.model.findings import Findings
+from repl.core.model.verify_jobs import Result
+from repl.core.verify.sweep import READS_MAX
+from repl.core.volume import Volume
+from repl.store.findings_file import FindingsFile
+from repl.store.open import Store
+from repl.store.uncached import UncachedReader
+
+
+class VerifyHost:
+    """The real `verify_jobs.Host`. `in_turn` runs its argument in a turn of the data path."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        volume: Volume,
+        store: Store,
+        in_turn: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._loop = loop
+        self._volume = volume
+        self._store = store
+        self._in_turn = in_turn
+        self._file: FindingsFile | None = None
+        self._reader: UncachedReader | None = None
+        self._reader_lock = threading.Lock()
+        self._read_threads: IoThreads | None = None
+        self._file_thread: IoThreads | None = None
+        self._has_warned = False
+
+    def open(self, state_dir: str) -> None:
+        """Give the core the findings of the last process. Without this call it does not verify."""
+        self._file = FindingsFile(state_dir, self._store.record.node_id)
+        findings, problem = self._file.load()
+        if problem:
+            self._volume.note("warning", f"{self._file.path} is ignored: {problem}")
+        self._volume.verification.open(findings)
+
+    def close(self) -> None:
+        """Wait for the threads, and close the descriptor."""
+        for threads in (self._read_threads, self._file_thread):
+            if threads is not None:
+                threads.close()
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether findings are on their way to the file."""
+        return self._file_thread is not None and self._file_thread.pending > 0
+
+    def in_thread(self, work: Callable[[], Result], done: Done[Result]) -> None:
+        def on_done(result: Result | None, error: Exception | None) -> None:
+            self._in_turn(partial(done, result, error))
+
+        self._read_threads = self._read_threads or IoThreads(self._loop, "verify", READS_MAX)
+        self._read_threads.run(work, done=on_done)
+
+    def after(self, delay_s: float, action: Callable[[], None]) -> None:
+        self._loop.call_later(delay_s, self._in_turn, action)
+
+    def hole_end(self, offset: int) -> int:
+        return self._opened().hole_end(offset)
+
+    def read(self, offset: int, length: int) -> memoryview:
+        return self._opened().read(offset, length)
+
+    def _opened(self) -> UncachedReader:
+        with self._reader_lock:
+            self._reader = self._reader or UncachedReader(self._store.backing)
+            return self._reader
+
+    def exempt(self, spans: list[Span]) -> None:
+        self._store.exempt_from_samples(spans)
+
+    def keep(self, findings: Findings) -> None:
+        assert self._file is not None
+        self._file_thread = self._file_thread or IoThreads(self._loop, "findings", 1)
+        self._file_thread.run(self._file.store, findings, done=self._on_kept)
+
+    def _on_kept(self, _result: None, error: Exception | None) -> None:
+        if error is not None and not self._has_warned:
+            text = f"the result of the verify will not survive a restart of this node: {error}"
+            self._in_turn(partial(self._volume.note, "warning", text))
+        self._has_warned = error is not None
