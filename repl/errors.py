@@ -87,7 +87,6 @@ CODES: dict[str, str] = {
     "RESYNC_NEWER": "This replica holds writes that the named node's replica lacks.",
     "VERIFY_RUNNING": "Another verify or repair of the volume is running.",
     "VERIFY_RANGE": "The range to verify does not lie within the volume.",
-    "VERIFY_INCOMPLETE": "The verify or repair was stopped before its end.",
     "NOTHING_TO_REPAIR": "No difference between the replicas is known.",
     "SPLIT_BRAIN": "The replicas have diverged: each has writes that the other lacks.",
     "ATTACH_IMPOSSIBLE": "This machine or daemon cannot provide a block device for the volume.",

@@ -85,6 +85,12 @@ class Verb:
 _PEER = {"peer": Field(str, None, "the peer's name, or null for all")}
 _RESOURCE = {"resource": Field(str, "", "the resource's name in Pacemaker")}
 _INSTANCE = _RESOURCE | {"node": Field(str, None, "this node's name in Pacemaker, or null")}
+_VERIFY = {
+    "offset": Field(int, 0, "the first byte"),
+    "length": Field(int, 0, "whole bytes, 0 for the rest of the volume"),
+    "rate_bytes_per_s": Field(int, 0, "whole bytes per second, 0 for no limit"),
+    "duration_s": Field(int, 0, "whole seconds after which it stops, 0 for no limit"),
+}
 
 VERBS: Final[Mapping[str, Verb]] = {
     "start": Verb("start", 50.0, needs_caller=True),
@@ -142,6 +148,26 @@ VERBS: Final[Mapping[str, Verb]] = {
         {"source": Field(str, "", "the node whose replica is kept")},
         needs_caller=True,
     ),
+    "verify-start": Verb(
+        "verify-start",
+        15.0,
+        _VERIFY
+        | {
+            "resume": Field(bool, False, "true or false"),
+            "older_than_s": Field(int, 0, "whole seconds since the last verify, 0 for any"),
+        },
+    ),
+    "verify-repair": Verb(
+        "verify-repair",
+        15.0,
+        _VERIFY
+        | {
+            "source": Field(str, "", "the node whose replica is kept"),
+            "dry_run": Field(bool, False, "true to only check whether it could start"),
+        },
+        needs_caller=True,
+    ),
+    "verify-stop": Verb("verify-stop", 10.0),
     # The actions of the resource agent, `deploy/pacemaker/repl`.
     "pacemaker-start": Verb("pacemaker-start", 50.0, _INSTANCE, needs_caller=True),
     "pacemaker-stop": Verb("pacemaker-stop", 60.0),
@@ -174,6 +200,7 @@ RELOAD: Final = Verb(
 QUERIES: Final[Mapping[str, Verb]] = {
     "metadata": Verb("metadata-dump", 10.0),
     "splitbrain": Verb("splitbrain", 10.0),
+    "verify": Verb("verify-show", 10.0),
     "undo": Verb("undo", 10.0),
 }
 #: The argument that identifies the caller. The server adds it from the socket's credentials.

@@ -74,6 +74,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         if session.source is None:
             raise PeerError("DIFFERENT: nothing is being compared")
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
+    elif kind in _VERIFY:
+        parts.verification.on_frame(frame)
     elif kind in _BARE:
         _bare(parts, session, kind, seq)
     elif kind in _SPLIT_BARE or kind in _SPLIT_OBJECTS:
@@ -82,6 +84,7 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         _object(parts, session, kind, decode_body(kind, payload))  # type: ignore[arg-type]
 
 
+_VERIFY = frozenset({Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL})
 _BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
 #: These frames are valid only while both nodes know that they are in a split-brain.
 _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})

@@ -23,6 +23,7 @@ from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.writes import ClientWrites
 from repl.core.state import events
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.verification import Verification
 from repl.core.wire import Fields, Frame, PeerError, Type
 
 
@@ -35,6 +36,7 @@ class Parts:
         self.state = state
         self.writes = ClientWrites(state)
         self.checkpoints = Checkpoints(state, self.writes)
+        self.verification = Verification(state, self.writes)
         self.process_pause = ProcessPause(state, self.writes)
         self.permits = Permits(state, provider, self.writes)
         self.generations = Generations(state, self.writes, self.permits)
@@ -79,6 +81,7 @@ class Parts:
             self.failover.arbiter.disarm("it has handed the volume over to its peer")
 
     def on_handshake_agreed(self, peer: Peer) -> None:
+        self.verification.on_handshake_agreed(peer)
         self.lease.ping(peer)
         self.lease.update()
         if self.failover is not None and not peer.shares_arbiter:
@@ -108,6 +111,7 @@ class Parts:
         self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
+        self.verification.on_peer_in_sync(peer)
         self.sessions[peer.name].established()
 
     def on_peer_dropped(self, peer: Peer, reason: str, broken: bool) -> None:

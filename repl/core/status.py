@@ -80,6 +80,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "released": volume.record.released,
         "frozen_s_total": round(_frozen_s_total(parts), 1),
         "failover": None if parts.readiness is None else parts.readiness.status(),
+        "verify": parts.verification.status(),
         "permits": permits.standing(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}

@@ -40,6 +40,7 @@ class Timers:
             parts.failover.tick()
             parts.readiness.tick()
         parts.checkpoints.tick()
+        parts.verification.tick()
 
     def _tick_peer(self, session: Session) -> None:
         peer = session.peer

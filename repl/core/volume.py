@@ -105,6 +105,10 @@ class Volume:
         self.now = now_s
         #: The client writes in flight, for counting.
         self.writes_in_flight: Sized = self._writes.in_flight
+        #: Verify and repair. The data path gives it their commands and the results of their jobs.
+        self.verification = self.parts.verification
+        self.verification.count_client_reads = lambda: self._client_reads
+        self._client_reads = 0
         self._open(boot_id)
 
     def _open(self, boot_id: str) -> None:
@@ -144,6 +148,8 @@ class Volume:
         state = self.state
         self.parts.generations.poll()
         self.parts.roles.poll()
+        if self.verification.is_active:
+            self.verification.poll()
         if self.parts.permits.question is not None:
             self.parts.permits.poll()
         for session in self._sessions.values():
@@ -213,6 +219,7 @@ class Volume:
     def client_read(self, op: Op) -> None:
         """Accept a read. It appears in `Outbox.reads` when the data path may perform it."""
         if self.serving:
+            self._client_reads += 1
             self._writes.read(op)
         else:
             self._writes.refuse(op)
@@ -346,9 +353,10 @@ class Volume:
         shift = self.state.maps.remaining.block_shift
         blocks = (length + (1 << shift) - 1) >> shift
         for differs, first, last in runs_of(different, blocks):
+            start = offset + (first << shift)
+            size = min(offset + length, offset + (last << shift)) - start
+            session.peer.progress.compared(start, size, differs)
             if not differs:
-                start = offset + (first << shift)
-                size = min(offset + length, offset + (last << shift)) - start
                 session.receiver.on_resynced(seq, start, size)
 
     # Peers.

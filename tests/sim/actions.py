@@ -3,8 +3,8 @@
 A new kind of fault or order is one function here (or in a file of its own) under `@action`: it gets
 the running scenario, a node and the parameters that `draw` made, and does it if it can be done now.
 `lie=True` marks what only an operator who errs does, `aimed=False` what no aim should use,
-`failover=True` what only seeds with an engine use, and `forwarding=True` what only those with
-`export = "any"` use.
+`failover=True` what only seeds with an engine use, `forwarding=True` what only those with
+`export = "any"` use, and `verifying=True` what only those that verify use.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class Action:
     aimed: bool
     failover: bool
     forwarding: bool
+    verifying: bool
 
 
 ACTIONS: dict[str, Action] = {}
@@ -59,12 +60,13 @@ def action(
     aimed: bool = True,
     failover: bool = False,
     forwarding: bool = False,
+    verifying: bool = False,
 ) -> Callable[[Do], Do]:
     """Register a function as the action of this name."""
 
     def register(do: Do) -> Do:
         assert name not in ACTIONS, name
-        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover, forwarding)
+        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover, forwarding, verifying)
         return do
 
     return register
@@ -80,6 +82,7 @@ def drawn(
         if (known.lie, known.failover, known.forwarding) == (lie, failover, forwarding)
         and (known.aimed or not aimed)
         and known.name not in AIMS
+        and not known.verifying
     ]
 
 

@@ -76,6 +76,8 @@ class Plan:
     clock_rates: tuple[float, float] = (1.0, 1.0)
     #: With an engine: the fault that ends the run, one of `failover.DRILLS`.
     drill: str = ""
+    #: Replicas are damaged, verified and repaired.
+    verifies: bool = False
 
     @property
     def has_engine(self) -> bool:

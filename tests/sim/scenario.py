@@ -22,11 +22,13 @@ from tests.sim.node import Node
 from tests.sim.operators import Operators
 from tests.sim.plan import FORCED_SEEDS, Plan, Step, make_plan
 from tests.sim.splits import forced
+from tests.sim.verifying import seeds as verifying
+from tests.sim.verifying.damage import Damage
 from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, orders, unmounted)
+KINDS = (actions, failover, forwarding, orders, unmounted, verifying)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -89,6 +91,8 @@ class Scenario:
             world.on_change.append(lambda: world.clock.after(0.0, probe))
         if plan.load.rides:
             world.export_any(*world.nodes.values())
+        if plan.verifies:
+            self.damage = Damage(world)
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world)
@@ -104,6 +108,9 @@ class Scenario:
                 if number >= self.plan.rounds_wanted and self._counts:
                     break
                 self._faults(steps)
+                self._calm()
+            if self.plan.verifies:
+                verifying.drill(self)
                 self._calm()
             if self.plan.drill:
                 self._drill()
@@ -394,12 +401,14 @@ def plan_of(seed: int) -> Plan:
         plan = failover.with_failover(plan)
     elif seed % 10 in FORCED_SEEDS:
         plan = forced(plan, honest)
-    return forwarding.with_forwarding(plan) if forwarding.has_forwarding(seed) else plan
+    if forwarding.has_forwarding(seed):
+        plan = forwarding.with_forwarding(plan)
+    return verifying.with_verify(plan) if verifying.has_verify(seed) else plan
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     """Run one plan to its end."""
-    with applied(plan.geometry):
+    with applied(plan.geometry), verifying.small_units(plan):
         return Scenario(plan, verbose=verbose).execute()
 
 

@@ -39,6 +39,7 @@ _PRIMARIES = _rows(_PRIMARY, *Phase)
 _TARGET = _rows(_SECONDARY, Phase.TARGET)
 _RECEIVERS = _rows(_SECONDARY, Phase.TARGET, Phase.ESTABLISHED)
 _SOURCES = _both(Phase.SOURCE)
+_VERIFY_FRAMES = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
 
 #: (events, the only states in which they happen, why in no other)
 _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
@@ -144,6 +145,11 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "peer protocol: only while both sides know that they are in a split-brain",
     ),
     (
+        _VERIFY_FRAMES,
+        _both(Phase.ESTABLISHED),
+        "peer protocol: only replicas that are in sync are compared",
+    ),
+    (
         (Event.COMPARE,),
         _rows(_SECONDARY, Phase.TARGET_STARTING) | _RECEIVERS,
         "elsewhere it is refused (full_compare.py)",
@@ -238,6 +244,21 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _both(Phase.SOURCE_STARTING),
         (Type.GOODBYE,),
         "the target's copy fails in the same moment",
+    ),
+    (
+        _rows(_PRIMARY, Phase.ESTABLISHED),
+        (Type.CLEAR_INTENTS,),
+        "the last report of a former primary, which arrives after this node's promotion",
+    ),
+    (
+        _TARGET,
+        _VERIFY_FRAMES,
+        "the source of a crash-recovery resync is in sync before its target has stored the end",
+    ),
+    (
+        _rows(_PRIMARY, Phase.ESTABLISHED),
+        (Type.VERIFY_ASK, Type.VERIFY_CANCEL),
+        "a secondary that has not yet heard of this node's promotion still leads a verify",
     ),
 )
 

@@ -53,6 +53,12 @@ class Rule(enum.Enum):
     PINNED = "pinned"
     #: A gateway keeps a request or a result that no client needs.
     KEPT_REQUESTS = "kept-requests"
+    #: A verify lists a block in which the replicas were always equal.
+    FALSE_DIFFERENCE = "false-difference"
+    #: A verify passes a damaged block, or findings drop one that is not durably repaired.
+    MISSED_DIFFERENCE = "missed-difference"
+    #: A repair undoes a write, changes its source, or leaves a difference.
+    REPAIR = "repair"
 
 
 class Violation(AssertionError):

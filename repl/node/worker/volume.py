@@ -36,6 +36,7 @@ from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_link import PeerLink
 from repl.node.worker.resync_commands import RESYNC_COMMANDS
+from repl.node.worker.verify_commands import VERIFY_COMMANDS
 from repl.node.worker_settings import WorkerSettings
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use, write_out
@@ -158,6 +159,7 @@ class ServedVolume:
         )
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
+        self._engine.verify_host.open(self._settings.state_dir)
         self._engine.start()
         self._update_link()
         self._on_change()
@@ -357,6 +359,8 @@ class ServedVolume:
                 text = f"{operator(by)} chose to keep the replica on {keep}"
                 self._emit("RESOLVE_ORDERED", text, keep=keep, by=by)
             return {"reason": verdict.reason, "volume": self.status()}
+        if verb in VERIFY_COMMANDS:
+            return await VERIFY_COMMANDS[verb](engine, args)
         if verb == "notice":
             commands.send_notice(engine, args)
             return {}

@@ -55,6 +55,8 @@ from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.resync_reads import ResyncReader
+from repl.node.worker.datapath.verify_host import VerifyHost
+from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.open import Store
 
 #: Turns longer than this are counted and shown.
@@ -126,6 +128,9 @@ class DataPath:
         self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
         self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self._run_again)
         self._resync_reader = ResyncReader(volume, backing, disk, failed)
+        self.verify_host = VerifyHost(loop, volume, store, self._run_again)
+        verified = volume.verification.job_done
+        self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
         #: The changes that were on the disk at `_on_disk_since_s`, and still were at the last tick.
@@ -235,6 +240,7 @@ class DataPath:
             peer.close()
         self.disk.close()
         self._reader.close()
+        self.verify_host.close()
         self._zero_threads.close()
         self._disk_threads.close()
         self._commit_threads.close()
@@ -475,6 +481,8 @@ class DataPath:
         if box.messages is not None:
             for message in box.messages:
                 self._on_message(message)
+        if box.verify is not None:
+            self._verify_jobs.carry_out(box.verify)
         if box.commit is not None:
             self._commit(box.commit)
         for name, jobs in box.send.items():

@@ -1,0 +1,1 @@
+"""Seeds that damage replicas, verify and repair them."""

@@ -1,0 +1,226 @@
+"""Silent damage to the replicas, and the checkers of verify and repair.
+
+Damage is a mark on a sector, which only a verify's reads see: a flipped sector reads inverted, and
+a bad one cannot be read. The disk's image stays right, so all other checkers still hold. Only a
+repair removes a mark. Damage therefore also lasts in the areas that clients write all the time.
+
+A repair's data goes to the image, without the inversion. So a correct repair changes marks only.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
+
+from repl.core.model.differences import BLOCK_BYTES
+from repl.core.model.findings import Findings
+from repl.node.worker.datapath.verify_jobs import VerifyJobs
+from repl.store.backing import Backing
+from tests.sim.disk import SECTOR_BYTES
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.world import World
+
+_INVERTED = bytes(range(255, -1, -1))
+
+
+class Mark(enum.Enum):
+    FLIPPED = "flipped"
+    BAD = "unreadable"
+
+
+class Damage:
+    """The damage in one world. It also runs the verify jobs of both nodes."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._disks = {name: _Disk(self, node) for name, node in world.nodes.items()}
+        #: The blocks that were ever damaged, and since when each has differed without a break.
+        self._damaged: set[int] = set()
+        self._differs_since_s: dict[int, int] = {}
+        #: The first findings that were seen of each run.
+        self._first: dict[tuple[int, int], Findings] = {}
+        #: The stored findings, by node id.
+        self.files: dict[int, Findings] = {}
+        self.repaired_sectors = 0
+        world.on_start.append(lambda node: self._disks[node.name].on_start())
+        world.on_verify_jobs = lambda node, jobs: self._disks[node.name].jobs.carry_out(jobs)
+
+    def plant(self, node: Node, place: int, mark: Mark) -> None:
+        """Damage a sector."""
+        self._disks[node.name].set_mark(place, mark)
+        self._damaged.add(_block_of(place))
+        self.on_marks_changed()
+
+    def marks(self, node: Node) -> dict[int, Mark]:
+        return self._disks[node.name].marks
+
+    def differing(self, *, durably: bool = False) -> set[int]:
+        """The blocks with a sector that differs; with `durably`, also after a loss of power."""
+        alpha, beta = self._disks.values()
+        places = alpha.flipped() ^ beta.flipped()
+        if durably:
+            places |= alpha.flipped(durable=True) ^ beta.flipped(durable=True)
+        return {_block_of(place) for place in places}
+
+    def unreadable(self) -> set[int]:
+        """The blocks that neither node can read."""
+        alpha, beta = (
+            {_block_of(place) for place, mark in disk.marks.items() if mark is Mark.BAD}
+            for disk in self._disks.values()
+        )
+        return alpha & beta
+
+    def on_marks_changed(self) -> None:
+        now_s, known = self._world.clock.wall_clock_s, self._differs_since_s
+        self._differs_since_s = {b: known.get(b, now_s) for b in self.differing(durably=True)}
+
+    # covers: drbd/verify
+    def check(self, node: Node, findings: Findings) -> None:
+        """Findings list no block that was never damaged, and lack none that they must know."""
+        listed, run = blocks_of(findings), findings.run
+        if false := listed - self._damaged:
+            text = f"{node.name} lists byte {min(false)}, where the replicas were always equal"
+            raise Violation(Rule.FALSE_DIFFERENCE, text)
+        if run is None:
+            return
+        if run.reason.startswith("a full resync"):
+            self._differs_since_s.clear()  # a real one would have ended the damage
+        self.on_marks_changed()
+        known = blocks_of(self._first.setdefault((findings.number, run.id), findings))
+        for block, since_s in self._differs_since_s.items():
+            is_passed = not run.source_id and run.start <= block < run.cursor
+            if since_s < run.started_s and (is_passed or block in known) and block not in listed:
+                text = f"{node.name} does not list byte {block}, which differs: {run}"
+                raise Violation(Rule.MISSED_DIFFERENCE, text)
+
+
+def blocks_of(findings: Findings) -> set[int]:
+    """The offsets of the listed blocks."""
+    return {at for start, end, _ in findings.differences for at in range(start, end, BLOCK_BYTES)}
+
+
+def _block_of(place: int) -> int:
+    return place - place % BLOCK_BYTES
+
+
+class _Disk:
+    """One node's data disk as its verify jobs see it: their `Host` and their backing."""
+
+    def __init__(self, damage: Damage, node: Node) -> None:
+        self._damage = damage
+        self._node = node
+        self.marks: dict[int, Mark] = {}
+        #: For each repaired sector: the version that the repair wrote, and the mark before it.
+        self._before: dict[int, tuple[bytes, Mark | None]] = {}
+        self.jobs: VerifyJobs
+        lose_power = node.data.lose_power
+
+        def lose_repairs(*arguments, **options) -> None:
+            self.marks, self._before = self._durable_marks(), {}
+            lose_power(*arguments, **options)
+
+        node.data.lose_power = lose_repairs
+
+    def on_start(self) -> None:
+        node, verification = self._node, self._node.core.verification
+        backing, done = cast(Backing, self), verification.job_done
+        self.jobs = VerifyJobs(self, backing, node.work._disk, done, node.disk_failed)
+        verification.open(self._damage.files.get(node.node_id, Findings()))
+
+    def set_mark(self, place: int, mark: Mark | None) -> None:
+        self._before.pop(place, None)
+        self.marks.pop(place, None)
+        if mark is not None:
+            self.marks[place] = mark
+
+    def flipped(self, *, durable: bool = False) -> set[int]:
+        marks = self._durable_marks() if durable else self.marks
+        return {place for place, mark in marks.items() if mark is Mark.FLIPPED}
+
+    def _durable_marks(self) -> dict[int, Mark]:
+        unsynced = self._node.data._unsynced
+        before = {
+            place: mark
+            for place, (written, mark) in self._before.items()
+            if any(version is written for version in unsynced.get(place, ())[1:])
+        }
+        return {place: mark for place, mark in (self.marks | before).items() if mark is not None}
+
+    # The host.
+
+    def in_thread(self, work, done) -> None:
+        node = self._node
+
+        def carry_out() -> None:
+            result, failure = None, None
+            try:
+                result = work()
+            except OSError as error:
+                failure = error
+            node.later(self._delay_s(), lambda: done(result, failure))
+
+        node.later(self._delay_s(), lambda: node.unless_held("reads", carry_out))
+
+    def _delay_s(self) -> float:
+        world = self._node.world
+        return world.disk_delay_s(self._node) * 20 * world.dice.disks.random() ** 3
+
+    def after(self, delay_s: float, action: Callable[[], None]) -> None:
+        self._node.later(delay_s, action)
+
+    def hole_end(self, offset: int) -> int:
+        marked = [max(offset, _block_of(place)) for place in self.marks if place >= offset]
+        return min([self._node.data.hole_end(offset), *marked])
+
+    def read(self, offset: int, length: int) -> memoryview:
+        try:
+            data = bytearray(self._node.data.pread(offset, length))
+        except OSError as error:
+            raise OSError(errno.ENXIO, "the whole disk is gone") from error
+        for place, mark in self.marks.items():
+            if offset <= place < offset + length:
+                if mark is Mark.BAD:
+                    raise OSError(errno.EIO, "a bad sector")
+                sector = slice(place - offset, place - offset + SECTOR_BYTES)
+                data[sector] = data[sector].translate(_INVERTED)
+        return memoryview(data)
+
+    def exempt(self, spans) -> None:
+        """The simulated store takes no samples."""
+
+    def keep(self, findings: Findings) -> None:
+        node, node_id = self._node, self._node.node_id
+        self._damage.check(node, findings)
+        node.later(0.01, lambda: self._damage.files.update({node_id: findings}))
+
+    # The backing.
+
+    def pwritev(self, buffers, offset: int) -> None:
+        node, (data,) = self._node, buffers
+        if node.full and not node.data.is_allocated(offset, len(data)):
+            raise OSError(errno.ENOSPC, "no room in the simulated disk")
+        for place in range(offset, offset + len(data), SECTOR_BYTES):
+            sector = bytes(data[place - offset : place - offset + SECTOR_BYTES])
+            is_flipped = sector[7] == 0xFF  # the top byte of a version
+            sector = sector.translate(_INVERTED) if is_flipped else sector
+            if sector != node.data.image[place : place + SECTOR_BYTES]:
+                raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
+            node.effect()
+            durable = self._durable_marks().get(place)
+            node.data.write(place, sector)
+            self._damage.repaired_sectors += is_flipped or place in self.marks
+            self.set_mark(place, Mark.FLIPPED if is_flipped else None)
+            self._before[place] = node.data._unsynced[place][-1], durable
+        self._damage.on_marks_changed()
+
+    def rewrite(self, data, offset: int) -> None:
+        self.pwritev([data], offset)
+        # A mend that is lost leaves a bad sector, which no findings have to list.
+        for place in range(offset, offset + len(data), SECTOR_BYTES):
+            del self._before[place]
+        self._damage.on_marks_changed()

@@ -1,0 +1,173 @@
+"""Seeds that verify: their steps, and the drill that ends each."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING
+from unittest import mock
+
+from repl.core.model.findings import Findings, RunState
+from repl.core.verify import pieces, sweep
+from repl.core.verify.orders import Order
+from tests.sim.actions import ACTIONS, action
+from tests.sim.disk import SECTOR_BYTES
+from tests.sim.plan import NODE_NAMES, Plan, Step
+from tests.sim.verifying.damage import Mark, blocks_of
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.scenario import Scenario
+
+#: From this seed on, every other 800 verify. Each 800 include every engine, and forwarding.
+FIRST_SEED = 5_000_000
+#: How long a run of the drill may take.
+DRILL_S = 240.0
+_FAULTS = ("crash", "power", "cut", "stall", "hang", "demote", "switch", "promote", "burst", "fuse")
+
+
+def has_verify(seed: int) -> bool:
+    """Whether replicas are damaged and verified in this seed."""
+    return seed >= FIRST_SEED and seed // 800 % 2 == 0
+
+
+def with_verify(plan: Plan) -> Plan:
+    """Return the plan with episodes among its steps: damage, a verify, a repair, and faults."""
+    choice = random.Random(f"verify {plan.seed}")
+
+    def step(name: str, wait_s: float) -> Step:
+        return Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
+
+    rounds = []
+    for steps in map(list, plan.rounds):
+        for place in (choice.randint(0, len(steps)), 0):
+            episode = [step("damage", 1.1), step("verify", choice.choice((0.02, 0.3, 3.0, 3.0)))]
+            episode += [step(name, 0.1) for name in ("verify", "read-bad") if choice.random() < 0.2]
+            episode += [step("stop-verify", 0.1), step("repair", choice.random() * 0.3)]
+            for _ in range(choice.randint(0, 2)):
+                fault = step(choice.choice(_FAULTS), choice.random())
+                episode.insert(choice.choice((2, len(episode), len(episode))), fault)
+            steps[place:place] = episode
+        rounds.append(tuple(steps))
+    return replace(plan, rounds=tuple(rounds), verifies=True)
+
+
+@contextlib.contextmanager
+def small_units(plan: Plan) -> Iterator[None]:
+    """Scale a verify's sizes down to the simulated volume."""
+    unit_bytes = 64 << 10 if plan.geometry.size_bytes < 8 << 20 else 512 << 10
+    with (
+        mock.patch.object(sweep, "UNIT_BYTES", unit_bytes),
+        mock.patch.object(pieces, "PIECE_BYTES", 32 << 10),
+    ):
+        yield
+
+
+def _draw_damage(choice: random.Random):
+    return (choice.choice((1, 3, 12)), choice.getrandbits(30))
+
+
+@action("damage", _draw_damage, verifying=True)
+def damage(scenario: Scenario, node: Node, values) -> None:
+    """Damage sectors, most of them where clients write."""
+    choice, size_bytes = random.Random(values[1]), node.data.size_bytes
+    written = sorted(node.ledger._open)
+    for _ in range(values[0]):
+        is_hot = written and choice.random() < 0.7
+        sector = choice.choice(written) if is_hot else choice.randrange(size_bytes // SECTOR_BYTES)
+        place = min(sector * SECTOR_BYTES, size_bytes - SECTOR_BYTES)
+        mark = Mark.BAD if choice.random() < 0.25 else Mark.FLIPPED
+        node.say(f"byte {place} is {mark.value}")
+        scenario.damage.plant(node, place, mark)
+
+
+def _order(node: Node, order: Order) -> None:
+    if node.running and not node.stopping:
+        node.say(f"verify: {order}")
+        node.admin(lambda number: node.core.verification.start(number, order), lambda _: None)
+
+
+def _draw_verify(choice: random.Random):
+    offset = choice.choice((0, 0, 0, 300 << 10))
+    return (offset, choice.choice((0, 0, 2 << 20)), choice.choice((0, 0, 2)), choice.random() < 0.5)
+
+
+@action("verify", _draw_verify, verifying=True)
+def verify(scenario: Scenario, node: Node, values) -> None:
+    """`replctl verify`, which tries again while the peer has not answered."""
+    order = Order("", values[0], 0, values[1], values[2], resumes=values[3])
+    _order(node, order)
+    scenario.world.clock.after(0.1, lambda: _order(node, order))
+
+
+@action("stop-verify", verifying=True)
+def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
+    if node.running and not node.stopping:
+        node.admin(lambda number: node.core.verification.stop(number, "uid 0"), lambda _: None)
+
+
+@action("repair", lambda choice: (choice.choice(NODE_NAMES),), verifying=True)
+def repair(_scenario: Scenario, node: Node, values) -> None:
+    """`replctl verify --repair --from`, from the damaged node as often as from the other."""
+    _order(node, Order(source=values[0]))
+
+
+@action("read-bad", verifying=True)
+def read_bad(scenario: Scenario, _node: Node, _values) -> None:
+    """The primary mends its bad sectors, as after failed reads of a client."""
+    if (node := scenario.world.primary()) is None or node.backlog.frozen:
+        return
+    for place, mark in list(scenario.damage.marks(node).items()):
+        if mark is Mark.BAD:
+            node.turn(lambda at=place: node.core.verification.mend(at, 512, lambda _: None))
+
+
+def drill(scenario: Scenario) -> None:
+    """Without faults, a verify finds exactly the damage, and a repair ends it."""
+    world, found = scenario.world, scenario.damage
+    choice = random.Random(f"verify drill {scenario.plan.seed}")
+    nodes = list(world.nodes.values())
+    primary = world.primary()
+    if primary is not None and not scenario.plan.has_engine and choice.random() < 0.3:
+        primary.demote(lambda _verdict: None)
+    for node in nodes:
+        stop_verify(scenario, node, ())
+    scenario.run(2.0)
+    damage(scenario, choice.choice(nodes), (5, choice.getrandbits(30)))
+    findings = _run(scenario, nodes, Order())
+    if blocks_of(findings) != found.differing() | found.unreadable():
+        text = f"listed {sorted(blocks_of(findings))}, damaged {sorted(found.differing())}"
+        missed = found.differing() - blocks_of(findings)
+        raise Violation(Rule.MISSED_DIFFERENCE if missed else Rule.FALSE_DIFFERENCE, text)
+    if not findings.differences:
+        return
+    source = choice.choice(nodes)
+    kept = dict(found.marks(source))
+    findings = _run(scenario, [choice.choice(nodes)], Order(source=source.name))
+    if blocks_of(findings) != found.unreadable() or found.differing() - found.unreadable():
+        raise Violation(Rule.REPAIR, f"the repair has left {findings.differences}")
+    if found.marks(source) != kept:
+        raise Violation(Rule.REPAIR, f"the repair has changed its source, {source.name}")
+
+
+def _run(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
+    """Give the order on these nodes at once, and return the findings when both have its end."""
+    world = scenario.world
+    before = max(node.core.verification.findings.number for node in world.nodes.values())
+
+    def agreed() -> Findings | None:
+        alpha, beta = (node.core.verification.findings for node in world.nodes.values())
+        return alpha if alpha == beta and alpha.number > before else None
+
+    for _ in range(int(DRILL_S)):
+        if all(each.core.verification.findings.number <= before for each in world.nodes.values()):
+            for node in nodes:
+                _order(node, order)
+        scenario.run(1.0)
+        if (findings := agreed()) and findings.run.state is RunState.FINISHED:
+            return findings
+    states = [node.core.verification.status() for node in world.nodes.values()]
+    raise Violation(Rule.CONVERGENCE, f"{order} does not end: {states}")
