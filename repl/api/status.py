@@ -15,6 +15,7 @@ from repl.api.schema import (
     ErrorStatus,
     NodeStatus,
     PeerStatus,
+    ProblemStatus,
     RemovedMemberStatus,
     VolumeStatus,
     conform,
@@ -338,6 +339,11 @@ def read_node(status: Mapping[str, object]) -> Node:
             for listener in node.get("listeners", ())
             if listener.get("waiting")
         ),
+        certificate_problems=tuple(
+            _reason(problem)
+            for certificate in node.get("certificates", ())
+            if (problem := certificate.get("problem"))
+        ),
         reload_failure=_error(config.get("failure"), "it was refused") if config else None,
         pending_keys=tuple(
             (change.get("key") or UNKNOWN, change.get("next", ""))
@@ -451,9 +457,8 @@ def clients_that_hold(status: Mapping[str, object]) -> list[str]:
 def _forwarding(volume: VolumeStatus) -> Forwarding | None:
     if (found := volume.get("forwarding")) is None:
         return None
-    refusal = last_closed = None
-    if (no := found.get("refusal")) is not None:
-        refusal = Blocker(no.get("code") or UNKNOWN, no.get("why", ""), no.get("next", ""))
+    refusal = None if (no := found.get("refusal")) is None else _reason(no)
+    last_closed = None
     if (closed := found.get("last_closed")) is not None:
         why = closed.get("why") or closed.get("reason") or UNKNOWN
         last_closed = ClosedClients(closed.get("clients", 0), why, closed.get("at_s"))
@@ -479,6 +484,10 @@ def _failover(volume: VolumeStatus) -> Failover | None:
         tuple(map(_blocker, found.get("blockers", ()))),
         found.get("stranded", False),
     )
+
+
+def _reason(found: ProblemStatus) -> Blocker:
+    return Blocker(found.get("code") or UNKNOWN, found.get("why", ""), found.get("next", ""))
 
 
 def _blocker(found: BlockerStatus) -> Blocker:
@@ -561,6 +570,7 @@ def _peer(peer: PeerStatus) -> Peer:
         resync=_resync(peer),
         last_failure=peer.get("last_failure", ""),
         is_encrypted=peer.get("encrypted"),
+        link_problem=_reason(found) if (found := peer.get("link_problem")) else None,
     )
 
 

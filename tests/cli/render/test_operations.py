@@ -13,6 +13,7 @@ from tests.cli.recorded import GIB
 RUN = {"kind": "verify", "state": "running", "done_bytes": GIB, "remaining_bytes": 3 * GIB}
 DIFFERS = {"differing_bytes": 8192, "range_count": 2, "verified_s": 1_790_000_000}
 PROBLEM = {"code": "SOME_CODE", "why": "the cause", "next": "the step"}
+SHOWN_PROBLEM = ["[SOME_CODE]", "the cause", "the step"]
 INVALID = PROBLEM | {"code": "CONFIG_INVALID", "what": "Refused.", "why": "one\ntwo"}
 
 
@@ -41,6 +42,8 @@ def of_node(**fields: Any) -> dict[str, Any]:
         (of_node(config={"failure": INVALID}), 10, ["[CONFIG_INVALID]", "two", "the step"]),
         (of_node(config={"failure": INVALID | {"code": "ADDRESS_IN_USE"}}), 0, ["the step"]),
         (of_node(config={"pending": [{"key": "a.b", "next": "the step"}]}), 0, ["a.b", "the step"]),
+        (of_volume(peers=[recorded.peer(link_problem=PROBLEM)]), 0, SHOWN_PROBLEM),
+        (of_node(certificates=[{"problem": None}, {"problem": PROBLEM}]), 10, SHOWN_PROBLEM),
         (of_node(hook={"last_failure": "the cause"}), 0, ["the cause"]),
     ],
 )
