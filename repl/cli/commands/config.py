@@ -41,6 +41,10 @@ def check(session: Session, file: str, node: str | None) -> None:
     problems, warnings = _check_storage(found)
     warnings += found.notes
     warnings += _group_warnings(found.node.status_group)
+    if found.tls is not None or found.failover.certificates is not None:
+        from repl.config.certificates import warnings_of
+
+        warnings += warnings_of(found)
     if found.failover.warning:
         warnings.append(f"failover.endpoints: {found.failover.warning}")
     for warning in warnings:
