@@ -28,6 +28,7 @@ MACHINES = (*NODES, "witness")
 PAIR_PAGES = (
     "docs/two-nodes.md",
     "docs/operations/daily.md",
+    "docs/operations/status.md",
     "docs/operations/split-brain.md",
     "docs/operations/tls.md",
     "docs/operations/mounting.md",

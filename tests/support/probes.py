@@ -49,6 +49,11 @@ def no_network_faults() -> bool:
     return done.returncode != 0 or no_network_namespaces()
 
 
+def not_root() -> bool:
+    """Only root can act as another user."""
+    return os.geteuid() != 0
+
+
 def no_systemd_guest() -> bool:
     """debootstrap needs root, and it runs the x86-64 programs of the guest on this machine."""
     return os.geteuid() != 0 or os.uname().machine != "x86_64"
