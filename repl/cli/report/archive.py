@@ -72,7 +72,7 @@ def make_report(config: str, client: Client, log: Path | None, timeout_s: float)
         parts["configuration.json"] = {
             name: redactor.configuration(table) for name, table in tables.items()
         }
-    node = _node_keys(list(tables.values()))
+    node = _node_keys(list(tables.values()), folder)
     tokens = {
         key: partial(_read_token, folder / path)
         for key, path in node.items()
@@ -108,10 +108,21 @@ def _read_configuration(config: str, timeout_s: float) -> dict[str, Any]:
     return sources.collect(readers, timeout_s) | unlisted
 
 
-def _node_keys(tables: list[dict[str, Any]]) -> dict[str, str]:
-    """Return the texts in `[node]`, even if the configuration is invalid."""
-    nodes = [table["node"] for table in tables if isinstance(table.get("node"), dict)]
-    return {key: text for node in nodes for key, text in node.items() if isinstance(text, str)}
+def _node_keys(tables: list[dict[str, Any]], folder: Path) -> dict[str, str]:
+    """Return the texts in `[node]`, even if the configuration is invalid.
+
+    Of a path with a value for each node, return one that this machine has.
+    """
+    found = {}
+    for node in (table.get("node") for table in tables):
+        for key, value in node.items() if isinstance(node, dict) else ():
+            given = value.values() if isinstance(value, dict) else [value]
+            texts = [text for text in given if isinstance(text, str)]
+            if len(texts) > 1:
+                texts.sort(key=lambda text: not os.path.lexists(folder / text))
+            if texts:
+                found[key] = texts[0]
+    return found
 
 
 def _read_token(path: Path) -> str:

@@ -52,10 +52,12 @@ class Redactor:
         """Return a parsed configuration without the values that may be secret, and learn those."""
         if _SECRET_KEY.search(key):
             return self._remove(value)
-        if isinstance(value, dict):
-            return {name: self._entry(name, inner, kind) for name, inner in value.items()}
+        if key == "command" and isinstance(value, dict):  # one for each node
+            return {node: self._command(inner) for node, inner in value.items()}
         if key == "command":
             return self._command(value)
+        if isinstance(value, dict):
+            return {name: self._entry(name, inner, kind) for name, inner in value.items()}
         if isinstance(value, list):
             return [self.configuration(each, None) for each in value]
         if isinstance(value, str) and value.startswith("command:"):

@@ -16,7 +16,6 @@ import subprocess
 import sys
 import threading
 import time
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +24,7 @@ from typing import Any, Final
 from repl import __version__, build
 from repl.api.client import Client
 from repl.config.files import FILE_BYTES_MAX
+from repl.config.text import parse
 from repl.errors import ReplError
 from repl.spawn import own_environment, own_program
 
@@ -74,11 +74,11 @@ def read_toml(file: str) -> dict[str, Any]:
     """Return one configuration file, parsed. Its text may hold secrets and is never returned."""
     try:
         with open(file, "rb") as stream:
-            return tomllib.loads(stream.read(FILE_BYTES_MAX).decode())
+            return parse(stream.read(FILE_BYTES_MAX))
     except OSError as failure:
         raise Missing(failure.strerror) from failure
-    except (ValueError, RecursionError) as failure:
-        place = re.search(r" \(at [\w ,]+\)$", str(failure))
+    except ValueError as failure:
+        place = re.search(r" \(at line \d+, column \d+\)", str(failure))
         raise Missing(f"not valid TOML{place[0] if place else ''}") from failure
 
 

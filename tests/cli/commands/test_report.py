@@ -116,12 +116,13 @@ def test_broken_configuration_and_a_hanging_journal_cost_only_their_parts(
         f"""
         [node]
         state_dir = "state"
-        web_token_file = "token"
+        web_token_file = {{beta = "other", alpha = "token"}}
         web_tokn = "{SECRET}typo"
         [tls]
         key = '''{PEM}'''
         [hook]
-        command = ["/bin/notify", "https://chat.example/{SECRET}hook", "{SECRET}"]
+        command.alpha = ["/bin/notify", "https://chat.example/{SECRET}hook"]
+        command.beta = ["/bin/notify", "{SECRET}beta"]
         [failover]
         endpoints = ["https://root:{SECRET}url@127.0.0.1:1"]
         [volumes.token]
@@ -135,7 +136,7 @@ def test_broken_configuration_and_a_hanging_journal_cost_only_their_parts(
     reply, files = report(replctl, tmp_path, *config)
     assert {str(tmp_path / "conf.d/broken.toml"), "metadata.txt"} <= set(reply["missing"])
     (table,) = json.loads(files["configuration.json"]).values()
-    assert table["node"] == {"state_dir": "state", "web_token_file": "token", "web_tokn": REMOVED}
+    assert (table["node"]["state_dir"], table["node"]["web_tokn"]) == ("state", REMOVED)
     assert table["volumes"]["token"]["size"] == "1GiB"
     assert json.loads(files["status.json"]) == {"why": f"{REMOVED}, {REMOVED} and {REMOVED}"}
 
@@ -151,6 +152,7 @@ def test_broken_configuration_and_a_hanging_journal_cost_only_their_parts(
         ("command:/bin/other -p 'a b'", "command:/bin/other *"),
         (f"before {PEM} after", "before * after"),
         (PEM[:-10], "*"),
+        ("/bin/notify cannot reach my room", "/bin/notify cannot reach *"),
         ("Authorization: Bearer abc.def", "Authorization: Bearer *"),
         ("GET /?token=abc&x=1 PGPASSWORD='a b' c", "GET /?token=*&x=1 PGPASSWORD=* c"),
         ("nbd://127.0.0.1/r0 repl-mount@r0", "nbd://127.0.0.1/r0 repl-mount@r0"),
@@ -159,6 +161,7 @@ def test_broken_configuration_and_a_hanging_journal_cost_only_their_parts(
 def test_secrets_that_the_configuration_no_longer_has_are_removed_too(text, left):
     redactor = Redactor()
     redactor.configuration({"volumes": {"r0": {"start": ["command:/bin/app backups current"]}}})
+    redactor.configuration({"hook": {"command": ["/bin/notify", "--to", "my room"]}})
     assert redactor.text(text) == left.replace("*", REMOVED)
 
 
