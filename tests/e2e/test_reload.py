@@ -18,6 +18,7 @@ from tests.support.daemon import MIB, PORTS, ROOT, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.probes import no_network_namespaces
+from tests.support.released import released_tree
 
 slow = pytest.mark.slow
 R1 = VolumeSpec("r1", 4 * MIB)
@@ -286,6 +287,17 @@ def test_pacemaker_starts_an_added_volume_and_must_stop_it_before_its_removal(ma
     lab.wait_idle()
     lab.assert_promises_kept()
     assert lab.failures() == [] and not lab.power_switch.fenced
+
+
+@slow
+def test_a_daemon_of_the_last_release_is_named_as_too_old(small_pair):
+    alpha = small_pair.alpha
+    alpha.root = released_tree()
+    alpha.start()
+    alpha.root = ROOT
+    assert ctl(alpha, "config", "reload") == "DAEMON_TOO_OLD"
+    assert ctl(alpha, "volume", "create", "r1", "--size", "1M") == "DAEMON_TOO_OLD"
+    assert not (alpha.folder / "conf.d").exists()
 
 
 @slow
