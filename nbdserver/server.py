@@ -142,6 +142,11 @@ class Server:
         self._limits = limits
         self._slots.limit = limits.handshakes
 
+    def use_tls_files(self, files: TlsServerFiles) -> None:
+        """Use these files for the TLS handshakes to come. Does nothing if TLS is off."""
+        if self._proxies is not None:
+            self._proxies.use_files(files)
+
     def client_gone(self) -> None:
         """Free a client's slot. Call this when a socket that `on_agreed` received is closed."""
         self.clients -= 1
