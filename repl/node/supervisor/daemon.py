@@ -37,7 +37,7 @@ class _Arguments(argparse.ArgumentParser):
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Return `config` and `log_format`. Raises UsageError; --help and --version exit."""
+    """Return `config`, `node` and `log_format`. Raises UsageError; --help and --version exit."""
     parser = _Arguments(
         prog="repld",
         description="Serve replicated volumes as NBD block devices. Use replctl to operate them.",
@@ -45,6 +45,11 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--config", metavar="FILE", required=True, help="the node's configuration (TOML)"
+    )
+    parser.add_argument(
+        "--node",
+        metavar="NAME",
+        help="if FILE describes both nodes: which this is (default: by the host name)",
     )
     parser.add_argument(
         "--log-format", choices=("text", "json"), default="text", help="how to log to stderr"
@@ -110,7 +115,7 @@ def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> in
     try:
         refuse_without_assertions()
         arguments = parse_arguments(argv)
-        config = load_config(arguments.config)
+        config = load_config(arguments.config, arguments.node)
         logs.configure(arguments.log_format)
         raise_descriptor_limit()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -44,6 +44,7 @@ from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
 from repl.node.supervisor import file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
+from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.page import Page
@@ -55,12 +56,12 @@ from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Order, Reloader
 from repl.node.supervisor.sockets import Listener, listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
+from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
 from repl.node.supervisor.tcp_listener import Serve
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
 from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 
-CONTROL_MODE: Final = 0o600
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
 #: Commands whose effect survives a restart of the worker, but not of the daemon.
@@ -129,7 +130,7 @@ class Supervisor:
         self._stack.push_async_callback(self._event_file.close)
         self._stack.push_async_callback(self._hook.close)
         self._stack.callback(self._emit_stopped)
-        control = self._own(listen_unix(node.control, CONTROL_MODE, "[node] control"))
+        control = self._own(listen_unix(node.control, OWNER_MODE, "[node] control"))
         nbd_unix = None
         if nbd.socket is not None:
             nbd_unix = self._own(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket"))
@@ -148,6 +149,9 @@ class Supervisor:
         control_server = ControlServer(control.sock, self, self.events)
         self._streams = control_server.streams
         self._stack.push_async_callback(control_server.close)
+        status_group = StatusGroup(control_server)
+        await status_group.apply(self._config)
+        self.reloader.subscribe(status_group.prepare)
         await control_server.start()
         await self._stack.enter_async_context(self._servers)
         self._open_arbiter()
@@ -419,8 +423,12 @@ class Supervisor:
         if self._volumes.arbiter is not None:
             volume = self._volumes.arbiter.with_blockers(volume)
         volume = self._volumes[volume["name"]].lifecycle.services.with_services(volume)
+        run, is_encrypted = Path(self._config.node.control).parent, self._config.tls is not None
+        volume = volume | {
+            "attachment": attachment_of(run, volume["name"]),
+            "peers": [peer | {"encrypted": is_encrypted} for peer in volume["peers"]],
+        }
         if (nbd := self._nbd_listener) is not None:
-            run = Path(self._config.node.control).parent
             held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)
             volume = with_waiting_clients(volume, run, held, is_retried)
         return volume | {"health": judge_volume(read_volume(volume)).to_json()}

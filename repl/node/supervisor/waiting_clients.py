@@ -163,10 +163,10 @@ def _device_waits(record: Record, volume: VolumeStatus) -> bool:
         return bool(record.frozen) or not volume["serving"]
     # A kernel nbd device keeps working without its monitor while its connection lasts.
     is_connected = volume["serving"] and volume["clients"] > 0
-    return not is_connected and _device_exists(record)
+    return not is_connected and device_exists(record)
 
 
-def _device_exists(record: Record) -> bool:
+def device_exists(record: Record) -> bool:
     """Return whether the kernel still has the device.
 
     A killed attachment monitor leaves its record behind whether or not the device remains.

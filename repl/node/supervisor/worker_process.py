@@ -474,7 +474,7 @@ class WorkerProcess:
         self._enter(WorkerState.STOPPED)
 
     def _enter_starting(self) -> None:
-        self._problem = self._silent_error("its worker process is being started")
+        self._problem = self._starting_error()
         self._enter(WorkerState.STARTING)
 
     async def _run_once(self) -> str:
@@ -616,6 +616,14 @@ class WorkerProcess:
         self._problem = self._silent_error("its worker process does not respond")
         self._enter(WorkerState.SILENT)
         self._emit("WORKER_SILENT", "The worker does not respond.")
+
+    def _starting_error(self) -> ReplError:
+        return TimedOut(
+            f"{self.name}: its worker process is being started",
+            "the worker has not reported yet",
+            f"replctl status {self.name}",
+            code="WORKER_SILENT",
+        )
 
     def _silent_error(self, why: str) -> ReplError:
         return TimedOut(
