@@ -44,7 +44,7 @@ def _daemon_too_old() -> Refused:
 
 
 @contextlib.contextmanager
-def editing(client: Client, volume: str) -> Iterator[tuple[Path, str]]:
+def editing(client: Client, volume: str, *, removing: bool = False) -> Iterator[tuple[Path, str]]:
     """Keep other such commands out, and yield the main file and the node's name.
 
     Raises Refused if the files have other changes, which the reload would apply unasked.
@@ -57,7 +57,10 @@ def editing(client: Client, volume: str) -> Iterator[tuple[Path, str]]:
     try:
         with _opened(file.parent) as folder:
             fcntl.flock(folder, fcntl.LOCK_EX)
-            changes = ask_for_reload(client, dry_run=True)["changes"]
+            plan = ask_for_reload(client, dry_run=True, remove=volume if removing else "")
+            # An operator may have deleted the volume's table already.
+            own = f"volumes.{volume}" if removing else ""
+            changes = [each for each in plan["changes"] if each["key"] != own]
             if changes:
                 raise Refused(
                     f"Nothing was done with {volume}: the files have changes that are not applied.",

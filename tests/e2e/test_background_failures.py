@@ -64,7 +64,7 @@ def test_workers_are_started_and_replaced_without_pidfd_open(start_with, fault):
             "repl.node.supervisor.peer_listener", "PeerListener._admit", marks=pytest.mark.slow
         ),
         pytest.param("nbdserver.server", "Server._accept", marks=pytest.mark.slow),
-        pytest.param("repl.node.supervisor.event_log", "EventFile._run", marks=pytest.mark.slow),
+        pytest.param("repl.node.supervisor.event_log", "EventFile._store", marks=pytest.mark.slow),
     ],
 )
 def test_supervisor_exits_naming_the_task_that_it_cannot_do_without(start_with, module, name):

@@ -192,6 +192,7 @@ def test_a_removed_volume_resumes_with_its_backing_and_frees_its_name_without(sm
     assert_promises_kept(pair, alpha, ledger, "r1")
     assert not list(beta.state_dir.glob("volumes/*retired*"))
 
+    (beta.folder / "conf.d/r1.toml").unlink()
     for node in (beta, alpha):
         ctl(node, "volume", "remove", "r1", "--confirm", "r1")
     created = ctl(beta, "volume", "create", "r1", "--size", "8M")

@@ -37,7 +37,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
     confirm_by_name(
         name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data)
     )
-    with config_edits.editing(client, name) as (main, _node):
+    with config_edits.editing(client, name, removing=True) as (main, _node):
         edits = _edits(main, name)
         doomed = name if delete_data else ""
         plan = config_edits.apply(client, main, edits, remove=name, delete_data=doomed)
@@ -48,7 +48,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
             {"removed": name, "files": files, "run_on_peer": on_peer, "notes": plan["notes"]}
         )
         return
-    for line in (f"Removed {name} from this node and from {', '.join(files)}.", *plan["notes"]):
+    for line in (f"Removed {name} from {' and '.join(['this node', *files])}.", *plan["notes"]):
         session.say(one_line(line))
     if peers:
         session.say(f"If {peers[0]} still has it, remove it there with:  {command}")
