@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from repl.link.causes import KINDS, Cause
+from repl.api.link_codes import KINDS
+from repl.link.causes import Cause
 
 #: The sources of failures, besides the addresses that are dialled.
 INCOMING: Final = "incoming"
@@ -52,6 +53,9 @@ class Diagnosis:
 
     def on_ended(self, cause: Cause, now_s: float, *, was_answered: bool) -> None:
         """Record the end of a connection."""
+        before = self._last.get(ENDED, (cause, now_s))[0]
+        if before.code == "LINK_PEER_SLOW" and cause.code == "LINK_SILENT":
+            cause = before  # a peer sends no HELLO while its disk holds a write
         self._last[ENDED] = cause, now_s
         if was_answered:
             self._ends.append((cause, now_s))

@@ -4,8 +4,9 @@ import errno
 
 import pytest
 
+from repl.api.link_codes import KINDS
 from repl.link import causes
-from repl.link.causes import KINDS, Cause
+from repl.link.causes import Cause
 from repl.link.diagnosis import ENDED, INCOMING, Diagnosis
 from tests.support.daemon import ROOT
 

@@ -1,5 +1,6 @@
-"""Remedies for certificates. Status gives the next step for each `LINK_` code itself."""
+"""Remedies for the link to the peer, and for certificates."""
 
+from repl.api.link_codes import KINDS
 from repl.api.remedies import NOTHING
 
 _RENEW = (
@@ -8,7 +9,16 @@ _RENEW = (
     "`replctl cluster renew` and `replctl cluster rotate`."
 )
 
+
+def _remedy(check: str) -> str:
+    text = check.format(volume="VOL", peer="PEER", host="ADDRESS", ping_bytes="BYTES")
+    return f"{text[0].upper()}{text[1:]}" if text else "Follow `Next` in `replctl status`."
+
+
+PROBLEMS = {code: kind.meaning for code, kind in KINDS.items()}
+
 REMEDIES = {
+    **{code: _remedy(kind.check) for code, kind in KINDS.items()},
     "CERTIFICATE_EXPIRING": _RENEW,
     "CERTIFICATE_EXPIRED": f"Do not restart a node that is still connected. {_RENEW}",
     "CERTIFICATE_UNUSABLE": (

@@ -16,12 +16,13 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from repl.api.link_codes import KINDS
 from repl.api.schema import VolumeStatus
 from repl.background import spawn
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.link import preamble
-from repl.link.causes import KINDS, Cause, code_of_refusal
+from repl.link.causes import Cause, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.worker_process import WorkerProcess

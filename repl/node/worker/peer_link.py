@@ -8,11 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from repl.api.link_codes import KINDS
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.core.model.liveness import LinkAdvice
 from repl.events import Note, event
 from repl.link import causes, tcp_state
-from repl.link.causes import KINDS, Cause
+from repl.link.causes import Cause
 from repl.link.connection import PeerConnection
 from repl.link.diagnosis import INCOMING, Diagnosis
 from repl.link.tls import TlsSocket

@@ -11,6 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from repl.link import preamble
+from repl.link.causes import code_of_refusal
 from repl.link.preamble import PREAMBLE_BYTES, Preamble
 from repl.node.supervisor import peer_listener
 from repl.node.supervisor.peer_listener import PeerListener, is_loopback
@@ -266,6 +267,7 @@ def test_plaintext_from_beyond_loopback_needs_insecure(tmp_path: Path) -> None:
                 )
                 refusal = front._refusal(WELCOME, "192.0.2.7")
                 assert (refusal[0] if refusal else None) == code
+                assert refusal is None or code_of_refusal(refusal[0]) == "LINK_PLAINTEXT"
                 assert front._refusal(WELCOME, "127.0.0.1") is None
 
     run(scenario)
