@@ -114,7 +114,8 @@ def _manual_failover(volume: Volume) -> str:
     if not is_primary and promotable is not None and promotable.ok:
         return "ready: this node can be promoted"
     if not is_primary and promotable is not None and promotable.code == "PROMOTE_NO_EVIDENCE":
-        return f"ready once you confirm that {volume.peers[0].name} is down"
+        peer = volume.peers[0].name
+        return f"ready only if {peer} is down, and acknowledged no write after contact was lost"
     return f"not ready: {standby} is not in sync"
 
 
@@ -207,8 +208,9 @@ def _main_explanation(volume: Volume) -> Iterator[Line]:
     finding, problem = health.judge_volume(volume), volume.problem
     why, next_step = volume.why, volume.next_step
     if volume.worker_transition:
-        # The daemon's `problem` is the error that a command would get, which says less.
-        yield "Why", f"{problem.what if problem else finding.sentence}."
+        # The rest of `problem` is the error that a command would get, which would mislead here.
+        what = problem.what.removeprefix(f"{volume.name}: ") if problem else finding.sentence
+        yield "Why", f"{what}."
         yield "Next", f"wait; if it lasts:  replctl events {volume.name}"
         return
     if problem is not None:

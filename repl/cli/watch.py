@@ -42,7 +42,7 @@ def watch_status(
     """Show what `read` returns until interrupted. Raises if the first reading is refused."""
     before: Status | None = None
     answered_s: float | None = None
-    with _screen(is_terminal(sys.stdout) and not as_json) as show:
+    with _screen(as_json) as show:
         while True:
             for found in _attempt(read):
                 if isinstance(found, ReplError):
@@ -127,10 +127,10 @@ def _milliseconds(duration_s: float) -> str:
 
 
 @contextlib.contextmanager
-def _screen(redraws: bool) -> Iterator[Callable[[str], None]]:
+def _screen(as_json: bool) -> Iterator[Callable[[str], None]]:
     """Yield the function that shows one reading. Restore the terminal at the end."""
-    if not redraws:
-        yield lambda text: write_data(text + "\n" * ("\n" in text), styled=True)
+    if as_json or not is_terminal(sys.stdout):
+        yield write_data if as_json else _append
         return
     # Without a handler, the signal would end the process and leave the cursor hidden.
     handler = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
@@ -140,6 +140,10 @@ def _screen(redraws: bool) -> Iterator[Callable[[str], None]]:
     finally:
         signal.signal(signal.SIGTERM, handler)
         _control(_LEAVE)
+
+
+def _append(text: str) -> None:
+    write_data(f"--- {time.strftime('%H:%M:%S')}\n{text}", styled=True)
 
 
 def _redraw(text: str) -> None:

@@ -50,7 +50,7 @@ def watched(daemon, replctl, monkeypatch):
 def test_rates_are_shown_and_a_lost_daemon_replaces_them(watched) -> None:
     result = watched([reading(1), reading(3), HANGS_UP, reading(9), reading(10)])
     assert result.exit_status == 130
-    first, second, lost, back, last = result.out.replace("\n\n r0", "\n r0").strip().split("\n\n")
+    first, second, lost, back, last = result.out.split("--- ")[1:]
     assert "Write" not in labelled(first) and "Write" not in labelled(back)
     assert labelled(second)["Write"] == "500/s median 1.50 ms 99 % in 1.99 ms 2 MB/s"
     assert labelled(last)["Write"] == labelled(second)["Write"]

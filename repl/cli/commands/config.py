@@ -7,6 +7,7 @@ wrong backing, and refuses only that volume.
 from __future__ import annotations
 
 import itertools
+import os
 from dataclasses import dataclass, field
 from shlex import quote
 
@@ -19,6 +20,7 @@ from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
 from repl.config.backing_content import read_content
 from repl.config.groups import group_id
+from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.errors import ConfigInvalid
 from repl.sanitize import one_line
@@ -127,20 +129,24 @@ def _check_backing(volume: VolumeSettings) -> _Findings:
     if problem is not None:
         return _Findings(f"{problem.cause}. {problem.advice}".rstrip())
     size_bytes = backing_checks.size_of(path)
-    if size_bytes is not None and size_bytes < volume.size_bytes:
-        return _Findings(f"{path} has {size_bytes} bytes; the volume needs {volume.size_bytes}")
+    needed_bytes = volume.size_bytes or SIZE_BYTES_MIN
+    if size_bytes is not None and size_bytes < needed_bytes:
+        return _Findings(f"{path} has {size_bytes} bytes; the volume needs {needed_bytes}")
+    if not volume.size_bytes and not os.path.exists(path):
+        return _Findings(f'{path} does not exist, so the volume needs a size:  size = "10G"')
     warnings = [backing_checks.ram_warning("the backing", path), backing_checks.udev_warning(path)]
     if size_bytes is not None:
-        warnings.append(_content_warning(volume))
+        whole_bytes = size_bytes - size_bytes % BLOCK_BYTES
+        warnings.append(_content_warning(volume, volume.size_bytes or whole_bytes))
     return _Findings(warnings=warnings, layers=layers_of(path))
 
 
-def _content_warning(volume: VolumeSettings) -> str:
+def _content_warning(volume: VolumeSettings, size_bytes: int) -> str:
     """Return what an operator must know before adopting an existing backing."""
     try:
         content = read_content(volume.backing)
     except OSError:
         return ""  # `repld` reports a backing that it cannot read, and this user may lack access
-    if objection := content.objection(volume.name, volume.size_bytes):
+    if objection := content.objection(volume.name, size_bytes):
         return f"{objection.cause}, so `volume adopt` would refuse it. {objection.advice}"
-    return content.drbd_warning(volume.size_bytes)
+    return content.drbd_warning(size_bytes)

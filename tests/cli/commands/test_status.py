@@ -83,7 +83,7 @@ def test_cut_off_secondary_is_told_what_its_promotion_needs(
         (recorded.cut_off() | {"promotable": {"code": "PROMOTE_OUTDATED"}}, "manual, not ready:"),
         (
             recorded.cut_off() | {"promotable": {"code": "PROMOTE_NO_EVIDENCE"}},
-            "manual, ready once",
+            "manual, ready only",
         ),
     ],
 )
