@@ -57,6 +57,15 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
 
 
+def tls_files_of(config: Config) -> TlsServerFiles | None:
+    """Return the files for TLS with NBD clients, or None if that is off."""
+    if config.nbd.tls is TlsMode.OFF:
+        return None
+    assert config.tls is not None, "the configuration requires a [tls] table"
+    authority = config.tls.authority if config.nbd.tls_verify_clients else ""
+    return TlsServerFiles(config.tls.certificate, config.tls.key, authority)
+
+
 class NbdListener:
     """The NBD listener. It negotiates with clients on each socket passed to `serve`."""
 
@@ -71,12 +80,15 @@ class NbdListener:
         tls_files: TlsServerFiles | None = None,
         clients: Mapping[str, Sequence[str]] | None = None,
         proxy_lost: Callable[[str], None] | None = None,
+        on_client: Callable[[Credentials], None] = lambda _client: None,
     ) -> None:
         """Set up the listener without accepting clients yet.
 
         `clients` maps a volume to the certificate names that may use it; no names means any client.
         `proxy_lost` is called with a message when a TLS proxy process ends unexpectedly.
+        `on_client` is called for each client that may use the volume that it asks for.
         """
+        self._on_client = on_client
         self._clients = clients or {}
         self._node_name = node_name
         self._workers = workers
@@ -101,6 +113,8 @@ class NbdListener:
         self._hold_secondary = config.nbd.when_secondary == "hold"
         self._limits = config.nbd.limits
         self._server.set_limits(_for_negotiation(self._limits))
+        if (files := tls_files_of(config)) is not None:
+            self._server.use_tls_files(files)
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept clients on a listening socket until cancelled, then close it."""
@@ -152,6 +166,7 @@ class NbdListener:
         refused = refusal(client, self._clients.get(worker.name, ()))
         if refused is not None:
             return refused
+        self._on_client(client)
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
         self._held[worker.name] += 1

@@ -25,8 +25,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import repl
-from nbdserver.admission import TlsMode
-from nbdserver.tls import TlsServerFiles
 from repl import build
 from repl.api.commands import caller_gone
 from repl.api.health import judge_node, judge_volume
@@ -45,10 +43,11 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.page import Page
-from repl.node.supervisor.nbd_listener import NbdListener
+from repl.node.supervisor.nbd_listener import NbdListener, tls_files_of
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.pacemaker.resource import move_advice
 from repl.node.supervisor.peer_listener import PeerListener
@@ -84,6 +83,7 @@ class Supervisor:
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
         self._nbd_listener: NbdListener | None = None
         self._peer_listener: PeerListener | None = None
+        self._certificates = CertificateWatch(config, self._emit)
         self._streams: EventStreams | None = None
         self._event_file = EventFile(config.node.state_dir)
         self.events = EventRing(keep=self._keep_event)
@@ -144,7 +144,12 @@ class Supervisor:
         self._servers.push_async_callback(self._page.close)
         await self._page.open(self._config)
         await self._listeners.open(self._config)
+        # All file work comes before the control server, so a daemon that answers takes commands.
         await self._volumes.free_names()
+        await self.reloader.remember_files()
+        self._stack.push_async_callback(self._certificates.close)
+        await self._certificates.start()
+        self.reloader.subscribe(self._certificates.prepare)
 
         control_server = ControlServer(control.sock, self, self.events)
         self._streams = control_server.streams
@@ -177,7 +182,7 @@ class Supervisor:
         for volume in self._volumes:
             volume.lifecycle.services.open()
         self._stack.push_async_callback(self.reloader.close)
-        await self.reloader.open()
+        self.reloader.open()
 
     def _open_arbiter(self) -> None:
         config = self._config
@@ -198,20 +203,16 @@ class Supervisor:
     def _make_nbd_listener(self) -> NbdListener:
         config = self._config
         nbd = config.nbd
-        files = None
-        if nbd.tls is not TlsMode.OFF:
-            assert config.tls is not None, "the configuration requires a [tls] table"
-            authority = config.tls.authority if nbd.tls_verify_clients else ""
-            files = TlsServerFiles(config.tls.certificate, config.tls.key, authority)
         return NbdListener(
             config.node.name,
             self.workers,
             hold_secondary=nbd.when_secondary == "hold",
             limits=nbd.limits,
             tls=nbd.tls,
-            tls_files=files,
+            tls_files=tls_files_of(config),
             clients={name: volume.clients for name, volume in config.volumes.items()},
             proxy_lost=partial(self._emit, "TLS_PROXY_ENDED"),
+            on_client=self._certificates.on_client,
         )
 
     def _own(self, listener: Listener) -> Listener:
@@ -405,6 +406,7 @@ class Supervisor:
             "nbd": exports,
             "listeners": self._listeners.status(),
             "config": self.reloader.status(),
+            "certificates": self._certificates.status(),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
             "hook": self._hook.status(),

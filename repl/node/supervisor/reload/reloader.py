@@ -77,11 +77,14 @@ class Reloader:
         """Call a function that cannot fail with each configuration that takes effect."""
         self._followers.append(reconfigure)
 
-    async def open(self) -> None:
-        """Allow reloads. Call it when all parts have started."""
+    async def remember_files(self) -> None:
+        """Read the files at the daemon's start, to recognise later that one was cut off."""
         with contextlib.suppress(ReplError):  # without the texts, only one check is weaker
             async with self._in_time():
                 self._texts = await reading.read_texts(self.config.file)
+
+    def open(self) -> None:
+        """Allow reloads. Call it when all parts have started."""
         self._is_open = True
 
     async def close(self) -> None:
