@@ -1,0 +1,128 @@
+"""The codes of a peer's `link_problem`: what each means, and what an operator checks."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Kind(NamedTuple):
+    """A kind of cause. `check` is the next step; it is empty if the core gives the advice."""
+
+    meaning: str
+    check: str
+    #: Whether a peer that is simply down causes this too.
+    may_be_down: bool = False
+
+
+_RELOAD: Final = "then: replctl config reload"
+_PEER_STATUS: Final = "on {peer}: replctl status {volume}"
+
+#: All codes, the most telling first. Of several recent causes, status reports the first in here.
+KINDS: Final[dict[str, Kind]] = {
+    "LINK_DISABLED": Kind(
+        "An operator ran `replctl disconnect` on one of the nodes.",
+        "on {peer}: replctl connect {volume}",
+    ),
+    "LINK_PEER_STOPPED": Kind(
+        "The volume is stopped on the peer.", f"see how to start it, {_PEER_STATUS}"
+    ),
+    "LINK_PEER_DISK": Kind("The peer's disk has failed or is full.", ""),
+    "LINK_VERSION": Kind(
+        "The nodes run releases that cannot talk to each other.",
+        "compare repld --version on both nodes, and upgrade the older one, one release at a time",
+    ),
+    "LINK_REFUSED": Kind("The handshake found replicas that must not be joined.", ""),
+    "LINK_TLS_FILES": Kind(
+        "This node cannot load its own TLS files.", f"correct the files of [tls], {_RELOAD}"
+    ),
+    "LINK_TLS_ONE_SIDED": Kind(
+        "Only one node has a `[tls]` table.",
+        "give both nodes a [tls] table, or neither, and restart repld where you changed it",
+    ),
+    "LINK_PLAINTEXT": Kind(
+        "A node takes no clear-text connection from another machine.",
+        "give both nodes a [tls] table, or set insecure = true in [node] on both",
+    ),
+    "LINK_UNKNOWN_VOLUME": Kind(
+        "One node does not have the volume.",
+        f"define the volume under the same name on both nodes, {_RELOAD}",
+    ),
+    "LINK_WRONG_NODE": Kind(
+        "The node at the peer's address has another name, or expects another peer.",
+        "compare the name and address in [peers] on each node with [node] on the other",
+    ),
+    "LINK_TLS_EXPIRED": Kind(
+        "The peer's certificate or its CA has expired, or is not valid yet.",
+        "compare both clocks; if they are right, renew the certificate of {peer}: "
+        "replctl tls renew DIR {peer}",
+    ),
+    "LINK_TLS_UNTRUSTED": Kind(
+        "No CA that this node trusts has signed the peer's certificate.",
+        f"install the same authority file on both nodes, {_RELOAD}",
+    ),
+    "LINK_TLS_NAME": Kind(
+        "The peer's certificate is that of another node.",
+        "install the certificate for {peer} on {peer}; to see its names: replctl tls show FILE",
+    ),
+    "LINK_TLS_PIN": Kind(
+        "The peer's certificate does not have a configured `fingerprint`.",
+        "if {peer} has a renewed certificate, add its fingerprint to [peers.{peer}], " + _RELOAD,
+    ),
+    "LINK_TLS_REJECTED": Kind(
+        "The peer rejects this node's certificate.", f"see what it objects to, {_PEER_STATUS}"
+    ),
+    "LINK_STALLS": Kind(
+        "Connections come about, but stall again and again.",
+        "check that the path carries large packets: ping -M do -s {ping_bytes} {host}; if it does "
+        "not, lower the MTU on both nodes; otherwise look for packet loss or overload",
+    ),
+    "LINK_CORRUPT": Kind(
+        "Damaged or invalid data arrives.",
+        "check the cables, the network cards and their offloads: ip -s link",
+    ),
+    "LINK_PEER_SLOW": Kind(
+        "The peer answers, but its disk does not keep up.",
+        "look at the disk of {peer}, or raise peer_timeout_s in [timeouts]",
+    ),
+    "LINK_DROPS": Kind(
+        "Connections come about, but end again and again.",
+        "see whether repld restarts, on {peer}: replctl events; otherwise look for a firewall or "
+        "proxy that resets connections",
+    ),
+    "LINK_NOT_A_PEER": Kind(
+        "Another program answers at the peer's address.",
+        "compare the address in [peers.{peer}] with [node] listen on {peer}",
+    ),
+    "LINK_LOCAL": Kind(
+        "This node lacks a resource for the connection, or forbids it.",
+        "check this node's firewall and its limit on open files",
+    ),
+    "LINK_ADDRESS": Kind(
+        "The peer's name does not resolve, or its address cannot be used.",
+        "correct the address in [peers.{peer}], or the name service: getent hosts {host}",
+    ),
+    "LINK_PORT_CLOSED": Kind(
+        "Nothing listens at the peer's address, or a firewall rejects the connection.",
+        "compare the address in [peers.{peer}] with its [node] listen, and check the firewall",
+        True,
+    ),
+    "LINK_NO_ROUTE": Kind(
+        "There is no route to the peer, or its machine is off.",
+        "check the address in [peers.{peer}], and the route: ip route get {host}",
+        True,
+    ),
+    "LINK_TIMEOUT": Kind(
+        "Nothing answers at the peer's address.",
+        "check the address in [peers.{peer}], and look for a firewall that drops the packets",
+        True,
+    ),
+    "LINK_SILENT": Kind(
+        "The peer's machine takes the connection, but the peer has stopped answering.",
+        "see whether repld or a disk hangs there, and whether the path loses packets: "
+        "ping -M do -s {ping_bytes} {host}",
+        True,
+    ),
+    "LINK_TLS_FAILED": Kind("The TLS handshake failed for another reason.", _PEER_STATUS),
+    "LINK_CLOSED": Kind("The peer closed the connection.", f"see why, {_PEER_STATUS}", True),
+    "LINK_RESTARTED": Kind("This node ended the connection, and connects again.", "", True),
+}
