@@ -23,6 +23,10 @@ from tests.support.probes import PROBES
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# `replctl` wraps its text at $COLUMNS. pytest loads readline, which sets that past `os.environ`.
+os.environ.pop("COLUMNS", None)
+os.unsetenv("COLUMNS")
+
 # From here on `import nbd` finds Debian's binding. Where it is missing, tests that need it say so.
 with contextlib.suppress(libnbd.LibnbdMissing):
     libnbd.load()

@@ -69,6 +69,7 @@ def no_immutable_attribute() -> bool:
 PROBES: dict[str, Callable[[], bool]] = {
     "no_network_namespaces": no_network_namespaces,
     "no_network_faults": no_network_faults,
+    "not_root": not_root,
     "no_systemd_guest": no_systemd_guest,
     "no_immutable_attribute": no_immutable_attribute,
 }
