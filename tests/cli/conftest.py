@@ -49,11 +49,6 @@ def labelled(text: str) -> dict[str, str]:
     return {label: " ".join(words) for label, *words in rows}
 
 
-@pytest.fixture(autouse=True)
-def no_width(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("COLUMNS", raising=False)
-
-
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
     with FakeDaemon(tmp_path) as opened:
