@@ -54,7 +54,8 @@ import sys, tomllib
 table = tomllib.load(sys.stdin.buffer)
 print(*table["build-system"]["requires"], *table["project"]["dependencies"], sep="\n")' <pyproject.toml)
     "$python" -m pip download --quiet --disable-pip-version-check --only-binary=:all: \
-        --python-version "$version" --dest "$builder/wheels" "${requirements[@]}"
+        --python-version "$version" --dest "$builder/wheels" "${requirements[@]}" \
+        --requirement deploy/debian/requirements.txt
 }
 
 build() {

@@ -1,0 +1,229 @@
+"""The Debian package on the emulated machine, which has nothing else of this project.
+
+The package is built in a copy of that machine's root, and apt installs it.
+"""
+
+import json
+import os
+import re
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from repl import __version__
+from tests.e2e.readme_blocks import steps_of
+from tests.e2e.systemd_machine import BUILD_DEADLINE_S, DEADLINE_S, SystemdMachine, build_packages
+from tests.e2e.test_init_system import add_daemon, config, journal_shown, monitors, unit_property
+from tests.support import probes
+from tests.support.daemon import ROOT, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_DEADLINE_S + 3 * DEADLINE_S)]
+
+NEXT_VERSION = f"{__version__}.1"
+BUILD = "interpreted" if os.environ.get("REPL_COMPILE") == "no" else "compiled"
+APT = "DEBIAN_FRONTEND=noninteractive apt-get -q -y"
+#: Appends one number after the other, and reports each that is durable. Any error ends it.
+WRITER = """
+import itertools, os
+with open("/mnt/r0/numbers", "w") as file, open("/run/durable", "w") as durable:
+    for number in itertools.count():
+        print(number, file=file, flush=True)
+        os.fsync(file.fileno())
+        print(number, file=durable, flush=True)
+        if os.path.exists("/run/enough"):
+            break
+"""
+#: `ssh ADDRESS replctl cluster join -` for the guide's other two machines. Each gets a root of its
+#: own in the guest, and transient units for the commands that `join` prints.
+SSH = """#!/bin/sh -e
+address=$1; shift
+"$@" --root /var/$address --no-start >/dev/null
+systemd-run -q sh /var/$address/etc/repl/voter/start.sh
+config=/var/$address/etc/repl/repld.toml
+if [ -e $config ]; then
+    printf '[node]\\nweb = "127.0.0.2:9791"\\n' >${config%/*}/conf.d/web.toml
+    systemd-run -q repld --config $config
+fi
+"""
+#: Prints each line of the data from which the web page draws itself.
+PAGE_READER = """
+import urllib.request
+for line in urllib.request.urlopen("http://127.0.0.2:9791/live"):
+    print(line.decode().strip(), flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def packages():
+    if probes.no_systemd_guest():
+        pytest.skip("only root on x86-64 can build the guest")
+    return build_packages()
+
+
+def make_upgrade(packages, folder):
+    """Repack the package as the next version, which saves a second compilation."""
+    (package,) = packages.glob("repl_*.deb")
+    tree, result = folder / "unpacked", folder / "upgrade"
+    result.mkdir()
+    subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
+    (module,) = tree.glob("usr/lib/repl/lib/*/site-packages/repl/__init__.py")
+    for path in (module, tree / "DEBIAN/control"):
+        path.write_text(path.read_text().replace(__version__, NEXT_VERSION))
+    subprocess.run(["dpkg-deb", "-Znone", "--build", tree, result], check=True)
+    return result
+
+
+@pytest.fixture
+def guest(packages):
+    """A machine without Python libraries or a package index. The packages are in /root."""
+    with tempfile.TemporaryDirectory(prefix="repl-") as name:
+        files = (packages, make_upgrade(packages, Path(name)))
+        with SystemdMachine.boot(Path(name), {}, files) as machine, journal_shown(machine):
+            machine.run("mv /usr/local/lib /var/unused; rm -r /var/lib/apt/lists/*")
+            machine.fetch("packages")
+            yield machine
+
+
+def upgrade(guest):
+    """Upgrade the package with the commands of the manual."""
+    page = (ROOT / "docs/operations/upgrade.md").read_text()
+    script = re.search(r"^## Upgrade a node\n.*?^```sh\n(.*?)^```", page, re.M | re.S)[1]
+    guest.fetch("upgrade")
+    guest.run("cd /root/upgrade\n" + script.replace("apt install", f"{APT} install"))
+
+
+def assert_complete(guest):
+    guest.run(
+        """! python3 -c 'import click' 2>/dev/null || exit 1
+        cd /usr/share
+        ls man/man8/replctl.8.gz man/man8/repld.8.gz man/man5/repld.toml.5.gz
+        ls zsh/vendor-completions/_replctl fish/vendor_completions.d/replctl.fish
+        ls repl/monitoring/alerts.yml doc/repl/deploy/examples/alpha.toml
+        grep -q 'LESSER GENERAL' doc/repl/copyright
+        for agent in repl mount; do /usr/lib/ocf/resource.d/repl/$agent meta-data; done
+        systemctl is-enabled repl-verify.timer
+        systemctl start repl-verify.service
+        touch /etc/udev/rules.d/63-repl-backings.rules
+        DESTDIR=/tmp/initramfs verbose=n initramfs-tools/hooks/repl
+        ls /tmp/initramfs/usr/lib/udev/rules.d/63-repl-hide.rules"""
+    )
+    for unit in ("repld", "repl-voter"):
+        assert unit_property(guest, unit, "UnitFileState") == "disabled"
+        assert unit_property(guest, unit, "ActiveState") == "inactive"
+
+
+def test_upgrade_is_only_a_pause_and_a_purge_keeps_the_data(guest):
+    def version():
+        said = json.loads(guest.run("replctl --json version"))
+        return said["repld"], said["build"]
+
+    def durable():
+        return int(guest.run("tail -n 1 /run/durable"))
+
+    install = f"cd /root/packages; {APT} install $(ls ./*.deb | grep -v etcd)"
+    guest.run(install)
+    assert_complete(guest)
+    guest.write("/etc/repl/repld.toml", config("alpha", "beta", 7790, 7791, ["r0"]))
+    guest.write("/etc/repl/mounts/r0.env", "REPL_MOUNT_DIRECTORY=/mnt/r0\n")
+    guest.write("/root/writer.py", WRITER)
+    add_daemon(guest, "beta", config("beta", "alpha", 7791, 7790, ["r0"]))
+    guest.run(
+        """mkdir -p /srv/alpha /srv/beta /var/lib/repl/alpha /mnt/r0
+        systemctl enable --now repld beta
+        replctl wait r0 --for promotable --timeout 300
+        replctl mount r0 /mnt/r0 --promote --mkfs ext4
+        systemctl start repl-mount@r0
+        systemd-run -q -u writer -p RemainAfterExit=yes python3 /root/writer.py"""
+    )
+    assert version() == (__version__, BUILD)
+    assert "srv-alpha.mount" in guest.run("cat /run/systemd/generator/repld.service.d/*")
+    offered = guest.run(
+        """bash -c '. /usr/share/bash-completion/completions/replctl
+        COMP_WORDS=(replctl promote ""); COMP_CWORD=2
+        for try in 1 2 3; do [ "$COMPREPLY" ] || _replctl_completion replctl; done
+        echo $COMPREPLY'"""
+    )
+    assert offered == "r0"
+    wait_for(lambda: durable() > 0, DEADLINE_S)
+
+    before = monitors(guest)
+    upgrade(guest)
+    assert version() == (NEXT_VERSION, BUILD)
+    written = durable()
+    wait_for(lambda: durable() > written + 10, DEADLINE_S, "the writer continues")
+    assert monitors(guest) == before
+    guest.run("touch /run/enough; replctl wait r0 --for in-sync --timeout 300")
+    wait_for(lambda: unit_property(guest, "writer", "SubState") == "exited", DEADLINE_S)
+
+    guest.run(f"{APT} purge repl; systemctl stop beta")
+    assert unit_property(guest, "repld", "ActiveState") == "inactive"
+    assert "/mnt/r0" not in guest.run("findmnt -rn -o TARGET").split()
+    guest.run("test ! -e /usr/lib/repl")
+    for node in ("alpha", "beta"):
+        guest.run(f"debugfs -R 'cat numbers' /srv/{node}/r0.img | cmp - /run/durable")
+
+    guest.run(
+        f"""{install}
+        systemctl start repld beta
+        replctl wait r0 --for promotable --timeout 300
+        replctl mount r0 /mnt/r0 --promote
+        cmp /mnt/r0/numbers /run/durable"""
+    )
+    reply = json.loads(guest.run("cd /root; replctl --json report --timeout 200"))
+    assert set(reply["missing"]) <= {"kernel.txt"}
+
+
+def guide_until_the_failover():
+    """Return the guide's scripts for alpha, and the one that beta runs after alpha's loss.
+
+    They are changed only for the addresses, beta's root, and the speed of an emulated machine.
+    """
+    steps = steps_of((ROOT / "docs/getting-started.md").read_text())
+    loss = [step.kind for step in steps].index("power-off")
+    *on_alpha, on_beta = (
+        step.text.replace("10.0.0.", "127.0.0.").replace("--timeout 60", "--timeout 300")
+        for step in (*steps[:loss], steps[loss + 1])
+    )
+    return (
+        [re.sub(r"(cluster init \S+)", r"\1 --lease 20s", text) for text in on_alpha],
+        "export REPL_SOCKET=/var/127.0.0.2/run/repl/repld.sock\n"
+        + on_beta.replace("/srv/data", "/var/127.0.0.2/srv/data"),
+    )
+
+
+def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
+    def primaries_on_the_page():
+        """Return each primary that beta's page has shown, in order."""
+        shown = []
+        for line in guest.run("grep '\"view\"' /run/page").splitlines():
+            for volume in json.loads(line)["view"]["volumes"]:
+                names = [each["node"] for each in volume["replicas"] if each["role"] == "primary"]
+                shown += [name for name in names if [name] != shown[-1:]]
+        return shown
+
+    guest.run(f"cd /root/packages; {APT} install ./*.deb; systemctl disable --now etcd")
+    guest.write("/usr/local/bin/ssh", SSH)
+    guest.write("/root/page.py", PAGE_READER)
+    guest.run("chmod +x /usr/local/bin/ssh")
+    on_alpha, on_beta = guide_until_the_failover()
+    for script in on_alpha:
+        guest.run(f"export HOME=/root\n{script}")
+    assert guest.run("find /etc/systemd -type f -name 'repl*'") == ""
+
+    # With failover paused, the upgraded primary keeps its role. Its voter is not restarted.
+    voter = unit_property(guest, "repl-voter", "MainPID")
+    guest.run("replctl failover pause")
+    upgrade(guest)
+    guest.run("replctl wait r0 --for services --timeout 300; replctl failover resume")
+    assert unit_property(guest, "repl-voter", "MainPID") == voter
+
+    ready = "replctl --socket /var/127.0.0.2/run/repl/repld.sock failover status"
+    wait_for(lambda: guest.run(ready), DEADLINE_S, "a failover would work")
+    guest.run("systemd-run -q -p StandardOutput=file:/run/page python3 /root/page.py")
+    wait_for(lambda: primaries_on_the_page() == ["alpha"], DEADLINE_S)
+
+    guest.run("systemctl kill --signal=STOP repld repl-voter")
+    guest.run(on_beta)
+    wait_for(lambda: primaries_on_the_page() == ["alpha", "beta"], DEADLINE_S)
