@@ -27,6 +27,14 @@ class Name(click.ParamType[str]):
             )
         return text
 
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[Any]:
+        """Offer the names that the daemon has."""
+        from repl.cli.completion import live_names
+
+        return live_names(self.name, ctx, incomplete)
+
 
 VOLUME = Name("volume")
 NODE = Name("node")

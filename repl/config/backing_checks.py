@@ -134,7 +134,7 @@ def udev_warning(path: str) -> str:
         return ""
     return (
         f"this host may activate LVM or md inside {path} and write past the replication. "
-        "Install deploy/udev/63-repl-hide.rules, and add this line to "
+        "With 63-repl-hide.rules installed (the Debian package has it), add this line to "
         f'/etc/udev/rules.d/63-repl-backings.rules:  {_udev_match(path)}, ENV{{REPL_BACKING}}="1"'
     )
 
