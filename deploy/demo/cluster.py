@@ -56,7 +56,8 @@ class Cluster:
             node.kill()
         self.mounts = mounts
         folder = self._folder if mounts else self._folder / "bare"
-        self.nodes = [DemoNode(folder, name, PORTS.take()) for name in ("alpha", "beta")]
+        names = ("alpha", "beta")
+        self.nodes = [DemoNode(folder, name, PORTS.take(), PORTS.take()) for name in names]
         for node, peer in zip(self.nodes, reversed(self.nodes), strict=True):
             node.configure(peer, self._voters.options(LEASE_DEFAULT_S), mounts=mounts)
             node.start()

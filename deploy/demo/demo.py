@@ -3,12 +3,13 @@
 Two nodes and three etcd voters run in one temporary folder and on loopback. It takes less than a
 minute, ends by itself, and takes down what it set up, also when something fails or it is
 interrupted. Exit status 0 means that every promise was kept; 1 that one was not (the last lines say
-which).
+which). On a terminal it pauses three times, so that there is time to look at the web page.
 """
 
 from __future__ import annotations
 
 import filecmp
+import select
 import shutil
 import signal
 import sys
@@ -25,6 +26,8 @@ from places import Files, Place, Records, Writing, check_filesystem
 MIB = 1 << 20
 #: The whole demonstration must end by then, whatever hangs.
 DEMO_DEADLINE_S = 150
+#: How long each pause for the web page lasts, unless Enter ends it.
+PAUSE_S = 20
 FILES_BEFORE = 40
 FILES_DURING = 25
 FILES_AFTER = 120
@@ -57,6 +60,15 @@ class Story:
     def detail(self, text: str) -> None:
         for line in text.rstrip().splitlines():
             print(f"          {line}", flush=True)
+
+    def pause(self, next_step: str) -> None:
+        """On a terminal, wait for Enter or for `PAUSE_S`. The deadline does not run meanwhile."""
+        if self.terminal and sys.stdin.isatty():
+            self.detail(f"Enter, or {PAUSE_S} s: {next_step}")
+            left_s = signal.alarm(0)
+            if select.select([sys.stdin], [], [], PAUSE_S)[0]:
+                sys.stdin.readline()
+            signal.alarm(left_s)
 
     def bar(self, share: float, words: str, *, last: bool = False) -> None:
         """Draw the progress in place on a terminal; elsewhere only its end."""
@@ -106,6 +118,9 @@ def set_up(story: Story, cluster: Cluster) -> None:
         story.detail('both nodes have  start = ["mount:DIR"],  so the mount follows the primary')
     wait_until(lambda: all(map(is_ready, cluster.nodes)), "a failover would work")
     story.tell("alpha is primary, and both nodes report that a failover would work")
+    story.tell(f"watch it live on beta's web page:  http://{cluster.beta.web_address}/")
+    story.detail(f"alpha's page, which will lose its daemon:  http://{cluster.alpha.web_address}/")
+    story.pause("writes begin, and alpha is killed")
 
 
 def place_on(node: DemoNode, cluster: Cluster) -> Place:
@@ -204,10 +219,12 @@ def play(story: Story, cluster: Cluster) -> None:
     with Writing(place, seed=3, count=FILES_AFTER) as after:
         after.read_promises(FILES_AFTER)
     story.tell(f"work goes on: {len(after.promises)} files more on beta while alpha is dead")
+    story.pause("alpha comes back")
     bring_back(story, cluster)
 
     check_promises(place, promises | after.promises, "at the end")
     story.tell(f"all {len(promises) + len(after.promises)} files are whole")
+    story.pause("both nodes stop")
     prove_copies_equal(story, cluster)
 
 

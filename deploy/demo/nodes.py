@@ -63,10 +63,11 @@ def _quoted(text: object) -> str:
 class DemoNode:
     """One node: alpha or beta. `configure` it before its start."""
 
-    def __init__(self, folder: Path, name: str, port: int) -> None:
+    def __init__(self, folder: Path, name: str, port: int, web_port: int) -> None:
         self.name = name
         self.folder = folder / name
         self.address = f"127.0.0.1:{port}"
+        self.web_address = f"127.0.0.1:{web_port}"
         self.config = self.folder / "repld.toml"
         self.backing = self.folder / f"{VOLUME}.img"
         self.control = self.folder / "repld.sock"
@@ -80,6 +81,7 @@ class DemoNode:
         """Write the configuration. `failover` has the lines of that table."""
         lines = [
             *("[node]", f'name = "{self.name}"', f'listen = "{self.address}"'),
+            f'web = "{self.web_address}"',
             f"state_dir = {_quoted(self.folder / 'state')}",
             f"control = {_quoted(self.control)}",
             *("[nbd]", f"socket = {_quoted(self.nbd_socket)}"),

@@ -11,9 +11,11 @@ import pytest
 
 from tests.support.attached import own_mounts
 from tests.support.daemon import ROOT
+from tests.support.web import first_view
 
 DEMO_DEADLINE_S = 200.0
 STORY = (
+    "beta's web page",
     "SIGKILL to alpha",
     "CLAIM_GRANTED",
     "checksum on beta",
@@ -66,7 +68,11 @@ def names(path, folder):
 )
 def test_demo_keeps_every_promise_and_leaves_nothing(short_folder, wrapper, claims):
     with running_demo(short_folder, wrapper) as demo:
-        said = demo.stdout.read()
+        said = ""
+        for line in demo.stdout:
+            said += line
+            if "beta's web page" in line:
+                assert first_view(line.split()[-1])["node"] == "beta"
         assert demo.wait() == 0, said
         assert [claim for claim in (*STORY, *claims) if claim not in said] == [], said
 
