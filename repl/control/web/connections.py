@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 import ssl
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from repl.background import spawn
@@ -26,8 +26,22 @@ ACCEPT_PAUSE_S: Final = 0.005
 FAILURE_PAUSE_S: Final = 0.5
 
 
+@dataclass(slots=True)
+class _Connection:
+    """An accepted socket. Its transport owns it, and closes it when it is shut down."""
+
+    sock: socket.socket
+    #: When it was accepted, or last used.
+    since_s: float
+    was_used: bool = False
+    opening: asyncio.Task[None] | None = None
+
+
 class Connections:
-    """The connections to one HTTP server. `on_full` is called when the limit closes one."""
+    """The connections to one HTTP server. `on_full` is called when the limit closes one.
+
+    It works on the sockets, because a TLS transport cannot be used any more once it is closing.
+    """
 
     def __init__(
         self,
@@ -38,10 +52,7 @@ class Connections:
         self._protocol = protocol
         self._context = context
         self._on_full = on_full
-        #: The tasks of the connections that are in their TLS handshake, oldest first.
-        self._opening: list[asyncio.Task[None]] = []
-        #: When each open connection was accepted or last used, and whether it was used at all.
-        self._open: dict[asyncio.Transport, tuple[bool, float]] = {}
+        self._open: dict[asyncio.BaseProtocol, _Connection] = {}
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept connections on a listening socket until cancelled."""
@@ -53,52 +64,40 @@ class Connections:
                 await asyncio.sleep(FAILURE_PAUSE_S)
                 continue
             self.close_idle()
-            if len(self._opening) + len(self._open) >= CONNECTIONS_MAX:
+            if len(self._open) >= CONNECTIONS_MAX:
                 self._evict_one()
-            self._opening.append(spawn(loop, self._take(sock), "open a connection of the page"))
+            protocol = self._protocol()
+            self._open[protocol] = connection = _Connection(sock, time.monotonic())
+            connection.opening = spawn(loop, self._take(sock, protocol), "open a page's connection")
             await asyncio.sleep(ACCEPT_PAUSE_S)
 
-    def on_used(self, transport: asyncio.Transport | None) -> None:
+    def on_used(self, protocol: asyncio.BaseProtocol) -> None:
         """Record an allowed request, or an update that the connection has taken."""
-        if transport is not None and transport in self._open:
-            self._open[transport] = (True, time.monotonic())
+        if (connection := self._open.get(protocol)) is not None:
+            connection.since_s, connection.was_used = time.monotonic(), True
 
-    def close_idle(self, idle_s: float | None = None) -> None:
+    def close_idle(self) -> None:
         """Close the idle connections, and forget those that have ended."""
-        oldest_s = time.monotonic() - (IDLE_S if idle_s is None else idle_s)
-        self._opening = [task for task in self._opening if not task.done()]
-        for transport, (_, used_s) in list(self._open.items()):
-            if used_s < oldest_s or (transport.is_closing() and not _has_unsent(transport)):
-                self._abort(transport)
+        oldest_s = time.monotonic() - IDLE_S
+        for protocol, connection in list(self._open.items()):
+            if connection.since_s < oldest_s or connection.sock.fileno() < 0:
+                self._close(protocol)
 
     def close_all(self) -> None:
-        for task in self._opening:
-            task.cancel()
-        self.close_idle(-math.inf)
+        for protocol in list(self._open):
+            self._close(protocol)
 
-    async def _take(self, sock: socket.socket) -> None:
-        loop, context = asyncio.get_running_loop(), self._context()
-        timeout_s = None if context is None else IDLE_S
+    async def _take(self, sock: socket.socket, protocol: asyncio.Protocol) -> None:
+        loop = asyncio.get_running_loop()
         # A browser ends the handshake if it does not trust the certificate.
         with contextlib.suppress(OSError):
-            transport, _ = await loop.connect_accepted_socket(
-                self._protocol, sock, ssl=context, ssl_handshake_timeout=timeout_s
-            )
-            self._open[transport] = (False, time.monotonic())
+            await loop.connect_accepted_socket(lambda: protocol, sock, ssl=self._context())
 
     def _evict_one(self) -> None:
-        """Close a connection that has made no allowed request, or else the one longest idle."""
-        idlest = min(self._open, key=self._open.__getitem__, default=None)
-        if idlest is None or (self._opening and self._open[idlest][0]):
-            self._opening.pop(0).cancel()
-        else:
-            self._abort(idlest)
+        """Close the oldest connection without an allowed request, or else the one longest idle."""
+        self._close(min(self._open, key=lambda p: (self._open[p].was_used, self._open[p].since_s)))
         self._on_full()
 
-    def _abort(self, transport: asyncio.Transport) -> None:
-        del self._open[transport]
-        transport.abort()
-
-
-def _has_unsent(transport: asyncio.Transport) -> bool:
-    return transport.get_write_buffer_size() > 0
+    def _close(self, protocol: asyncio.BaseProtocol) -> None:
+        with contextlib.suppress(OSError):  # it has ended already
+            self._open.pop(protocol).sock.shutdown(socket.SHUT_RDWR)

@@ -54,15 +54,17 @@ class Feed:
         """Return the line with the current view."""
         if self._view_sampled_s != self.sampled_s and time.monotonic() >= self._next_build_s:
             begun_s = time.thread_time()
-            view = view_of(self._status(), self._recent_events())
+            status = self._status()
+            view = view_of(status, self._recent_events())
             self._view, self._view_sampled_s = _line({"view": view}), self.sampled_s
-            self._names = [volume["name"] for volume in view["volumes"]]
+            served_first = sorted(status["volumes"], key=lambda volume: not volume["serving"])
+            self._names = [volume["name"] for volume in served_first]
             cost_s = time.thread_time() - begun_s
             self._next_build_s = time.monotonic() + cost_s / BUILD_SHARE_MAX
         return self._view
 
     def charted(self, wanted: str) -> str:
-        """Return the volume for a page's charts: `wanted` if it is in the view, else the first."""
+        """Return the volume for a page's charts: `wanted` if it exists, else one that is served."""
         return wanted if wanted in self._names else next(iter(self._names), "")
 
     def points_line(self, volume: str, after_s: float) -> bytes:

@@ -104,6 +104,8 @@ class WebServer:
         """Accept browsers on a listening socket until cancelled, then close the connections."""
         try:
             await self._connections.serve(listening)
+        except Exception:  # A failed accept loop stops the daemon. The page is not worth that.
+            _log.exception("The web page has failed, and accepts no more connections")
         finally:
             # A reload has moved or removed the address, and its pages must not outlive that.
             self._connections.close_all()
@@ -130,7 +132,7 @@ class WebServer:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if (refusal := self._refusal(request)) is not None:
             raise refusal
-        self._connections.on_used(request.transport)
+        self._connections.on_used(request.protocol)
         return await handler(request)
 
     def _refusal(self, request: web.Request) -> web.HTTPException | None:
@@ -170,7 +172,7 @@ class WebServer:
                 volume, sent_s = charted, -math.inf
             points, sent_s = feed.points_line(volume, sent_s), feed.sampled_s
             await response.write(view + points)
-            self._connections.on_used(request.transport)
+            self._connections.on_used(request.protocol)
             await self._ticked.wait()
 
     def _on_crowded(self, limit: str) -> None:

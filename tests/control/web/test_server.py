@@ -6,11 +6,13 @@ import contextlib
 import json
 import logging
 import re
+import ssl
 
 import aiohttp
 import pytest
 import uvloop
 
+from repl.config.monitoring import web_context
 from repl.control.web import connections, server
 from repl.control.web.access import Access
 from repl.control.web.feed import Feed
@@ -19,10 +21,13 @@ from repl.node.supervisor.event_log import EventRing
 from repl.node.supervisor.sockets import listen_tcp
 from repl.resolver import Endpoint
 from tests.cli import recorded
+from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS
+from tests.support.web import first_view
 
 TOKEN = "correct-horse-battery"
 WITH_TOKEN = Access(token=TOKEN.encode())
+LOOPS = [asyncio.new_event_loop, uvloop.new_event_loop]
 LIVE = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
@@ -51,8 +56,8 @@ class Served:
     async def get(self, path, **options):
         return await self.stack.enter_async_context(self.client.get(path, **options))
 
-    async def connect(self, request=b""):
-        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+    async def connect(self, request=b"", **options):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, **options)
         self.stack.callback(writer.close)
         writer.write(request)
         return reader
@@ -65,8 +70,9 @@ def run(scenario, loop=uvloop.new_event_loop):
         await served.server.start()
         serving = asyncio.create_task(served.server.serve(listener.sock))
         try:
-            async with asyncio.timeout(60), served.client, served.stack:
+            async with asyncio.timeout(30), served.client, served.stack:
                 await scenario(served)
+            assert not serving.done()
         finally:
             serving.cancel()
             await asyncio.wait([serving])
@@ -93,7 +99,7 @@ def _quick_ticks(monkeypatch):
     monkeypatch.setattr(server, "TICK_S", 0.02)
 
 
-@pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+@pytest.mark.parametrize("loop", LOOPS)
 def test_page_and_all_that_it_names_are_served_and_nothing_else(loop):
     async def scenario(served):
         pending, seen = {""}, set()
@@ -206,7 +212,33 @@ def test_silent_connections_make_way_and_do_not_evict_an_open_page(monkeypatch):
     run(scenario)
 
 
-def test_page_that_reads_nothing_is_closed(monkeypatch):
+@pytest.mark.parametrize("loop", LOOPS)
+def test_tls_connections_may_end_at_any_stage(monkeypatch, tmp_path, loop):
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 3)
+    folder = make_certificates(tmp_path / "tls", "alpha")
+    trusting = ssl.create_default_context(cafile=folder / "ca.crt")
+
+    async def scenario(served):
+        served.server.access = Access(web_context(folder / "alpha.crt", folder / "alpha.key"))
+        for _ in range(3):
+            await served.connect()
+            await until_closed(await served.connect(LIVE))
+            with pytest.raises(ssl.SSLError):
+                await served.connect(ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            once = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+            assert b"</html>" in await (await served.connect(once, ssl=trusting)).read()
+            url = f"https://127.0.0.1:{served.port}/"
+            await asyncio.to_thread(first_view, url, context=trusting)
+        page = await served.connect(LIVE, ssl=trusting)
+        assert b"200" in await page.readline()
+        monkeypatch.setattr(connections, "IDLE_S", 0)
+        await until_closed(page)
+
+    run(scenario, loop)
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_page_that_reads_nothing_is_closed(monkeypatch, loop):
     monkeypatch.setattr(server, "PAGES_MAX", 1)
 
     async def scenario(served):
@@ -219,7 +251,7 @@ def test_page_that_reads_nothing_is_closed(monkeypatch):
                 if (await served.get("/live")).status == 200:
                     return
 
-    run(scenario)
+    run(scenario, loop)
 
 
 def test_malformed_requests_are_refused_without_a_line_in_the_log(caplog):

@@ -97,7 +97,6 @@ def test_page_shows_a_lost_peer_and_then_a_split_brain_with_the_next_command(bro
         pair.start_in_sync(pair.alpha, ("r0",))
         write(pair.alpha, ledger, range(100))
         with opened(browser, url) as page:
-            page.select_option("#charted", "r0")
             pair.wire.part()
             sees(page, "h1", "Degraded")
             sees(page, ".wire.degraded")
@@ -119,8 +118,9 @@ def test_page_shows_a_lost_peer_and_then_a_split_brain_with_the_next_command(bro
             assert page.evaluate("getSelection().toString()") == command.inner_text()
 
         with opened(browser, url) as fresh:
-            fresh.select_option("#charted", "r0")
             sees(fresh, "figure:first-child .ticks", "B/s")  # the writes from before it was opened
+            fresh.select_option("#charted", "archive")
+            sees(fresh, "figure:first-child .empty")
 
 
 def test_page_notices_a_frozen_daemon_and_keeps_a_peers_text_as_text(browser, pair):
