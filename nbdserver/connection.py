@@ -17,6 +17,7 @@ Everything here runs on the event loop thread.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import errno
 import select
 import socket
@@ -176,6 +177,12 @@ class Connection(Responder):
         self._backend_failed = self._in_turn = False
         self._continue_scheduled = self._in_budget_queue = False
         self._watchdogs = self._make_watchdogs()
+
+    def enlarge(self, size_bytes: int) -> None:
+        """Accept requests up to this size, if it is larger. The client is not told."""
+        if size_bytes > self.export.size_bytes:
+            self.export = dataclasses.replace(self.export, size_bytes=size_bytes)
+            self._reader.set_export(self.export)
 
     # State, as the owner and the barriers see it.
 

@@ -296,6 +296,11 @@ class RequestReader(ReceiveWindow):
         self.stopped_early = self.stopped_by_reads = False
         self.disconnect_asked = False
 
+    def set_export(self, export: ExportInfo) -> None:
+        """Take the export's new size. Nothing else of it may have changed."""
+        self._size_bytes = export.size_bytes
+        self._validator.export = export
+
     def take_requests(self, count_max: int, bytes_max: int, read_bytes_max: int) -> list[Request]:
         """Return the complete requests in order, as far as the three limits allow.
 

@@ -72,10 +72,10 @@ NOTHING_TO_DO: Final = Fault(0, "")
 class RequestValidator:
     """The request validator of one connection."""
 
-    __slots__ = ("_allowed", "_export", "_status_is_known")
+    __slots__ = ("_allowed", "_status_is_known", "export")
 
     def __init__(self, export: ExportInfo, terms: Terms) -> None:
-        self._export = export
+        self.export = export
         self._status_is_known = bool(terms.contexts)
         fua = NBD_CMD_FLAG_FUA
         fragments = terms.style is not ReplyStyle.SIMPLE
@@ -109,7 +109,7 @@ class RequestValidator:
             if offset or length:
                 return Fault(NBD_EINVAL, "offset and length of a FLUSH must be zero")
             return None
-        if command in _WRITING_COMMANDS and self._export.read_only:
+        if command in _WRITING_COMMANDS and self.export.read_only:
             return Fault(NBD_EPERM, f"{name}: the export is read-only")
         if command == NBD_CMD_BLOCK_STATUS and not self._status_is_known:
             return Fault(
@@ -118,7 +118,7 @@ class RequestValidator:
         return self._range_fault(name, command, offset, length)
 
     def _range_fault(self, name: str, command: int, offset: int, length: int) -> Fault | None:
-        export = self._export
+        export = self.export
         size, block, longest = (
             export.size_bytes,
             export.minimum_block_bytes,

@@ -132,6 +132,8 @@ VERBS: Final[Mapping[str, Verb]] = {
     "adopt": Verb(
         "adopt", 60.0, {"discard": Field(bool, False, "true or false")}, needs_caller=True
     ),
+    # It returns with `done: false` while the grow runs. The caller then repeats the request.
+    "grow": Verb("grow", 20.0, {"size_bytes": Field(int, 0, "the new size in bytes")}),
     "continue": Verb("continue", 30.0, needs_caller=True),
     "failover-pause": Verb("failover-pause", 15.0),
     "failover-resume": Verb("failover-resume", 15.0),

@@ -433,11 +433,28 @@ class VerifyStatus(TypedDict):
     run: Annotated[VerifyRunStatus | None, "The latest verify or repair."]
 
 
+class GrowthProblemStatus(TypedDict):
+    """Why a replica cannot take its peer's size."""
+
+    code: Annotated[str, "The stable code of the reason."]
+    why: Annotated[str, "The reason in words."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class GrowthStatus(TypedDict):
+    """A change of the volume's size that has not ended."""
+
+    size_bytes: Annotated[int, "The new size."]
+    remaining_bytes: Annotated[int, "The new space that this node or its peer has yet to zero."]
+    waits_for: Annotated[str | None, "A member that has not stored the size that this node has."]
+    problem: Annotated[GrowthProblemStatus | None, "Set while that stops the replication."]
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
     name: Annotated[str, "The volume's name."]
-    size_bytes: Annotated[int, "Its size."]
+    size_bytes: Annotated[int, "The size that new clients get."]
     role: Annotated[str, "`primary` or `secondary`."]
     disk_state: Annotated[
         str, "`diskless`, `failed`, `inconsistent`, `outdated`, `consistent` or `up-to-date`."
@@ -461,6 +478,7 @@ class VolumeStatus(TypedDict):
         Annotated[bool, "True while a restarted primary waits to resume its role."]
     ]
     pending_requests: NotRequired[Annotated[int, "Client requests that are not acknowledged yet."]]
+    growth: NotRequired[Annotated[GrowthStatus | None, "Null unless its size is changing."]]
     hot_extents: NotRequired[Annotated[int, "The number of active write-intent extents."]]
     intent_bytes: NotRequired[Annotated[int, "The bytes that are compared after a crash."]]
     resync_order: NotRequired[Annotated[ThrottleStatus, "The throttle for resyncs."]]

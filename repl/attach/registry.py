@@ -3,6 +3,7 @@
     RUN/attached/VOL/record.json    the attachment's state, for later commands (`Record`)
     RUN/attached/VOL/guardian.pid   the monitor's pid, for a service manager
     RUN/attached/VOL/umount.json    the unmount in progress (`Unmount`)
+    RUN/attached/VOL/grow.sock      where the monitor takes requests to grow the device
     RUN/attached/VOL/...            the driver's sockets and mount points
     RUN/attached/.locks/VOL         held by a command that changes the attachment
     RUN/attached/.locks/.directory-DEV-INODE
@@ -126,6 +127,7 @@ class Folder:
         self.log_path = self._attached / ".logs" / volume
         self._lost_path = self._attached / ".lost" / volume
         self.proxy_socket = self.path / "relay.sock"
+        self.growth_socket = self.path / "grow.sock"
         #: The stable name of the device, whose number depends on what else is attached.
         self.link = run / LINKS_NAME / volume
 

@@ -76,6 +76,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
     elif kind in _VERIFY:
         parts.verification.on_frame(frame)
+    elif kind is Type.RESIZED:
+        session.on_peer_resized(offset)
     elif kind in _BARE:
         _bare(parts, session, kind, seq)
     elif kind in _SPLIT_BARE or kind in _SPLIT_OBJECTS:
@@ -141,5 +143,9 @@ def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) ->
         session.on_status(fields)
         if parts.readiness is not None:
             parts.readiness.on_status(session.peer, fields)
+    elif kind is Type.GROW:
+        parts.growth.on_ask(session.peer, fields)
+    elif kind is Type.GROW_ANSWER:
+        parts.growth.on_answer(session.peer, fields)
     elif kind is Type.GOODBYE:
         session.on_goodbye(fields)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from repl.core.cluster.connect import Session
 from repl.core.cluster.generations import Generations
+from repl.core.cluster.growth import Growth
 from repl.core.cluster.permits import AskOperator, Permits, Provider
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
@@ -43,8 +44,11 @@ class Parts:
         self.roles = Roles(
             state, self.writes, self.checkpoints, self.process_pause, self.generations
         )
+        self.growth = Growth(state, self.writes)
         self.sessions = {
-            name: Session(peer, self.writes, self.process_pause, self.generations, self.roles)
+            name: Session(
+                peer, self.writes, self.process_pause, self.generations, self.roles, self.growth
+            )
             for name, peer in state.peers.items()
         }
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
@@ -75,6 +79,10 @@ class Parts:
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
+        if new.size_bytes != old.size_bytes:
+            for session in self.sessions.values():
+                session.on_resized()
+        self.growth.update()
         self.lease.update()
         if self.failover is not None and new.released:
             # LEAVE follows this commit. The peer then continues without asking the arbiter.

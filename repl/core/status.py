@@ -55,7 +55,8 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         next_step = _to_unblock_takeover(volume, parts.failover) + next_step
     return {
         "name": volume.name,
-        "size_bytes": volume.size_bytes,
+        "size_bytes": volume.served_bytes,
+        "growth": parts.growth.status(),
         "role": volume.role_text,
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),

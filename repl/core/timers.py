@@ -35,6 +35,7 @@ class Timers:
         parts.lease.tick()
         for session in parts.sessions.values():
             self._tick_peer(session)
+        parts.growth.tick()
         parts.generations.look_for_losses()
         if parts.failover is not None and parts.readiness is not None:
             parts.failover.tick()

@@ -98,7 +98,6 @@ class Volume:
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
         self.name = name
         self.node = node
-        self.size_bytes = record.size_bytes
         self.peer_names = tuple(maps.dirty)
         # The data path reads the next two in every turn, so they are not properties.
         #: The monotonic time at which the current turn began.
@@ -269,6 +268,14 @@ class Volume:
     def metadata_done(self, number: int) -> None:
         """Record that commit `number` is durable."""
         self.state.commits.done(number)
+
+    def growth_done(self, number: int, verdict: Verdict) -> None:
+        """Report the end of the `GrowthJob` with this number."""
+        self.parts.growth.local.on_done(number, verdict)
+
+    def growth_progress(self, remaining_bytes: int) -> None:
+        """Report what the running `Step.PREPARE` has left to do. This needs no turn."""
+        self.parts.growth.local.remaining_bytes = remaining_bytes
 
     def disk_failed(self, reason: str) -> None:
         """Mark the replica as failed, permanently, after a read, write or sync error.
@@ -487,6 +494,10 @@ class Volume:
         """Hand over to `source` and invalidate this replica, so that all of it is compared."""
         full_resync.start(self.state, self.parts.roles, number, source, by)
 
+    def grow(self, number: int, size_bytes: int) -> None:
+        """Grow both replicas to this size, and then the primary's device."""
+        self.parts.growth.grow(number, size_bytes)
+
     def leave(self, number: int) -> None:
         """Prepare a clean stop: hand over, drain, sync. Call `close` after the verdict.
 
@@ -521,6 +532,16 @@ class Volume:
     def record(self) -> VolumeRecord:
         """The volume record in memory."""
         return self.state.record
+
+    @property
+    def size_bytes(self) -> int:
+        """The stored size of this replica."""
+        return self.state.size_bytes
+
+    @property
+    def served_bytes(self) -> int:
+        """The size that clients get. Every member has stored it."""
+        return self.state.served_bytes
 
     @property
     def stored_record(self) -> VolumeRecord:

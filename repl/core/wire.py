@@ -81,6 +81,9 @@ class Type(enum.IntEnum):
     RESOLVE_ANSWER = 28
     DISCARD = 29
     DISCARDED = 30
+    GROW = 31
+    GROW_ANSWER = 32
+    RESIZED = 33
     VERIFY_STATE = 35
     VERIFY_ASK = 36
     VERIFY_ANSWER = 37
@@ -104,6 +107,8 @@ _JSON_TYPES = frozenset(
         Type.FORK,
         Type.RESOLVE_ASK,
         Type.RESOLVE_ANSWER,
+        Type.GROW,
+        Type.GROW_ANSWER,
         Type.VERIFY_STATE,
     }
 )
@@ -126,6 +131,7 @@ _BARE_TYPES = frozenset(
         Type.CLEAR_INTENTS,
         Type.DISCARD,
         Type.DISCARDED,
+        Type.RESIZED,
         Type.VERIFY_CANCEL,
     }
 )

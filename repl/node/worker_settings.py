@@ -7,6 +7,7 @@ may be renamed, every new key needs a default, and unknown keys are ignored.
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -96,6 +97,8 @@ class WorkerSettings:
     nbd_limits: Limits = dataclasses.field(default_factory=Limits)
     nbd_writers: Writers = "many"
     failover: FailoverPolicy = dataclasses.field(default_factory=FailoverPolicy)
+    #: The directory of the control socket.
+    run_dir: str = ""
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -123,6 +126,7 @@ class WorkerSettings:
                 undo_bytes_max=volume.undo_bytes_max,
             ),
             state_dir=config.node.state_dir,
+            run_dir=os.path.dirname(config.node.control),
             peer=None if peer is None else WorkerPeer(peer.name, peer.addresses, peer.fingerprint),
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,

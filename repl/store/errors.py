@@ -184,13 +184,15 @@ def not_adoptable(name: str, objection: Objection) -> Refused:
     )
 
 
-def size_changed(name: str, recorded_bytes: int, size_bytes: int) -> Refused:
-    """Build the error for a configured size that differs from the recorded size."""
+def no_size(name: str, path: str, found_bytes: int | None) -> Refused:
+    """Build the error for a volume without a size whose backing gives none. None: it is missing."""
     return Refused(
-        f"Volume {name} was made with {recorded_bytes} bytes; the configuration says {size_bytes}.",
-        "The size of a volume that exists cannot be changed.",
-        f"Set volumes.{name}.size to {recorded_bytes}.",
-        code="METADATA_MISMATCH",
+        f"Volume {name} has no size.",
+        f"volumes.{name}.size is not set, and its backing {path} "
+        + ("does not exist." if found_bytes is None else f"has only {found_bytes} bytes."),
+        f'Set volumes.{name}.size, such as  size = "10G",  or name an existing image or device of '
+        "at least 1 MiB as its backing.",
+        code="BACKING_SIZE",
     )
 
 

@@ -22,17 +22,18 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from repl.config import backing_checks
+from repl.config import backing_checks, kinds
 from repl.config.backing_content import read_content
-from repl.core.model.outbox import Commit
-from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
 from repl.errors import ReplError
 from repl.store import errors
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import OPENING_COMMIT, Loaded, Metadata
-from repl.store.metadata.format import DIRTY_ID, PEER_SLOTS, Layout
+from repl.store.metadata.format import PEER_SLOTS, Layout
 from repl.store.renaming import take_metadata
 from repl.store.samples import Sampler
 from repl.store.stamp import BackingKind, Stamp, difference
@@ -57,6 +58,18 @@ class Store:
     warnings: list[tuple[str, str]]
     _sampler: Sampler = field(repr=False)
     _file: metafile.DiskMetadataFile = field(repr=False)
+    #: The metadata file for the size that `prepare_metadata` was last called with.
+    _successor: tuple[int, metafile.DiskMetadataFile] | None = field(default=None, repr=False)
+    #: All dirty bitmaps, including those of former peers, which the core does not get.
+    _dirty: dict[str, Bitmap] = field(default_factory=dict, repr=False)
+
+    def __post_init__(self) -> None:
+        self._dirty = dict(self.maps.dirty)
+
+    @property
+    def metadata_path(self) -> str:
+        """The metadata file's path."""
+        return self._file.path
 
     def commit(self, commit: Commit, idle: bool = False) -> None:
         """Make a commit durable, together with the samples of the backing that it needs. Blocks.
@@ -64,6 +77,9 @@ class Store:
         Commits come one at a time and in order. `idle` promises that no write to the backing is
         in flight or waiting. Raises OSError, or ReplError if the record does not fit.
         """
+        if commit.record and commit.record.size_bytes != self.metadata.record.size_bytes:
+            self._commit_new_size(commit, commit.record, idle)
+            return
         samples = self._sampler.samples_for(commit, idle=idle)
         self.metadata.carry_out(self.metadata.prepare(commit, samples))
 
@@ -71,11 +87,49 @@ class Store:
         """Let these ranges (offset, length) change without an intent, after the next commit."""
         self._sampler.exempt = spans
 
+    def prepare_metadata(self, size_bytes: int) -> None:
+        """Create the metadata file that a commit with this size needs. Blocks. Raises OSError."""
+        self._drop_successor()
+        layout = Layout.for_volume(size_bytes)
+        reserved_bytes = layout.used_bytes(len(self._dirty))
+        self._successor = size_bytes, self._file.make_successor(layout.file_bytes, reserved_bytes)
+
+    def _commit_new_size(self, commit: Commit, record: VolumeRecord, idle: bool) -> None:
+        """Write everything into the prepared metadata file, which then replaces the old one."""
+        size_bytes = record.size_bytes
+        assert self._successor is not None and self._successor[0] == size_bytes
+        successor = self._successor[1]
+        pages = list(commit.pages)
+        for peer in record.peers:
+            bitmap = self._dirty.get(peer.name)
+            if bitmap is not None and (MapName.DIRTY, peer.name) not in commit.emptied:
+                bitmap.resize(size_bytes, block_shift_for(size_bytes))
+                pages += [
+                    MapPage(MapName.DIRTY, peer.name, page_no, bitmap.page(page_no))
+                    for page_no in bitmap.set_pages()
+                ]
+        self.backing.resize(size_bytes)
+        self._sampler.on_resized()
+        samples = self._sampler.samples_for(commit, idle=idle)
+        prepared = self.metadata.prepare(replace(commit, pages=pages), samples)
+        self.metadata.carry_out_in(successor, prepared)
+        self._file.hand_over()
+        self._file.close()
+        self._file, self._successor = successor, None
+
+    def _drop_successor(self) -> None:
+        if self._successor is not None:
+            self._successor[1].close()
+            self._successor = None
+            with contextlib.suppress(OSError):  # the next open removes it
+                self._file.remove_successor()
+
     def close(self) -> None:
         """Close both files. No thread may be using them.
 
         This writes nothing. For a clean close, the caller must make the final commit first.
         """
+        self._drop_successor()
         self.backing.close()
         self._file.close()
 
@@ -86,6 +140,7 @@ class _Request:
 
     state_dir: str
     name: str
+    #: The configured size, or 0.
     size_bytes: int
     backing_path: str
     peer_names: tuple[str, ...]
@@ -106,6 +161,7 @@ def open_store(
 ) -> Store:
     """Open the volume, or create it if neither its metadata nor its backing exists.
 
+    `size_bytes` is the configured size, or 0. It applies only to a volume without metadata.
     `random_id` must return random numbers from 1 to 2**63-1. Raises Refused, PermissionRefused and
     ReplError with the codes BACKING_*, METADATA_* and PERMISSION.
     """
@@ -184,7 +240,8 @@ def adopt_store(
             store = _open_with(request, file, undo_new)
             undo_new.pop_all()
         found_bytes = backing_checks.size_of(backing_path) or 0
-        if not discard and found_bytes > size_bytes and "BACKING_DRBD" not in dict(store.warnings):
+        is_larger = found_bytes > size_bytes > 0
+        if not discard and is_larger and "BACKING_DRBD" not in dict(store.warnings):
             text = (
                 f"{backing_path} has {found_bytes} bytes, and only the first {size_bytes} belong "
                 "to the volume: a filesystem that fills the whole backing will not mount"
@@ -196,6 +253,8 @@ def adopt_store(
 def _creating_stamp(request: _Request) -> Stamp:
     """Return the stamp for a file that is about to be created. Raises if it cannot be created."""
     _check_path(request)
+    if not request.size_bytes:
+        raise errors.no_size(request.name, request.backing_path, None)
     folder = os.path.dirname(request.backing_path) or "."
     if not os.access(folder, os.W_OK | os.X_OK):
         error = PermissionError(errno.EACCES, os.strerror(errno.EACCES))
@@ -229,10 +288,11 @@ def _adopt_backing(request: _Request, *, discard: bool) -> Stamp:
             raise errors.small_backing(
                 request.name, backing.path, backing.kind, backing.size_bytes, request.size_bytes
             )
-        backing.limit_to(request.size_bytes)
+        size_bytes = request.size_bytes or _natural_size(request.name, backing)
+        backing.limit_to(size_bytes)
         backing.forget_cached()
         if not discard:
-            objection = read_content(backing.path).objection(request.name, request.size_bytes)
+            objection = read_content(backing.path).objection(request.name, size_bytes)
             if objection is not None:
                 raise errors.not_adoptable(request.name, objection)
         backing.write_tag(f"{request.random_id():016x}")
@@ -241,21 +301,36 @@ def _adopt_backing(request: _Request, *, discard: bool) -> Stamp:
         backing.close()
 
 
+def _natural_size(name: str, backing: Backing) -> int:
+    """Return the size of a volume that has none configured: all whole blocks of its backing.
+
+    On a former DRBD backing it is the size of DRBD's device.
+    """
+    found_bytes = backing.size_bytes
+    with contextlib.suppress(OSError):  # a bad sector must not prevent a discard
+        if (drbd := read_content(backing.path).drbd) is not None and drbd.device_bytes:
+            found_bytes = drbd.device_bytes + -drbd.device_bytes % kinds.BLOCK_BYTES
+    if found_bytes < kinds.SIZE_BYTES_MIN:
+        raise errors.no_size(name, backing.path, found_bytes)
+    return min(found_bytes - found_bytes % kinds.BLOCK_BYTES, kinds.SIZE_BYTES_MAX)
+
+
 def _create_metadata(
     request: _Request, stamp: Stamp, *, known_zeroes: bool
 ) -> metafile.DiskMetadataFile:
     record = VolumeRecord(
         node_id=request.random_id(),
-        size_bytes=request.size_bytes,
+        size_bytes=stamp.size_bytes,
         known_zeroes=known_zeroes,
         peers=tuple(PeerRecord(peer) for peer in request.peer_names),
+        size_is_open=not request.size_bytes,
     )
-    layout = Layout.for_volume(request.size_bytes)
+    layout = Layout.for_volume(stamp.size_bytes)
     return metafile.create_locked(
         request.metadata_path,
         request.name,
         layout.file_bytes,
-        layout.region(DIRTY_ID + max(0, len(request.peer_names) - 1)).end,
+        layout.used_bytes(len(request.peer_names)),
         lambda file: _fill(file, request.name, record, stamp),
     )
 
@@ -273,8 +348,9 @@ def _open_with(
         loaded = Metadata.load(file, name, file.path)
     except OSError as error:
         raise errors.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
-    if loaded.record.size_bytes != request.size_bytes:
-        raise errors.size_changed(name, loaded.record.size_bytes, request.size_bytes)
+    file.remove_successor()
+    size_warnings = _size_warnings(request, loaded.record.size_bytes)
+    request = replace(request, size_bytes=loaded.record.size_bytes)
     recorded = loaded.metadata.stamp
     if recorded.creating:
         backing = _finish_creation(request, loaded.metadata, undo)
@@ -297,7 +373,7 @@ def _open_with(
         # The identity matched. Refresh the stamp, because a reboot may have changed the device
         # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
-    warnings = _risks(request)
+    warnings = _risks(request) + size_warnings
     sampler = _check_content(request, loaded, backing, found, warnings)
     record = _with_peers(name, loaded.record, request.peer_names)
     for peer in request.peer_names:
@@ -308,6 +384,17 @@ def _open_with(
     return Store(
         record, loaded.maps, loaded.metadata, backing, area, loaded.reports, warnings, sampler, file
     )
+
+
+def _size_warnings(request: _Request, stored_bytes: int) -> list[tuple[str, str]]:
+    """Return a warning if the configuration names another size than the stored one, which wins."""
+    name, size_bytes = request.name, request.size_bytes
+    if size_bytes in (0, stored_bytes):
+        return []
+    text = f"{name} has {stored_bytes} bytes, although volumes.{name}.size says {size_bytes}; "
+    if size_bytes < stored_bytes:
+        return [("SIZE_DIFFERS", f"{text}a volume never shrinks, so set that to {stored_bytes}")]
+    return [("SIZE_DIFFERS", f"{text}to grow it: replctl volume grow {name} {size_bytes}")]
 
 
 def _risks(request: _Request) -> list[tuple[str, str]]:

@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName
-from repl.core.model.record import VolumeRecord
+from repl.core.model.record import VolumeRecord, extent_shift_for
 from repl.store.backing import Backing
 from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
 
@@ -90,6 +90,16 @@ class Sampler:
     def forget(self) -> None:
         """Drop all samples; the next commit takes new ones."""
         self._checksums.clear()
+
+    def on_resized(self) -> None:
+        """Take the backing's new size. Call it just before the commit that stores that size."""
+        size_bytes = self._backing.size_bytes
+        # A last piece that was cut short has another length now.
+        whole_end = min(size_bytes, self._intents.size_bytes) // PIECE_BYTES * PIECE_BYTES
+        self._checksums = {at: crc for at, crc in self._checksums.items() if at < whole_end}
+        self._intents.resize(size_bytes, extent_shift_for(size_bytes))
+        self._fixed = _fixed_offsets(size_bytes, spread=self._spread)
+        self._started = False
 
     def samples_for(self, commit: Commit, *, idle: bool) -> Samples:
         """Return the samples to store with this commit. May read and sync the backing.

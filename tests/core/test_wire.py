@@ -43,6 +43,7 @@ JSON_FRAMES = sorted(
     {Type.HELLO, Type.DECISION, Type.START, Type.READY, Type.PROMOTE_ASK, Type.PROMOTE_ANSWER}
     | {Type.LEAVE, Type.GOODBYE, Type.STATUS, Type.GENERATION}
     | {Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER}
+    | {Type.GROW, Type.GROW_ANSWER}
 )
 DATA_FRAMES = (Type.WRITE, Type.RESYNC_WRITE)
 BARE_FRAMES = sorted(
@@ -307,6 +308,8 @@ NAMES = {
     Type.FORK: ["clients", "client_names", "kept", "agreed"],
     Type.RESOLVE_ASK: ["number", "keep_me", "generation"],
     Type.RESOLVE_ANSWER: ["number", "agree", "code", "reason", "next"],
+    Type.GROW: ["step", "size_bytes"],
+    Type.GROW_ANSWER: ["code", "reason", "next", "remaining_bytes"],
 }
 VALUES: st.SearchStrategy[Any] = (
     JSON

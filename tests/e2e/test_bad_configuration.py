@@ -155,24 +155,16 @@ def test_unreadable_backing_closes_that_volume_alone(lone: Node) -> None:
     lone.wait_primary("r1")
 
 
-@pytest.mark.parametrize(
-    "changed", ["configuration", pytest.param("backing", marks=pytest.mark.slow)]
-)
 @pytest.mark.slow
-def test_another_size_than_before_closes_the_volume(lone: Node, changed: str) -> None:
+def test_a_backing_that_was_cut_short_closes_the_volume(lone: Node) -> None:
     lone.start()
     lone.wait_open()
     assert lone.stop() == 0
-    size_bytes = lone.volumes[0].size_bytes
-    if changed == "configuration":
-        lone.volumes = (VolumeSpec("r0", size_bytes + MIB),)
-        lone.write_config()
-    else:
-        os.truncate(lone.backing(), size_bytes - MIB)
+    os.truncate(lone.backing(), lone.volumes[0].size_bytes - MIB)
     size_before = lone.backing().stat().st_size
     lone.start()
     closed = lone.wait_closed()
-    assert closed["problem"]["code"] in {"BACKING_SIZE", "METADATA_MISMATCH"}
+    assert closed["problem"]["code"] == "BACKING_SIZE"
     assert closed["problem"]["next"]
     assert lone.backing().stat().st_size == size_before
 

@@ -232,11 +232,18 @@ def test_a_backing_without_metadata_is_unknown_whatever_it_holds(site: Site, con
     assert "--discard" in refusal.next_step
 
 
-@pytest.mark.covers("drbd/resize")
-def test_another_size_in_the_configuration_is_refused(site: Site) -> None:
+@pytest.mark.parametrize("factor", [0, 0.5, 1, 2])
+def test_the_stored_size_wins_over_the_configured_one(site: Site, factor: float) -> None:
     site.use()
-    site.size_bytes *= 2
-    assert site.refusal(site.open).code == "METADATA_MISMATCH"
+    stored_bytes, site.size_bytes = site.size_bytes, int(site.size_bytes * factor)
+    store = site.open()
+    assert store.record.size_bytes == site.image.stat().st_size == stored_bytes
+    assert ("SIZE_DIFFERS" in dict(store.warnings)) == (factor in (0.5, 2))
+
+
+def test_without_a_size_no_backing_is_made(site: Site) -> None:
+    site.size_bytes = 0
+    assert site.refusal(site.open).code == "BACKING_SIZE"
 
 
 def test_a_missing_folder_of_a_new_backing_is_named(site: Site) -> None:

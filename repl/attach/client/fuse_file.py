@@ -67,6 +67,9 @@ _ATTR_OUT: Final = struct.Struct("=Q8x3Q36x2I12xI4x")
 _OPEN_OUT: Final = struct.Struct("=8xI4x")
 #: fuse_kstatfs: block size, longest name, fragment size.
 _STATFS_OUT: Final = struct.Struct("=40x3I28x")
+#: fuse_notify_store_out: inode, offset, length.
+_STORE_OUT: Final = struct.Struct("=QQI4x")
+_NOTIFY_STORE: Final = 4
 _COOKIE: Final = struct.Struct("=Q")
 
 #: The buffers of one write to /dev/fuse.
@@ -115,6 +118,16 @@ class FuseFile:
         if written is not None:
             return _reply(number, 0, _WRITE_OUT.pack(written))
         return _reply(number, 0, memoryview(message)[SIMPLE_REPLY_BYTES:])
+
+    def enlarge(self, size_bytes: int) -> Reply:
+        """Take a larger size, and return the notification that gives it to the kernel.
+
+        The kernel extends the file when a byte is stored beyond its end. That byte stays in the
+        page cache, which direct I/O never reads. Invalidating the attributes would not do: the
+        kernel ignores the new ones whenever a write ends while it asks for them.
+        """
+        self._size_bytes = size_bytes
+        return _reply(0, -_NOTIFY_STORE, _STORE_OUT.pack(1, size_bytes - 1, 1) + b"\0")
 
     def _describe(self, opcode: int, message: memoryview) -> bytes | None:
         """Return the body of the reply to a request that needs no server; None if unsupported."""

@@ -32,6 +32,8 @@ _RECEIVE_BYTES: Final = 1 << 20
 _SOCKET_BUFFER_BYTES: Final = 4 << 20
 #: Starts the relay's message that its connection has ended. The reason follows, if there is one.
 _LOST: Final = b"lost "
+#: Starts the monitor's message with the file's new size. The relay returns it once that applies.
+_SIZE: Final = b"size "
 
 _log = logging.getLogger("repl.attach")
 
@@ -113,7 +115,11 @@ class Relay:
     # The daemon.
 
     def _on_link(self) -> None:
-        _message, descriptors, _flags, _address = socket.recv_fds(self._link, 1, 1)
+        message, descriptors, _flags, _address = socket.recv_fds(self._link, 64, 1)
+        if message.startswith(_SIZE):
+            self._reply(self._file.enlarge(int(message.removeprefix(_SIZE))))
+            self._tell_monitor(message)
+            return
         if not descriptors:
             raise Ended
         assert self._server is None, "one connection to the server at a time"
@@ -163,8 +169,11 @@ class Relay:
         self._server = None
         self._unsent.clear()
         self._replay.on_server_lost()
+        self._tell_monitor(_LOST + why.encode())
+
+    def _tell_monitor(self, message: bytes) -> None:
         try:
-            self._link.send(_LOST + why.encode())
+            self._link.send(message)
         except OSError:
             raise Ended from None
 
@@ -187,6 +196,13 @@ class RelayLink:
         self.client_gone = asyncio.Event()
         self.server_gone = asyncio.Event()
         self.server_gone.set()
+        self._enlarged = asyncio.Event()
+
+    async def enlarge(self, size_bytes: int) -> None:
+        """Give the relay's file a larger size. Raises OSError if the relay has ended."""
+        self._enlarged.clear()
+        self._link.send(b"%s%d" % (_SIZE, size_bytes))
+        await self._enlarged.wait()
 
     async def take_server(self, sock: socket.socket) -> None:
         """Pass a negotiated connection to the relay, which need not have started yet."""
@@ -209,6 +225,9 @@ class RelayLink:
         if not message:
             self.drop_client()
             return
+        if message.startswith(_SIZE):
+            self._enlarged.set()
+            return
         if why := message.removeprefix(_LOST).decode(errors="replace"):
             _log.warning("Dropping the connection to the daemon: %s.", why)
         self.server_gone.set()
@@ -217,6 +236,7 @@ class RelayLink:
         """End the relay, which fails its outstanding requests and closes its connection."""
         if not self.client_gone.is_set():
             self.client_gone.set()
+            self._enlarged.set()
             asyncio.get_running_loop().remove_reader(self._link.fileno())
             self._link.close()
 

@@ -60,6 +60,10 @@ class Driver(Protocol):
         """
         ...
 
+    def enlarge(self, device: Path, size_bytes: int) -> None:
+        """Give the device a larger size, which its connection accepts already. Raises OSError."""
+        ...
+
     def detach(self, device: Path) -> None:
         """Flush the device and remove it.
 

@@ -25,7 +25,7 @@ from nbdserver.linux.process import die_with_parent
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
+from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop, take_file_size
 from repl.attach.host.processes import ProcessId
 from repl.errors import ReplError
 from repl.spawn import own_environment
@@ -107,6 +107,10 @@ class FuseDriver:
                 preexec_fn=die_with_parent,
             )
         self.program = ProcessId.of(self._process.pid)
+
+    def enlarge(self, device: Path, size_bytes: int) -> None:
+        # The monitor has had the relay enlarge the file.
+        take_file_size(self._loop)
 
     def detach(self, device: Path) -> None:
         # Take the descriptor first: the device may be force-detached during the flush.

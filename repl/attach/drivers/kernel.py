@@ -16,6 +16,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -61,6 +62,7 @@ class KernelDriver:
         self._sysfs = sysfs
         self._ending = False
         self._backend = ""
+        self._reconnector: Reconnector | None = None
         #: The device, once it is set to disconnect on its last close.
         self._leaving: Path | None = None
 
@@ -84,8 +86,19 @@ class KernelDriver:
             ) from error
         device = Path(f"/dev/nbd{index}")
         self.mark, self._backend = self._owner(device), plan.backend
+        self._reconnector = reconnector
         threading.Thread(target=_keep, args=(reconnector, kernel), daemon=True).start()
         return device
+
+    def enlarge(self, device: Path, size_bytes: int) -> None:
+        reconnector = self._reconnector
+        assert reconnector is not None
+        reconnector.offer = replace(reconnector.offer, size_bytes=size_bytes)
+        control = self._control()
+        try:
+            control.reconfigure(device_index(device), self._backend, [], size_bytes)
+        finally:
+            control.close()
 
     def detach(self, device: Path) -> None:
         if self.owns(device):

@@ -8,6 +8,9 @@ the monitor's descriptor and the last mount are gone.
 
 nbdfuse never reconnects: once its connection is lost, every request fails. It therefore connects to
 the replay proxy, which closes that connection only when the monitor decides to.
+
+nbdfuse never changes its file's size either. So the proxy offers it `FILE_BYTES`, and a limit on
+the loop device gives that the volume's size.
 """
 
 from __future__ import annotations
@@ -24,10 +27,11 @@ from urllib.parse import quote
 
 from nbdserver.linux.process import die_with_parent
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop
+from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop, set_limit
 from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
+from repl.config.kinds import SIZE_BYTES_MAX
 from repl.errors import ReplError
 
 START_TIMEOUT_S = 20.0
@@ -37,6 +41,7 @@ TOOL_TIMEOUT_S = 5.0
 LEAVE_S = 2.0
 POLL_PAUSE_S = 0.02
 FUSE_DEVICE = "/dev/fuse"
+FILE_BYTES = SIZE_BYTES_MAX
 
 
 class NbdfuseDriver:
@@ -55,6 +60,8 @@ class NbdfuseDriver:
         self.mark = mark
         self.program = program
         self.permit = permitted
+        #: The monitor sets this before `attach`. With 0, the device has the size of the file.
+        self.size_bytes = 0
         self._process: subprocess.Popen[bytes] | None = None
         self._loop: int | None = None
 
@@ -73,7 +80,7 @@ class NbdfuseDriver:
         try:
             self._start(file, _uri(address, export))
             self._wait_for_file(file)
-            self._loop, device = open_loop(file)
+            self._loop, device = open_loop(file, self.size_bytes)
             self.mark = binding_of(device)
         except OSError as error:
             self.force_detach(None)
@@ -82,6 +89,9 @@ class NbdfuseDriver:
             self.force_detach(None)
             raise
         return Path(device)
+
+    def enlarge(self, device: Path, size_bytes: int) -> None:
+        set_limit(self._loop, size_bytes)
 
     def detach(self, device: Path) -> None:
         # Take the descriptor first: the device may be force-detached during the flush.

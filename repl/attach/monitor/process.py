@@ -29,6 +29,7 @@ from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.handshake import Cause, HandshakeFailed, Offer
 from repl.attach.client.replay_proxy import ReplayProxy
+from repl.attach.drivers import nbdfuse
 from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.drivers.fuse import FuseDriver
@@ -37,6 +38,7 @@ from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
 from repl.attach.host.release import Release
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
+from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
 from repl.errors import Refused, ReplError
@@ -121,9 +123,10 @@ class Monitor:
             self._driver.permit = self._connection.why_rejected
             device = await self._attach(offer, reconnecting)
             try:
-                self._on_attached(device)
-                tasks.append(asyncio.create_task(self._release_on_request(device)))
-                return await self._watch(device, reconnecting)
+                with contextlib.closing(await self._serve_growth(device)):
+                    self._on_attached(device)
+                    tasks.append(asyncio.create_task(self._release_on_request(device)))
+                    return await self._watch(device, reconnecting)
             except BaseException:
                 # A bug, or the process is exiting. Do not leave a device without a monitor.
                 await self._force_detach(device, "its monitor failed")
@@ -168,6 +171,20 @@ class Monitor:
                 self._force_requested.set()
             else:
                 _log.warning("%s stays attached: %s.", self._settings.volume, reason)
+
+    async def _serve_growth(self, device: Path) -> asyncio.AbstractServer:
+        async def enlarge(size_bytes: int) -> None:
+            self._connection.require_size(size_bytes)
+            if isinstance(self._proxy, RelayLink):
+                await self._proxy.enlarge(size_bytes)
+            await asyncio.to_thread(self._driver.enlarge, device, size_bytes)
+
+        volume = self._settings.volume
+        growth = DeviceGrowth(volume, device, self._host, enlarge, lambda: self._record.frozen)
+        try:
+            return await growth.serve(self._folder.growth_socket)
+        except OSError as error:
+            raise self._failed(f"{self._folder.growth_socket}: {error.strerror}") from error
 
     def _on_attached(self, device: Path) -> None:
         record = replace(self._record, phase=Phase.ATTACHED, device=str(device))
@@ -235,8 +252,10 @@ class Monitor:
 
     async def _attach(self, offer: Offer, reconnecting: asyncio.Task[None]) -> Path:
         """Create the device, through the replay proxy if the driver needs it."""
-        if isinstance(self._driver, FuseDriver):
+        if isinstance(self._driver, FuseDriver | nbdfuse.NbdfuseDriver):
             self._driver.size_bytes = offer.size_bytes
+        if isinstance(self._driver, nbdfuse.NbdfuseDriver):
+            offer = replace(offer, size_bytes=max(offer.size_bytes, nbdfuse.FILE_BYTES))
         if not self._driver.needs_proxy:
             return await self._make_device(self._settings.address, reconnecting)
         assert isinstance(self._proxy, ReplayProxy)

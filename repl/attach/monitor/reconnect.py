@@ -13,6 +13,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, Protocol
 
 from repl.attach.client.connect import host_and_port
@@ -87,6 +88,11 @@ class DaemonConnection:
         await self._proxy.take_server(sock)
         self.liveness.on_connected()
         return offer
+
+    def require_size(self, size_bytes: int) -> None:
+        """Accept no smaller export from now on, because the device gets this size."""
+        assert self._offer is not None
+        self._offer = replace(self._offer, size_bytes=size_bytes)
 
     async def keep(self) -> None:
         """Connect again whenever the connection is lost; return when the attachment is dead."""

@@ -11,16 +11,27 @@ from typing import Any
 
 from repl.core.cluster import identity, replacement
 from repl.core.cluster.generations import Generations
+from repl.core.cluster.growth import Growth
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.rollback import discard_unacknowledged
 from repl.core.cluster.splitbrain import SplitBrain
 from repl.core.cluster.token_renewal import TokenRenewal
 from repl.core.handshake import hello as hellos
-from repl.core.handshake.decision import AWAITED, MIRROR, SOURCE_ACTIONS, Action, Decision, decide
+from repl.core.handshake.decision import (
+    AWAITED,
+    MIRROR,
+    SOURCE_ACTIONS,
+    TARGET_ACTIONS,
+    Action,
+    Decision,
+    common_size,
+    decide,
+)
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle, undo
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
+from repl.core.model.record import block_shift_for
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
@@ -42,6 +53,7 @@ class Session:
         process_pause: ProcessPause,
         generations: Generations,
         roles: Roles,
+        growth: Growth,
     ) -> None:
         self.peer = peer
         self._volume = peer.volume
@@ -49,6 +61,7 @@ class Session:
         self._process_pause = process_pause
         self._generations = generations
         self._roles = roles
+        self._growth = growth
         self._create_parts()
 
     def _create_parts(self) -> None:
@@ -134,6 +147,7 @@ class Session:
         # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
         self._roles.connection_ended(peer)
         self._process_pause.connection_ended(peer)
+        self._growth.connection_ended(peer)
 
     def established(self) -> None:
         """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
@@ -206,6 +220,7 @@ class Session:
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
         theirs = peer.their_hello
+        peer.cannot_grow = not theirs.can_grow
         # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
         if not self._volume.is_changing_generation and replacement.needs_confirmation(
             peer, theirs, decide(self._build_hello(), theirs)
@@ -232,13 +247,57 @@ class Session:
             return
         if self._retires_member(decision):
             return
+        waits = decision.action is not Action.REFUSE and mine.size_bytes != theirs.size_bytes
+        peer.common_bytes = common_size(mine, theirs) if waits else 0
+        if waits:
+            self._await_common_size(decision.action)
+            return
         peer.decision = decision
         self._decided = True
         volume = self._volume
         events.decided(peer, decision)
         token = identity.record_handshake(peer, decision, theirs)
+        if decision.action not in identity.UNRECORDED:
+            volume.record = volume.record.fix_size()
+            self._growth.on_peer_size(peer, theirs.size_bytes)
         body = {"action": decision.action.value, "rule": decision.rule, "token": token}
         volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))
+
+    def _await_common_size(self, action: Action) -> None:
+        """Put off the decision until both replicas have the size `Peer.common_bytes`.
+
+        That may take long or fail, so a primary that the peer has replaced steps down first.
+        """
+        peer, volume = self.peer, self._volume
+        if volume.is_primary and (action in TARGET_ACTIONS or action is Action.YIELD):
+            self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
+        elif peer.common_bytes != volume.size_bytes:
+            self._growth.follow(peer, peer.common_bytes)
+
+    def on_resized(self) -> None:
+        """Tell the peer of this replica's new stored size, which amends a HELLO."""
+        peer, volume = self.peer, self._volume
+        if peer.my_hello is None:
+            return  # the HELLO will show it
+        peer.send(Type.RESIZED, offset=volume.size_bytes)
+        if peer.phase is Phase.HANDSHAKE:
+            peer.my_hello = _resized(peer.my_hello, volume.size_bytes)
+            self._try_decide()
+
+    def on_peer_resized(self, size_bytes: int) -> None:
+        """Handle RESIZED: the peer has stored a new size."""
+        peer, theirs = self.peer, self.peer.their_hello
+        if theirs is None or not theirs.can_grow or not size_bytes:
+            raise PeerError("RESIZED: not expected now")
+        if peer.is_established:
+            if size_bytes <= peer.size_bytes:
+                raise PeerError("RESIZED: a replica in sync only grows")
+            self._growth.on_peer_size(peer, size_bytes)
+        elif self._decided:
+            peer.drop("its size has changed: the handshake begins anew")
+        else:
+            peer.their_hello = _resized(theirs, size_bytes)
+            self._try_decide()
 
     def _retires_member(self, decision: Decision) -> bool:
         """On a primary, drop a member whose replica was replaced before accepting the new replica.
@@ -332,3 +391,10 @@ class Session:
         peer.will_resume = False
         volume.intents.may_widen = volume.wide_intents and self._their_terms is not None
         volume.hooks.on_handshake_agreed(peer)
+
+
+def _resized(hello: Hello, size_bytes: int) -> Hello:
+    """Return the hello that its sender would send after `VolumeRecord.resize`."""
+    is_open = hello.size_is_open and size_bytes < hello.size_bytes
+    shift = block_shift_for(size_bytes)
+    return replace(hello, size_bytes=size_bytes, block_shift=shift, size_is_open=is_open)

@@ -20,10 +20,17 @@ class AbsenceLog:
 
     def add(self, offset: int, length: int) -> None:
         """Record a write."""
-        first, end = offset >> self._shift, ((offset + length - 1) >> self._shift) + 1
+        first, end = self._regions(offset, length)
         self._written[first:end] = b"\1" * (end - first)
 
     def overlaps(self, offset: int, length: int) -> bool:
         """Return whether a recorded write shares a region with this range."""
-        first, end = offset >> self._shift, ((offset + length - 1) >> self._shift) + 1
-        return self._written.find(1, first, end) >= 0
+        return self._written.find(1, *self._regions(offset, length)) >= 0
+
+    def _regions(self, offset: int, length: int) -> tuple[int, int]:
+        """Return a range's first region and the one after its last.
+
+        If the volume has grown, all of its new space counts as the last region.
+        """
+        last = len(self._written) - 1
+        return min(offset >> self._shift, last), min((offset + length - 1) >> self._shift, last) + 1

@@ -96,6 +96,7 @@ class Gateway:
         # As the host.
         #: The id of this period as primary. 0 while this node does not serve.
         self.term = 0
+        self._offered_bytes = 0
         self._hosting = Hosting(0, self._order)
         self._join: Join | None = None
         #: The peer's requests that are in the local volume, from any session of this term.
@@ -335,6 +336,8 @@ class Gateway:
         """Take every step towards a route that is possible now."""
         if self.view.serving and not self.term:
             self._begin_term()
+        elif self.term and self._is_declined and self._offered_bytes != self.view.size_bytes:
+            self._offer()  # the peer may have declined only because it grew first
         if not self.term:
             self._close_stranded()
             self._ask_to_join()
@@ -408,7 +411,7 @@ class Gateway:
 
     def _offer(self) -> None:
         view = self.view
-        self._is_declined = False
+        self._is_declined, self._offered_bytes = False, view.size_bytes
         self._send(Offer(self.term, view.volume_id, view.size_bytes, self._doubts()))
 
     def _end_term(self) -> None:
@@ -517,7 +520,9 @@ class Gateway:
         offer, view = self._peer_offer, self.view
         if offer is None or self._session:
             return
-        if offer.size_bytes != view.size_bytes or view.volume_id not in (0, offer.volume_id):
+        # A primary of the same volume may have grown first. It still serves this node's clients.
+        is_ours = view.volume_id == offer.volume_id and offer.size_bytes >= view.size_bytes
+        if not (is_ours or (view.volume_id == 0 and offer.size_bytes == view.size_bytes)):
             if not self.has_declined:
                 self.has_declined = True
                 self._send(Decline())

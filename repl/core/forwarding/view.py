@@ -17,6 +17,7 @@ class View(NamedTuple):
     serving: bool
     node_id: int
     volume_id: int
+    #: The size that this node's clients get.
     size_bytes: int
     lineage: Lineage
     #: Whether the connected peer has a gateway. None while no peer has sent a hello. False for a
@@ -49,7 +50,7 @@ def view_of(volume: Volume) -> View:
     hello = peer_hello(volume)
     peer_forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
     return View(
-        serving, stored.node_id, stored.volume_id, stored.size_bytes, stored.lineage, peer_forwards
+        serving, stored.node_id, stored.volume_id, state.served_bytes, stored.lineage, peer_forwards
     )
 
 

@@ -119,6 +119,38 @@ def _comparison(mine: Hello, theirs: Hello) -> str:
     )
 
 
+def common_size(mine: Hello, theirs: Hello) -> int:
+    """Return the size that both replicas must have before the nodes decide; 0 if there is none.
+
+    A size that no operator chose yields to the other. Otherwise the smaller replica has missed a
+    grow. That cannot be so if the larger one is fresh, whose size comes from a configuration.
+    """
+    small, large = sorted((mine, theirs), key=lambda side: side.size_bytes)
+    if small.size_bytes == large.size_bytes:
+        return small.size_bytes if small.block_shift == large.block_shift else 0
+    if not (small.can_grow and large.can_grow):
+        return 0
+    if large.size_is_open:
+        return small.size_bytes
+    return large.size_bytes if small.size_is_open or not large.fresh else 0
+
+
+def _size_advice(mine: Hello, theirs: Hello) -> str:
+    small, large = sorted((mine, theirs), key=lambda side: side.size_bytes)
+    if not (small.can_grow or large.fresh):
+        return f"upgrade {small.node}; its replica then grows by itself"
+    volume = mine.volume
+    advice = (
+        f"give the volume one size in both configurations; then, on the node whose size changes "
+        f"and whose replica may be overwritten: replctl volume adopt {volume} --discard"
+    )
+    if small.fresh or not large.can_grow:
+        return advice
+    return (
+        f"{advice}; or on {small.node}, as primary: replctl volume grow {volume} {large.size_bytes}"
+    )
+
+
 def _identity(mine: Hello, theirs: Hello) -> Decision | None:
     if abs(mine.protocol - theirs.protocol) > 1:
         return _refuse(
@@ -132,12 +164,12 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
             "The peer shows this node's own id: one of the two is a clone of the other machine.",
             f"on the clone: replctl volume adopt {mine.volume} --discard",
         )
-    if mine.size_bytes != theirs.size_bytes or mine.block_shift != theirs.block_shift:
+    if not common_size(mine, theirs):
         return _refuse(
             "size",
             f"The replicas have different sizes: {mine.size_bytes} bytes on {mine.node}, "
             f"{theirs.size_bytes} on {theirs.node}.",
-            "give the volume one size in both configurations",
+            _size_advice(mine, theirs),
         )
     if mine.volume_id and theirs.volume_id and mine.volume_id != theirs.volume_id:
         return _refuse(

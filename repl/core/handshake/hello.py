@@ -61,6 +61,10 @@ class Hello:
     lease_ms: int = 0
     #: Whether the sender has `export = "any"`. None if its version cannot forward requests.
     forwards: bool | None = None
+    #: Whether the sender can change its replica's size, and knows the frames of a grow.
+    can_grow: bool = False
+    #: As in the volume record.
+    size_is_open: bool = False
     #: Whether the sender knows the frames of a verify.
     verifies: bool = False
 
@@ -112,6 +116,8 @@ def build(
         arbiter=arbiter,
         lease_ms=int(lease_s * 1000),
         forwards=forwards,
+        can_grow=True,
+        size_is_open=record.size_is_open,
         verifies=verifies,
     )
 
@@ -195,6 +201,10 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["lease_ms"] = hello.lease_ms
     if hello.forwards is not None:
         body["forwards"] = hello.forwards
+    if hello.can_grow:
+        body["can_grow"] = True
+    if hello.size_is_open:
+        body["size_is_open"] = True
     if hello.verifies:
         body["verifies"] = True
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
@@ -228,6 +238,8 @@ def from_json(body: dict[str, Any]) -> Hello:
         arbiter=fields.text("arbiter", 100) if fields.has("arbiter") else "",
         lease_ms=fields.number("lease_ms") if fields.has("lease_ms") else 0,
         forwards=fields.flag("forwards") if fields.has("forwards") else None,
+        can_grow=fields.has("can_grow") and fields.flag("can_grow"),
+        size_is_open=fields.has("size_is_open") and fields.flag("size_is_open"),
         verifies=fields.has("verifies") and fields.flag("verifies"),
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:

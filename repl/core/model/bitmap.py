@@ -18,6 +18,10 @@ DIRTY_PAGE_BYTES = 4032
 #: Bitmap bytes in one page of the intent bitmap. With its header, a page is one 512-byte sector.
 INTENT_PAGE_BYTES = 448
 
+#: For each byte: four bits, of which each is set if one of a pair of the byte's bits is.
+_PAIRS_LOW = bytes(sum(1 << n for n in range(4) if byte >> 2 * n & 3) for byte in range(256))
+_PAIRS_HIGH = bytes(pairs << 4 for pairs in _PAIRS_LOW)
+
 
 class Bitmap:
     """One bit for each block of `1 << block_shift` bytes of a volume of `size_bytes`."""
@@ -241,14 +245,54 @@ class Bitmap:
             first = digits.find("1", last)
 
     def merge(self, other: Bitmap) -> int:
-        """Set every byte range that is set in `other` (of any granularity); return new bits."""
-        assert other.size_bytes == self.size_bytes
+        """Set every byte range that is set in `other` (of any granularity); return new bits.
+
+        `other` may be from before the volume grew.
+        """
+        assert other.size_bytes <= self.size_bytes
         added = 0
         for first, last in other.runs():
             start = first << other.block_shift
-            stop = min(last << other.block_shift, self.size_bytes)
+            stop = min(last << other.block_shift, other.size_bytes)
             added += self.mark(start, stop - start)
         return added
+
+    def resize(self, size_bytes: int, block_shift: int) -> None:
+        """Take a new size and block size. Every set byte range within that size stays set.
+
+        Afterwards, exactly the pages with a set bit count as changed.
+        """
+        if size_bytes < self.size_bytes:
+            before = self.copy()
+            self.clear_all()
+            self._set_geometry(size_bytes, block_shift)
+            for first, last in before.runs():
+                start = first << before.block_shift
+                self.mark(start, min(last << before.block_shift, size_bytes) - start)
+        else:
+            assert block_shift >= self.block_shift
+            for _ in range(block_shift - self.block_shift):
+                self._join_pairs()
+            self._set_geometry(size_bytes, block_shift)
+        self._changed = set(self._pages)
+
+    def _set_geometry(self, size_bytes: int, block_shift: int) -> None:
+        self.size_bytes, self.block_shift = size_bytes, block_shift
+        self.bits = (size_bytes + (1 << block_shift) - 1) >> block_shift
+
+    def _join_pairs(self) -> None:
+        """Replace each pair of bits by one. This works by page, because runs may be millions."""
+        pages: dict[int, bytearray] = {}
+        for page_no in {number >> 1 for number in self._pages}:
+            both = self.page(2 * page_no) + self.page(2 * page_no + 1)
+            low = int.from_bytes(both[0::2].translate(_PAIRS_LOW), "little")
+            high = int.from_bytes(both[1::2].translate(_PAIRS_HIGH), "little")
+            pages[page_no] = bytearray((low | high).to_bytes(self.page_bytes, "little"))
+        self._pages, self._order = pages, None
+        self._in_page = {
+            page_no: int.from_bytes(page, "little").bit_count() for page_no, page in pages.items()
+        }
+        self.count = sum(self._in_page.values())
 
     def copy(self) -> Bitmap:
         """Return an independent map with the same bits and no changed pages."""

@@ -68,6 +68,9 @@ class Intents:
         self._scatters = False
         self._scatter_commits = 0
         self._widened_lately = False
+        #: The extents have become larger, and the running commit stores that. Until it ends, a set
+        #: bit may be durable for only a part of its extent.
+        self._is_resizing = False
 
     @property
     def crowded(self) -> bool:
@@ -143,7 +146,7 @@ class Intents:
     def _mark(self, region: int) -> bool:
         """Set all bits of a region. Return whether one was clear, and now waits for a commit."""
         first, end = self._extents(region)
-        if not self.bitmap.mark_blocks(first, end):
+        if not self.bitmap.mark_blocks(first, end) and not self._is_resizing:
             return False
         self.coming.add(region)
         self._storing.discard(region)
@@ -166,6 +169,7 @@ class Intents:
         """Record that the bits which the running commit took are durable."""
         self.coming.difference_update(self._storing)
         self._storing.clear()
+        self._is_resizing = False
 
     def durable(self, offset: int, length: int) -> bool:
         """Whether every region of the range has durable intents, so that it may be written."""
@@ -212,6 +216,21 @@ class Intents:
         self._scatter_commits //= 2
         if not (self.hot or self.coming or self.clearing):
             self._set_doublings(0)
+
+    def resize(self, size_bytes: int, extent_shift: int) -> None:
+        """Take a new size of the volume and of its extents. Call just before `on_commit_begins`."""
+        assert size_bytes > self.bitmap.size_bytes or not (self.hot or self.coming)
+        self._is_resizing = extent_shift > self.bitmap.block_shift
+        self.bitmap.resize(size_bytes, extent_shift)
+        self.suspect.resize(size_bytes, extent_shift)
+        joined = max(0, extent_shift - self.shift)
+        self._set_doublings(max(0, self.shift - extent_shift))
+        parts, self.hot = self.hot, {}
+        self.coming = {region >> joined for region in self.coming}
+        for part, number in parts.items():
+            self.hot[part >> joined] = max(number, self.hot.get(part >> joined, 0))
+        for region in self.hot:
+            self._mark(region)
 
     def _set_doublings(self, doublings: int) -> None:
         self.doublings = doublings

@@ -18,6 +18,7 @@ from collections.abc import Hashable, MutableSequence
 from dataclasses import dataclass, field
 
 from repl.core.model.failover import FailoverMessage
+from repl.core.model.growth import GrowthJob
 from repl.core.model.record import VolumeRecord
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
@@ -110,6 +111,7 @@ class Outbox:
         "disk",
         "drop",
         "forget",
+        "growth",
         "keep",
         "messages",
         "notes",
@@ -139,6 +141,8 @@ class Outbox:
         self.copies: list[CopyJob] = []
         #: Number of a sync of the backing to start after all of the above; 0 for none.
         self.sync = 0
+        #: The steps of a grow. None while there is none. They come together with `changed`.
+        self.growth: list[GrowthJob] | None = None
         #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
         #: Close every client connection without replying, so that the clients resend elsewhere.
@@ -159,6 +163,10 @@ class Outbox:
     def add_verify_job(self, job: VerifyJob) -> None:
         """Queue a job of a verify or a repair."""
         self.verify = [*(self.verify or ()), job]
+
+    def add_growth(self, job: GrowthJob) -> None:
+        """Queue a step of a grow."""
+        self.growth, self.changed = [*(self.growth or ()), job], True
 
     @property
     def empty(self) -> bool:

@@ -40,6 +40,9 @@ class PeerRecord:
     #: Wall-clock time at which the last contact ended. It is 0 during contact, and stays 0 if this
     #: node went down during contact. For display only; never compared.
     contact_lost_s: int = 0
+    #: The node id of the peer under its former name, whose dirty bitmap and base this record has
+    #: taken over. 0 once a handshake has shown who has this name.
+    heir_of: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +83,9 @@ class VolumeRecord:
     #: The kernel's boot id at the last open; empty when unknown.
     boot_id: str = ""
     peers: tuple[PeerRecord, ...] = ()
+    #: No size was configured, so `size_bytes` is the backing's. It yields to the peer's size until
+    #: the first agreed handshake or promotion.
+    size_is_open: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -152,6 +158,17 @@ class VolumeRecord:
         peers = tuple(known if old.name == known.name else old for old in self.peers)
         return replace(self, peers=peers)
 
+    # The size.
+
+    def resize(self, size_bytes: int) -> VolumeRecord:
+        """Take a new size. The new space must read as zeroes durably (the zero-first rule)."""
+        is_open = self.size_is_open and size_bytes < self.size_bytes
+        return replace(self, size_bytes=size_bytes, size_is_open=is_open)
+
+    def fix_size(self) -> VolumeRecord:
+        """Record that the replica will never become smaller."""
+        return replace(self, size_is_open=False) if self.size_is_open else self
+
     # Generations.
 
     def create(self, volume_id: int, first: Generation) -> VolumeRecord:
@@ -196,9 +213,13 @@ class VolumeRecord:
     # Roles and promotion grants.
 
     def become_primary(self) -> VolumeRecord:
-        """Take the primary role, which uses up a promotion grant."""
+        """Take the primary role, which uses up a promotion grant and fixes the size."""
         return replace(
-            self, is_primary=True, outdated=False, holds_release=False, known_zeroes=False
+            self.fix_size(),
+            is_primary=True,
+            outdated=False,
+            holds_release=False,
+            known_zeroes=False,
         )
 
     def become_secondary(self) -> VolumeRecord:

@@ -18,7 +18,7 @@ from typing import Final
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import Bitmaps, VolumeRecord
+from repl.core.model.record import Bitmaps, VolumeRecord, block_shift_for, extent_shift_for
 from repl.core.state.invariants import record_may_follow
 
 Then = Callable[[], None]
@@ -90,6 +90,8 @@ class Commits:
             return None
         self._number += 1
         commit = Commit(self._number)
+        if record.size_bytes != self.stored.size_bytes:
+            self._resize_maps(record.size_bytes)
         if record is not self.stored or self._emptied:
             record_may_follow(self.stored, record)
             commit.record = record
@@ -119,6 +121,17 @@ class Commits:
         carried, self._carried = self._carried, []
         for then in carried:
             then()
+
+    def _resize_maps(self, size_bytes: int) -> None:
+        """Give all bitmaps the new size, and make the next commit replace all their pages.
+
+        No other commit runs now, so each write that waits for its intent waits for that commit.
+        """
+        self._intents.resize(size_bytes, extent_shift_for(size_bytes))
+        for bitmap in (self._maps.remaining, *self._maps.dirty.values()):
+            bitmap.resize(size_bytes, block_shift_for(size_bytes))
+        self._emptied = [(MapName.INTENTS, ""), (MapName.REMAINING, "")]
+        self._emptied += [(MapName.DIRTY, peer) for peer in self._maps.dirty]
 
     def _take_pages(self, commit: Commit, name: MapName, peer: str) -> None:
         bitmap = self._bitmap(name, peer)

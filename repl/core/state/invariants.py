@@ -17,7 +17,9 @@ from repl.core.model.record import VolumeRecord
 
 
 def record_may_follow(stored: VolumeRecord, next_record: VolumeRecord) -> None:
-    """Assert that the next record keeps the stored generation's members and primary."""
+    """Assert that the next record keeps the size, and the generation's members and primary."""
+    is_shrunk = next_record.size_bytes < stored.size_bytes
+    assert stored.size_is_open or not is_shrunk, "a replica whose size is fixed would shrink"
     if not stored.lineage:
         return
     old = stored.generation

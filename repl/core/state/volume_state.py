@@ -124,7 +124,10 @@ class VolumeState:
     ) -> None:
         self.name = name
         self.node = node
+        #: The replica's stored size.
         self.size_bytes = record.size_bytes
+        #: The size that clients get. It lags behind `size_bytes` until every member has grown.
+        self.served_bytes = record.size_bytes
         self.random_id = random_id
         self.now = now_s
         self.wall_clock_s = self.opened_wall_s = wall_clock_s
@@ -211,7 +214,21 @@ class VolumeState:
     # The volume record and the replica.
 
     def _on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        if new.size_bytes != old.size_bytes:
+            self.size_bytes = new.size_bytes
+            self.outbox.changed = True
+            self.served_bytes = min(self.served_bytes, new.size_bytes)
+            for peer in self.peers.values():
+                if peer.unsynced_there is not None:
+                    peer.unsynced_there.resize(new.size_bytes, self.maps.remaining.block_shift)
         self.hooks.on_record_stored(old, new)
+
+    def serve_whole_replica(self) -> None:
+        """Give clients the stored size. Every member must have stored it too."""
+        is_everywhere = all(peer.size_bytes >= self.size_bytes for peer in self.members())
+        assert is_everywhere, "served-size rule: a member is smaller"
+        self.served_bytes = self.size_bytes
+        self.outbox.changed = True
 
     def update_peer(self, known: PeerRecord) -> None:
         """Replace one peer's record in memory. An equal record causes no superblock write."""
@@ -485,6 +502,10 @@ class Peer:
         self.shares_arbiter: bool | None = None
         #: The read lease that the peer announced in that handshake, or 0.
         self.lease_s = 0.0
+        #: The stored size that the peer showed last, or 0 if this process has not met it.
+        self.size_bytes = 0
+        #: The peer's last HELLO was from a version that cannot change a replica's size.
+        self.cannot_grow = False
         #: The peer was stopped as a primary with clients, and will ask for that role again.
         self.will_resume = False
         #: `heard_s` for connections that have ended. An earlier process may have heard the peer
@@ -505,6 +526,8 @@ class Peer:
         self.connection_number += 1
         self.my_hello: Hello | None = None
         self.their_hello: Hello | None = None
+        #: While the handshake waits for both replicas to have the same size: that size. Else 0.
+        self.common_bytes = 0
         #: This connection's handshake reached an agreement that both nodes recorded.
         self.in_contact = False
         #: The resync from this node to the peer, if one is running.

@@ -33,6 +33,7 @@ from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClient
 from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
+from repl.node.worker.growth import ClientSizes, GrowCommand
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_link import PeerLink
 from repl.node.worker.resync_commands import RESYNC_COMMANDS
@@ -88,6 +89,8 @@ class ServedVolume:
         self._writeback_guard = WritebackGuard(bool(settings.volume.lost_writes), on_watch_fd)
         self._clients = VolumeClients(loop, settings.nbd_limits, settings.nbd_writers)
         self._timeouts = LiveTimeouts(loop, settings, self._set_timeouts)
+        self._client_sizes = ClientSizes(self._connections)
+        self._grow: GrowCommand | None = None
         self._tally = ClientTally(
             lambda text, fields: self._emit("CLIENTS_CHANGED", text, **fields)
         )
@@ -157,6 +160,8 @@ class ServedVolume:
             spin=self._settings.volume.spin,
             direct=self._settings.volume.cache == "direct",
         )
+        self._engine.grower.run_dir = self._settings.run_dir
+        self._grow = GrowCommand(self._engine)
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
         self._engine.verify_host.open(self._settings.state_dir)
@@ -278,6 +283,8 @@ class ServedVolume:
             self._forwarding.take_link(sock)
 
     def _changed(self) -> None:
+        if self._engine is not None:
+            self._client_sizes.update(self._engine.volume)
         if self._link is not None:
             self._link.on_volume_changed()
         if self._forwarding is not None:
@@ -306,6 +313,8 @@ class ServedVolume:
         if connection is None:
             text = f"{client.peer_name}: refused, {len(others)} clients attached"
             self._emit("CLIENT_REFUSED", text, client=client.peer_name)
+            return
+        if not self._client_sizes.admits(connection, client.primary_only, engine.volume):
             return
         if engine.volume.serving or backend is not None:
             self._tally.count_attached()
@@ -361,6 +370,9 @@ class ServedVolume:
             return {"reason": verdict.reason, "volume": self.status()}
         if verb in VERIFY_COMMANDS:
             return await VERIFY_COMMANDS[verb](engine, args)
+        if verb == "grow":
+            assert self._grow is not None
+            return await self._grow.request(args) | {"volume": self.status()}
         if verb == "notice":
             commands.send_notice(engine, args)
             return {}

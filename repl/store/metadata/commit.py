@@ -222,12 +222,13 @@ class Metadata:
 
         A superblock record is written if the commit has a volume record, empties a bitmap
         or changes `samples`. If the record does not fit, raises ReplError and changes nothing.
+
+        A commit with a new size must hold all pages with a set bit, and needs `carry_out_in`.
         """
         state = self._state
         assert commit.number > state.number, (commit.number, state.number)
         volume_record = commit.record or state.body.facts
         assert volume_record.node_id == state.body.facts.node_id
-        assert volume_record.size_bytes == state.body.facts.size_bytes
         slot_names = _with_slots(state.body.slot_names, _peers_of(commit, volume_record))
         emptied = {_map_id(slot_names, *item) for item in commit.emptied}
         for slot, (before, after) in enumerate(zip(state.body.slot_names, slot_names, strict=True)):
@@ -240,6 +241,10 @@ class Metadata:
         body = replace(
             state.body, facts=volume_record, slot_names=slot_names, epochs=epochs, samples=samples
         )
+        if volume_record.size_bytes != body.layout.size_bytes:
+            layout = Layout.for_volume(volume_record.size_bytes)
+            stamp = replace(body.stamp, size_bytes=volume_record.size_bytes)
+            body = replace(body, layout=layout, stamp=stamp)
         has_record = commit.record is not None or bool(emptied) or samples != state.body.samples
         serial = state.serial + has_record
         record = _encode_record(Superblock(serial, body)) if has_record else b""
@@ -273,10 +278,7 @@ class Metadata:
         docs/internals/metadata-format.md, "How a commit is written". Raises OSError, after which
         every later call fails too.
         """
-        if not self._usable:
-            raise OSError(errno.EIO, "an earlier metadata write failed; no other follows")
-        assert prepared.number > self._carried_number, "commits are carried out in order"
-        self._usable = False
+        self._begin(prepared)
         self._repair(prepared)
         reopen = bool(prepared.record) and self._marker_closed
         if reopen:
@@ -299,6 +301,29 @@ class Metadata:
             self._marker_closed = True
         self._carried_number = prepared.number
         self._usable = True
+
+    def carry_out_in(self, file: MetadataFile, prepared: Prepared) -> None:
+        """Like `carry_out`, for a commit with a new size: write it into `file`, and go on there.
+
+        The whole file must read as zeroes. It must get the old file's name only afterwards.
+        """
+        assert prepared.record and not prepared.late, "a new size comes with all bitmaps"
+        self._begin(prepared)
+        self._file = file
+        self._write_pages(prepared.early)
+        file.pwrite(superblock_offset(0), prepared.record)
+        file.pwrite(superblock_offset(1), prepared.record)
+        file.pwrite(MARKER_OFFSET, encode_marker(Marker(prepared.clean, prepared.serial)))
+        file.sync()
+        self._newest_slot, self._other_torn, self._marker_closed = 0, False, prepared.clean
+        self._carried_number = prepared.number
+        self._usable = True
+
+    def _begin(self, prepared: Prepared) -> None:
+        if not self._usable:
+            raise OSError(errno.EIO, "an earlier metadata write failed; no other follows")
+        assert prepared.number > self._carried_number, "commits are carried out in order"
+        self._usable = False
 
     def _repair(self, prepared: Prepared) -> None:
         """Invalidate the pages and the slot that `load` found damaged, before they are rewritten.

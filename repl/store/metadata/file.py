@@ -1,8 +1,8 @@
 """The file STATE_DIR/volumes/NAME.meta: locking, atomic creation and retirement.
 
 This module owns the file's descriptor, name and exclusive lock. `Metadata` owns its content. A new
-file gets its final name only when it is complete and durable. This module never deletes or replaces
-a metadata file; it renames a discarded one.
+file gets its final name only when it is complete and durable. This module never deletes a metadata
+file; it renames a discarded one. Only its successor for a new size replaces it.
 """
 
 from __future__ import annotations
@@ -76,6 +76,33 @@ class DiskMetadataFile:
         """Close the descriptor and release the lock."""
         os.close(self._fd)
 
+    def make_successor(self, file_bytes: int, reserved_bytes: int) -> DiskMetadataFile:
+        """Create and lock the empty file NAME.meta.next, for `hand_over`. Raises OSError."""
+        self.remove_successor()
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        fd = os.open(self._successor_path, flags, 0o600)
+        with contextlib.ExitStack() as undo:
+            undo.callback(os.close, fd)
+            undo.callback(self.remove_successor)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _allocate(fd, file_bytes, reserved_bytes)
+            undo.pop_all()
+        return DiskMetadataFile(self.path, fd)
+
+    def remove_successor(self) -> None:
+        """Remove a successor that has not taken this file's name. Raises OSError."""
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self._successor_path)
+
+    def hand_over(self) -> None:
+        """Give this file's name to its complete and synced successor, durably. Raises OSError."""
+        os.rename(self._successor_path, self.path)
+        sync_dir(os.path.dirname(self.path))
+
+    @property
+    def _successor_path(self) -> str:
+        return f"{self.path}.next"
+
     def retire(self) -> str:
         """Rename the file to NAME.meta.retired-<n>, durably, and return the new path."""
         number = 1
@@ -147,9 +174,7 @@ def create_locked(
             if os.path.lexists(path):
                 raise in_use(path, name)
             os.ftruncate(fd, 0)
-            os.ftruncate(fd, file_bytes)
-            if reserved_bytes <= RESERVE_BYTES_MAX:
-                fallocate.reserve(fd, 0, reserved_bytes)
+            _allocate(fd, file_bytes, reserved_bytes)
             file = DiskMetadataFile(path, fd)
             fill(file)
             os.fsync(fd)
@@ -159,6 +184,12 @@ def create_locked(
             sync_dir(os.path.dirname(path))
             undo.pop_all()
         return file
+
+
+def _allocate(fd: int, file_bytes: int, reserved_bytes: int) -> None:
+    os.ftruncate(fd, file_bytes)
+    if reserved_bytes <= RESERVE_BYTES_MAX:
+        fallocate.reserve(fd, 0, reserved_bytes)
 
 
 def make_volumes_dir(state_dir: str) -> None:

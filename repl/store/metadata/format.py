@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import struct
 from dataclasses import dataclass
+from typing import Any
 
 from crc32c import crc32c
 
@@ -20,8 +21,8 @@ from repl.core.model.record import VolumeRecord, block_shift_for, extent_shift_f
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 2
-#: Version 1 is read too. Its records have no `samples`.
+FORMAT_VERSION = 3
+#: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
 PIECE_BYTES = 64 << 10
@@ -123,6 +124,10 @@ class Layout:
         """Length of the whole metadata file."""
         return self.region(DIRTY_ID + self.peer_slots - 1).end
 
+    def used_bytes(self, peers: int) -> int:
+        """Return the length of the file's part that a volume with this many peers can write."""
+        return self.region(DIRTY_ID + max(0, peers - 1)).end
+
 
 def _page_count(size_bytes: int, shift: int, page_bits_bytes: int) -> int:
     bits = (size_bytes + (1 << shift) - 1) >> shift
@@ -214,13 +219,26 @@ def decode_superblock(raw: bytes) -> Superblock:
         raise OtherVersion(version)
     try:
         fields = json.loads(raw[SUPERBLOCK_HEADER_BYTES:end])
-        if version == 1 and isinstance(fields, dict):
-            fields["samples"] = to_json(NO_SAMPLES)
+        _migrate(fields, version)
         body = from_json(Body, fields, "body")
         _check_body(body)
     except (ValueError, RecursionError) as error:
         raise NotUnderstood(f"a whole record that is not understood: {error}") from error
     return Superblock(serial, body)
+
+
+def _migrate(fields: Any, version: int) -> None:
+    """Add to a body of an older version the keys that it lacks. An invalid body stays invalid."""
+    if not isinstance(fields, dict):
+        return
+    if version < 2:
+        fields["samples"] = to_json(NO_SAMPLES)
+    if version < 3 and isinstance(record := fields.get("facts"), dict):
+        record["size_is_open"] = False
+        peers = record.get("peers")
+        for peer in peers if isinstance(peers, list) else ():
+            if isinstance(peer, dict):
+                peer["heir_of"] = 0
 
 
 def _check_body(body: Body) -> None:

@@ -52,6 +52,7 @@ from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import Reader
 from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.resync_reads import ResyncReader
@@ -131,6 +132,7 @@ class DataPath:
         self.verify_host = VerifyHost(loop, volume, store, self._run_again)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
+        self.grower = Grower(loop, volume, store, self._run_again)
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
         #: The changes that were on the disk at `_on_disk_since_s`, and still were at the last tick.
@@ -238,6 +240,7 @@ class DataPath:
         self.abandon_clients()
         for peer in [*self._peers.values(), *self._arrived.values()]:
             peer.close()
+        self.grower.close()
         self.disk.close()
         self._reader.close()
         self.verify_host.close()
@@ -513,6 +516,8 @@ class DataPath:
             if (answer := self._answers.pop(number, None)) is not None:
                 answer(verdict)
         if box.changed or box.answers or box.drop:
+            for job in box.growth or ():
+                self.grower.start(job)
             self._on_change()
 
     def _run_for_disk(self, deliver: Callable[[], None]) -> None:
@@ -554,7 +559,10 @@ class DataPath:
             self._on_fatal(f"the metadata cannot be written: {error}")
             return
         self._now()
+        size_bytes = self.volume.size_bytes
         self.volume.metadata_done(number)
+        if self.volume.size_bytes != size_bytes:
+            self._reader.on_resized()
         self.run()
 
     def _sync(self, number: int) -> None:

@@ -91,7 +91,12 @@ class ForwardingBackend:
 
     def _observe(self) -> None:
         if self.data_path is not None:
-            view = views.view_of(self.data_path.volume)
+            volume = self.data_path.volume
+            if volume.size_bytes != self._size_bytes:
+                self._size_bytes = volume.size_bytes
+                if self.link is not None:
+                    self.link.set_size(volume.size_bytes)
+            view = views.view_of(volume)
             self.gateway.observe(view)
             if not view.serving and self._attempts is not None:
                 self._attempts.close()

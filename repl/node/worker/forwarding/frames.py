@@ -138,13 +138,17 @@ class Decoder:
     """The decoder for the frames of a volume of the given size."""
 
     def __init__(self, size_bytes: int) -> None:
+        #: After `decode`: the size of the first incomplete frame, or of a header.
+        self.wanted_bytes = HEADER_BYTES
+        self.set_size(size_bytes)
+
+    def set_size(self, size_bytes: int) -> None:
+        """Take the volume's size."""
         self._size_bytes = size_bytes
         self._validator = RequestValidator(
             ExportInfo("", size_bytes, can_fast_zero=True),
             Terms(ReplyStyle.STRUCTURED, (BASE_ALLOCATION,)),
         )
-        #: After `decode`: the size of the first incomplete frame, or of a header.
-        self.wanted_bytes = HEADER_BYTES
 
     def decode(self, buffer: memoryview, start: int, end: int) -> tuple[list[Message], int]:
         """Decode the complete frames in `buffer[start:end]`. Raises PeerError.

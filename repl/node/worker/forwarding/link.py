@@ -79,6 +79,10 @@ class Link:
         if not self._writing:
             self._send()
 
+    def set_size(self, size_bytes: int) -> None:
+        """Take the volume's new size."""
+        self._decoder.set_size(size_bytes)
+
     def close(self) -> None:
         """Close the link at once, without calling `on_lost`."""
         if self._closed:

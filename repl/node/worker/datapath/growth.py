@@ -1,0 +1,116 @@
+"""Carrying out the core's `GrowthJob`s: on the store in a thread, or by the device's monitor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from nbdserver.disk.threads import IoThreads
+from repl.core.model.growth import GrowthJob, Step
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.errors import ReplError
+from repl.store import growth
+from repl.store.open import Store
+
+
+class Core(Protocol):
+    """The part of `Volume` that `Grower` uses."""
+
+    name: str
+    node: str
+
+    def growth_done(self, number: int, verdict: Verdict) -> None: ...
+    def growth_progress(self, remaining_bytes: int) -> None: ...
+
+
+class _Closed(Exception):
+    """The volume is being closed, so the job stops."""
+
+
+class Grower:
+    """An executor of `Outbox.growth`. `run_turn` runs a turn that starts with its argument."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        volume: Core,
+        store: Store,
+        run_turn: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._loop = loop
+        self._volume = volume
+        self._store = store
+        self._run_turn = run_turn
+        #: The directory of the control socket, beside which the attachments are recorded.
+        self.run_dir = ""
+        self._thread: IoThreads | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_closed = False
+
+    def start(self, job: GrowthJob) -> None:
+        """Begin a job. The core hears of its end in a later turn."""
+        if job.step is Step.FINISH:
+            task = self._loop.create_task(self._finish(job))
+            self._tasks.add(task)
+            task.add_done_callback(self._on_task_ended)
+            return
+        self._thread = self._thread or IoThreads(self._loop, "grow", 1)
+        self._thread.run(self._work, job, done=lambda _result, error: self._on_worked(job, error))
+
+    def close(self) -> None:
+        """Stop all jobs. Blocks until the store is not used any more."""
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        if self._thread is not None:
+            self._thread.close()
+
+    def _work(self, job: GrowthJob) -> None:
+        growth.check_room(self._store, self._volume.name, job.size_bytes)
+        if job.step is Step.PREPARE:
+            size_bytes, needs_zeroes = job.size_bytes, job.needs_zeroes
+            growth.prepare(self._store, size_bytes, self._on_progress, needs_zeroes=needs_zeroes)
+
+    def _on_progress(self, remaining_bytes: int) -> None:
+        if self._is_closed:
+            raise _Closed
+        self._loop.call_soon_threadsafe(self._volume.growth_progress, remaining_bytes)
+
+    def _on_worked(self, job: GrowthJob, error: Exception | None) -> None:
+        if self._is_closed:
+            return
+        node, verdict = self._volume.node, granted("")
+        if isinstance(error, growth.NoRoom):
+            why, next_step = f"on {node}, {error.why}", f"on {node}, {error.next_step}"
+            verdict = refused("GROW_NO_ROOM", why, next_step)
+        elif isinstance(error, OSError):
+            path = error.filename or self._store.backing.path
+            why = f"on {node}, the new space cannot be prepared: {path}: {error.strerror or error}"
+            verdict = refused("GROW_NO_ROOM", why, f"on {node}, see: df -h; dmesg | tail")
+        elif error is not None:
+            raise error
+        self._report(job, verdict)
+
+    async def _finish(self, job: GrowthJob) -> None:
+        # Imported here, so that a worker does not pay for it at its start.
+        from repl.attach.growth_request import grow_attachment
+
+        name, node, text = self._volume.name, self._volume.node, ""
+        try:
+            if self.run_dir:
+                text = await grow_attachment(Path(self.run_dir), name, job.size_bytes)
+        except ReplError as error:
+            why, next_step = f"on {node}, {error.why}", f"on {node}, {error.next_step}"
+            self._report(job, refused(error.code, why, next_step))
+        else:
+            self._report(job, granted(text and f"On {node}, {text}"))
+
+    def _on_task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.result()  # a bug ends the worker
+
+    def _report(self, job: GrowthJob, verdict: Verdict) -> None:
+        self._run_turn(lambda: self._volume.growth_done(job.number, verdict))

@@ -1,0 +1,167 @@
+"""Making room for a new size: the checks, and the new space of the backing.
+
+Everything here blocks. The volume may be in use meanwhile, because nothing else touches the
+backing beyond the volume's end. `Store.commit` stores the size afterwards.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import resource
+import time
+from collections.abc import Callable
+from shlex import quote
+from typing import Final
+
+from nbdserver.linux import fallocate
+from nbdserver.linux.zeroing import FALLOCATE_STEP_BYTES, Zeroing, ZeroMode
+from repl.config import kinds
+from repl.config.backing_content import read_content
+from repl.store.backing import Backing
+from repl.store.metadata.file import RESERVE_BYTES_MAX
+from repl.store.metadata.format import Layout
+from repl.store.open import Store
+from repl.store.stamp import BackingKind
+
+#: The kernel locks the whole backing while it zeroes a piece, so clients wait for that long. The
+#: pieces double while each takes less than `PIECE_S`, and halve while each takes twice as long.
+PIECE_BYTES_MIN: Final = 4 << 20
+PIECE_S: Final = 0.025
+
+#: Gets the number of bytes that are left. It may raise to stop the work.
+Progress = Callable[[int], None]
+
+
+class NoRoom(Exception):
+    """This node cannot give its replica the size. Both texts are clauses for an operator."""
+
+    def __init__(self, why: str, next_step: str) -> None:
+        super().__init__(why)
+        self.why = why
+        self.next_step = next_step
+
+
+def check_room(store: Store, name: str, size_bytes: int) -> None:
+    """Raise NoRoom unless the replica can have this size. Changes nothing. Raises OSError."""
+    backing = store.backing
+    if not kinds.SIZE_BYTES_MIN <= size_bytes <= kinds.SIZE_BYTES_MAX:
+        raise NoRoom(f"a volume has 1 MiB to 64 TiB, not {size_bytes} bytes", "give such a size")
+    if size_bytes % kinds.BLOCK_BYTES:
+        raise NoRoom(f"{size_bytes} is no multiple of {kinds.BLOCK_BYTES}", "give such a size")
+    if size_bytes < backing.size_bytes:
+        _check_content_fits(store, name, size_bytes)
+    elif backing.kind is BackingKind.BLOCK:
+        device_bytes = os.lseek(backing.fileno(), 0, os.SEEK_END)
+        if device_bytes < size_bytes:
+            raise NoRoom(
+                f"the device {backing.path} has {device_bytes} bytes, not {size_bytes}",
+                f"enlarge it, as with lvextend --size {size_bytes}B {quote(backing.path)}",
+            )
+    else:
+        _check_file(backing, size_bytes)
+    needed_bytes = min(Layout.for_volume(size_bytes).used_bytes(1), RESERVE_BYTES_MAX)
+    folder = os.path.dirname(store.metadata_path)
+    _check_free(folder, os.statvfs(folder), needed_bytes)
+
+
+def _check_content_fits(store: Store, name: str, size_bytes: int) -> None:
+    """Refuse to cut off the data of an adopted replica whose size is still open."""
+    if store.metadata.record.fresh:
+        return
+    objection = read_content(store.backing.path).objection(name, size_bytes)
+    if objection is not None:
+        raise NoRoom(
+            objection.cause,
+            f"give the peer a backing of {store.backing.size_bytes} bytes, and run there: "
+            f"replctl volume adopt {name} --discard",
+        )
+
+
+def _check_file(backing: Backing, size_bytes: int) -> None:
+    fd = backing.fileno()
+    limit_bytes = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    if limit_bytes != resource.RLIM_INFINITY and size_bytes > limit_bytes:
+        raise NoRoom(
+            f"repld may not make a file larger than {limit_bytes} bytes",
+            "raise its limit (LimitFSIZE, or ulimit -f) and restart it",
+        )
+    try:
+        # The kernel refuses a position beyond the largest file of the filesystem.
+        os.lseek(fd, size_bytes, os.SEEK_SET)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        raise NoRoom(
+            f"the filesystem of {backing.path} cannot hold a file of {size_bytes} bytes",
+            "give a smaller size, or move the backing to another filesystem",
+        ) from None
+    if backing.keeps_space:
+        _check_free(backing.path, os.fstatvfs(fd), size_bytes - os.fstat(fd).st_blocks * 512)
+
+
+def _check_free(path: str, filesystem: os.statvfs_result, needed_bytes: int) -> None:
+    blocks = filesystem.f_bavail if os.geteuid() else filesystem.f_bfree
+    free_bytes = blocks * filesystem.f_frsize
+    if filesystem.f_blocks and free_bytes < needed_bytes:
+        raise NoRoom(
+            f"the filesystem of {path} has {free_bytes} bytes free, and {needed_bytes} are needed",
+            f"make room: df -h {quote(path)}",
+        )
+
+
+def prepare(store: Store, size_bytes: int, progress: Progress, *, needs_zeroes: bool) -> None:
+    """Make the space up to `size_bytes` exist and read as zeroes, durably. Raises OSError.
+
+    After a failure, a file has its former length again.
+    """
+    backing = store.backing
+    store.prepare_metadata(size_bytes)
+    if size_bytes <= backing.size_bytes:
+        return
+    # Extending a file that was cut short would hide the loss.
+    backing.refuse_if_cut_short()
+    fd, start = backing.fileno(), backing.size_bytes
+    old_end = os.lseek(fd, 0, os.SEEK_END)
+    with contextlib.ExitStack() as undo:
+        if old_end < size_bytes:
+            os.ftruncate(fd, size_bytes)
+            undo.callback(os.ftruncate, fd, old_end)
+        if backing.keeps_space:
+            _in_pieces(start, size_bytes, lambda at, n: fallocate.reserve(fd, at, n), progress)
+        if needs_zeroes:
+            end = min(old_end, size_bytes)
+            _in_pieces(start, end, lambda at, n: _zero(backing, at, n), progress)
+        backing.sync()
+        undo.pop_all()
+
+
+def _zero(backing: Backing, offset: int, length: int) -> None:
+    zeroing = Zeroing(
+        backing.fileno(),
+        offset,
+        length,
+        ZeroMode.ZEROES,
+        may_punch=backing.takes_space_back(),
+        device=backing.kind is BackingKind.BLOCK,
+        direct=backing.direct,
+    )
+    while not zeroing.step():
+        pass
+
+
+def _in_pieces(
+    start: int, end: int, work: Callable[[int, int], object], progress: Progress
+) -> None:
+    piece_bytes = PIECE_BYTES_MIN
+    while start < end:
+        progress(end - start)
+        length, began_s = min(piece_bytes, end - start), time.monotonic()
+        work(start, length)
+        start += length
+        took_s = time.monotonic() - began_s
+        if took_s < PIECE_S:
+            piece_bytes = min(2 * piece_bytes, FALLOCATE_STEP_BYTES)
+        elif took_s > 2 * PIECE_S:
+            piece_bytes = max(piece_bytes // 2, PIECE_BYTES_MIN)
