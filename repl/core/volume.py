@@ -34,10 +34,11 @@ from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
+from repl.core.model.undo import Cause, Room
 from repl.core.model.verdict import Verdict, refused
 from repl.core.parts import Parts
 from repl.core.resync import throttling
-from repl.core.state import invariants
+from repl.core.state import invariants, undo
 from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, split_brain_status, volume_status
 from repl.core.timers import Timers
@@ -498,6 +499,14 @@ class Volume:
         """Grow both replicas to this size, and then the primary's device."""
         self.parts.growth.grow(number, size_bytes)
 
+    def keep_version(self, cause: Cause) -> None:
+        """Keep the replica's content as an undo version, before a resync overwrites it."""
+        undo.keep_version(self.state, cause)
+
+    def set_undo_room(self, room: Room) -> None:
+        """Report the room in the undo area, which the peer's operator is shown too."""
+        undo.set_room(self.state, room)
+
     def leave(self, number: int) -> None:
         """Prepare a clean stop: hand over, drain, sync. Call `close` after the verdict.
 
@@ -617,6 +626,11 @@ class Volume:
     def throttle_settings(self) -> ThrottleSettings:
         """This node's pause and rate limit for resyncs."""
         return self.state.throttle.own
+
+    @property
+    def undo_rooms(self) -> dict[str, Room | None]:
+        """The room in each peer's undo area; None if the peer has reported none."""
+        return {name: peer.undo_room for name, peer in self.state.peers.items()}
 
     def out_of_sync(self, peer: str) -> Bitmap:
         """Return the blocks known to be out of sync with `peer`."""

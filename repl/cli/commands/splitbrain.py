@@ -13,8 +13,9 @@ import click
 
 from repl import units
 from repl.cli import names
+from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
-from repl.cli.output import Session, pass_session
+from repl.cli.output import Session, pass_session, write_words
 from repl.errors import NoSuchThing, Refused
 from repl.sanitize import one_line
 
@@ -81,7 +82,10 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
             code="NOT_SPLIT",
         )
     command = f"replctl splitbrain resolve {volume} --keep {keep} --confirm {volume}"
-    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found))
+    outlook = _outlook(session, volume, keep, found)
+    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook))
+    if confirm and not outlook.fits:
+        write_words(outlook.text)
     reply = session.client.act(volume, "splitbrain-resolve", {"keep": keep})
     session.done(reply, f"{keep} is kept.")
 
@@ -98,7 +102,16 @@ def _check(volume: str, keep: str, found: dict[str, Any]) -> None:
         )
 
 
-def _stake(volume: str, keep: str, found: dict[str, Any]) -> str:
+def _outlook(session: Session, volume: str, keep: str, found: dict[str, Any]) -> Outlook:
+    """Tell whether the losing node has room for what the resolution overwrites."""
+    if found.get("split_brain") is not True:
+        return Outlook(True, "")  # the daemon refuses the command
+    loser = _text(found, "peer" if keep == _text(found, "node") else "node")
+    most = found.get("differing_bytes_at_most")
+    return undo_outlook(session, volume, loser, most if isinstance(most, int) else None)
+
+
+def _stake(volume: str, keep: str, found: dict[str, Any], outlook: Outlook) -> str:
     """Describe what the choice discards, for the confirmation prompt."""
     lost = [side for side in _sides(found) if _text(side, "node") != keep]
     names_lost = ", ".join(_text(side, "node") for side in lost)
@@ -106,7 +119,8 @@ def _stake(volume: str, keep: str, found: dict[str, Any]) -> str:
         [
             *_picture(found),
             f"You keep {keep}: what only {names_lost} has of {volume} since the fork is "
-            "permanently overwritten.",
+            "overwritten.",
+            outlook.text,
         ]
     )
 

@@ -29,6 +29,7 @@ from repl.core.cluster.divergence import Divergence
 from repl.core.cluster.rollback import roll_back
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.undo import Cause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
 
@@ -347,6 +348,7 @@ class SplitBrain:
         self._go(Step.DISCARDING)
         text = f"{peer_name} is kept: the changes on {volume.node} are discarded"
         volume.emit("COPY_GIVEN_UP", text, peer=peer_name)
+        keep_version(volume, Cause.SPLIT_BRAIN)
         roll_back(self._peer)
         volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
 

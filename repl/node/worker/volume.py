@@ -18,17 +18,18 @@ from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
-from repl.api.schema import SpaceStatus, VolumeStatus
+from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.boot import boot_id
 from repl.core.cluster.permits import AskOperator, Manual
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.timeouts import Timeouts
+from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict, operator
 from repl.core.volume import Volume
 from repl.errors import Refused, ReplError
 from repl.events import Note, event
 from repl.node.clock import volume_now_s
-from repl.node.worker import commands, resync_commands
+from repl.node.worker import commands, resync_commands, undo_commands
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
@@ -124,6 +125,7 @@ class ServedVolume:
             self._emit("METADATA_DAMAGED", report)
         for code, text in store.warnings:
             self._emit(code, text)
+        store.undo.bytes_max = self._settings.volume.undo_bytes_max
         if self._settings.volume.preallocate:
             self._reserve_space(store)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
@@ -165,6 +167,7 @@ class ServedVolume:
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
         self._engine.verify_host.open(self._settings.state_dir)
+        undo_commands.poll(self._engine, store, self._on_event)
         self._engine.start()
         self._update_link()
         self._on_change()
@@ -373,6 +376,9 @@ class ServedVolume:
         if verb == "grow":
             assert self._grow is not None
             return await self._grow.request(args) | {"volume": self.status()}
+        if verb in undo_commands.UNDO_VERBS:
+            assert self._store is not None
+            return await undo_commands.request(engine, self._store, verb, args)
         if verb == "notice":
             commands.send_notice(engine, args)
             return {}
@@ -393,6 +399,9 @@ class ServedVolume:
         text = f"the replica on {self._node} is reset, and gets a full resync from {source}"
         self._emit("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
         self._reopen(discard=True, in_contact=True)
+        assert self._engine is not None
+        self._engine.volume.keep_version(Cause.FULL_RESYNC)
+        self._engine.run()
         return {"reason": text, "volume": self.status()}
 
     def _switch_link(self, engine: DataPath, enabled: bool, by: str) -> dict[str, Any]:
@@ -475,8 +484,9 @@ class ServedVolume:
         # metadata again.
         if retry and not is_in_use(self._settings.volume.backing, self.name):
             self.open()
-        if self._engine is not None:
+        if self._engine is not None and self._store is not None:
             self._writeback_guard.check(self._engine.volume)
+            undo_commands.poll(self._engine, self._store, self._on_event)
         if self._link is not None:
             self._link.poll()
         self._tally.report(self._client_names(), time.monotonic())
@@ -486,7 +496,7 @@ class ServedVolume:
 
     def status(self) -> VolumeStatus:
         """Return this volume's element of `volumes` in the status JSON."""
-        if self._engine is None:
+        if self._engine is None or self._store is None:
             return closed_volume(
                 self.name,
                 self._settings.volume.size_bytes,
@@ -502,7 +512,7 @@ class ServedVolume:
 
         link = self._link
         status = of_core(LinkAdvice()) if link is None else link.status(of_core, self._cut_by)
-        space = space_of(self._store.backing) if self._store is not None else None
+        space = space_of(self._store.backing)
         primary = self._node if core.is_primary else None
         for peer in status["peers"]:
             if peer["role"] == "primary":
@@ -523,6 +533,7 @@ class ServedVolume:
             "problem": None,
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
+            "undo": cast(UndoStatus, self._store.undo.summary()),
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

@@ -124,7 +124,7 @@ class DataPath:
         self.fallback = ""
         self.disk = self._open_disk(direct, ring_for)
         backing, disk, failed = store.backing, self.disk, volume.disk_failed
-        cached = CachedWrites(disk.order) if backing.direct is None else None
+        cached = self._cached = CachedWrites(disk.order) if backing.direct is None else None
         self._applier = Applier(volume, backing, disk, cached, failed)
         self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
         self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self._run_again)
@@ -195,7 +195,14 @@ class DataPath:
         self._reader.forget_holes()
         self._check_free_space()
         self._watch_backing()
+        self._on_undo_changed(None, None)
         self.run()
+
+    def _on_undo_changed(self, _result: object, error: Exception | None) -> None:
+        """Keep writes off the event loop while they may have to save blocks first."""
+        assert error is None, error
+        if self._cached is not None:
+            self._cached.suspended = self._backing.saver is not None
 
     def _stand_still_if_disk_hangs(self) -> None:
         """Block while the primary's disk holds a write for longer than `peer_timeout_s`.
@@ -486,6 +493,10 @@ class DataPath:
                 self._on_message(message)
         if box.verify is not None:
             self._verify_jobs.carry_out(box.verify)
+        if box.keep is not None:
+            # The single commit thread puts this before every later commit.
+            begin = self._store.undo.begin
+            self._commit_threads.run(begin, box.keep.value, done=self._on_undo_changed)
         if box.commit is not None:
             self._commit(box.commit)
         for name, jobs in box.send.items():
