@@ -82,6 +82,11 @@ PROOFS = {
     "repl/store/metadata/file.py::make_volumes_dir": _OPENS,
     "repl/store/metadata/file.py::sync_dir": _OPENS,
     "repl/store/open.py::_finish_creation": _OPENS,
+    **dict.fromkeys(
+        (f"repl/store/findings_file.py::FindingsFile.store{n}" for n in ("", " 2", " 3")),
+        "store/test_findings_file.py::"
+        "test_content_is_durable_before_its_name_and_the_name_before_the_end",
+    ),
     "repl/store/renaming.py::_rename": (
         "store/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
     ),

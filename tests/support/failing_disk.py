@@ -68,6 +68,16 @@ class FailingDisk:
         (self._faults / ".new").write_text(text)
         (self._faults / ".new").rename(self._faults / kind)
 
+    def spoil(self, where: range) -> None:
+        """Make these bytes of a file a bad sector: reads fail until one write covers them all."""
+        (self._faults / "bad").mkdir(exist_ok=True)
+        (self._faults / "bad" / f"{where.start} {where.stop}").touch()
+
+    @property
+    def bad_sectors(self) -> int:
+        """How many spoiled ranges no write has covered yet."""
+        return len(list(self._faults.glob("bad/*")))
+
     def heal(self) -> None:
         """Let all calls succeed again."""
         for kind in KINDS:

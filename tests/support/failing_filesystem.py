@@ -6,7 +6,7 @@ of the range for which that is so. Read anew at each call, so that a test needs 
 
 While FAULTS has a file `hold-read`, `hold-write` or `hold-sync`, such a call waits once it is
 taken, and FAULTS gets a file `held-…`. Where it has a folder `durable`, each sync leaves an image
-there.
+there. Each name in its folder `bad` is a range that cannot be read until it is overwritten.
 """
 
 from __future__ import annotations
@@ -54,6 +54,10 @@ class Passthrough(Operations):  # type: ignore[misc]
         if start < last and first < stop:
             raise FuseOSError(errno.EIO)
 
+    def _bad_ranges(self) -> list[tuple[Path, int, int]]:
+        marks = Path(self._faults).glob("bad/*")
+        return [(mark, int(mark.name.split()[0]), int(mark.name.split()[1])) for mark in marks]
+
     def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
         status = os.lstat(self._path(path))
         times = {f"st_{name}": getattr(status, f"st_{name}_ns") for name in _TIMES}
@@ -86,11 +90,17 @@ class Passthrough(Operations):  # type: ignore[misc]
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
         self._check("read", offset, offset + size)
+        if any(offset < stop and start < offset + size for _, start, stop in self._bad_ranges()):
+            raise FuseOSError(errno.EIO)
         return os.pread(fh, size, offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
         self._check("write", offset, offset + len(data))
-        return os.pwrite(fh, data, offset)
+        written = os.pwrite(fh, data, offset)
+        for mark, start, stop in self._bad_ranges():
+            if offset <= start and stop <= offset + written:
+                mark.unlink(missing_ok=True)
+        return written
 
     def truncate(self, path: str, length: int, fh: int | None = None) -> int:
         os.truncate(self._path(path), length)
