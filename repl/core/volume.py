@@ -42,6 +42,7 @@ from repl.core.state import invariants, undo
 from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, split_brain_status, volume_status
 from repl.core.timers import Timers
+from repl.core.verify.failed_reads import FailedReads
 from repl.core.wire import Frame, PeerError, Type, encode_body
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
@@ -96,6 +97,7 @@ class Volume:
         self._timers = Timers(self.parts)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
+        self._failed_reads = FailedReads(self.state, self.parts.verification, self.client_read)
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
         self.name = name
         self.node = node
@@ -298,6 +300,29 @@ class Volume:
         if self._closing is not None:
             state.commits.request(self._closing)  # the stop's sync may be the one that failed
             self._closing = None
+
+    def mend_read(self, op: Op, offset: int, length: int) -> bool:
+        """Report that a client's read has met a bad sector. It then appears in `reads` again.
+
+        If the result is False, the caller must call `disk_failed` and `forget` instead.
+        """
+        return self._failed_reads.on_error(op, offset, length)
+
+    def may_rewrite(self, offset: int, length: int) -> bool:
+        """Report a bad sector under a DIGEST. Return whether the range may count as different.
+
+        The source overwrites such a range in any case. An inconsistent replica has nothing to lose,
+        and failing it again would keep it from ever rejoining. So its errors have no limit.
+        """
+        state = self.state
+        return state.record.inconsistent or (
+            state.verifies and state.sectors.may_repair(offset, length)
+        )
+
+    def on_rewritten(self, peer: str, offset: int, length: int) -> None:
+        """Report that a frame of the peer has overwritten a range that could not be read."""
+        if self.state.verifies:
+            self.state.sectors.on_repaired(offset, length, peer)
 
     def _failure_stored(self) -> None:
         for peer in self.state.peers.values():

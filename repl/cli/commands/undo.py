@@ -143,11 +143,11 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
 
 @undo.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.argument("socket", metavar="SOCKET")
+@click.argument("path", metavar="SOCKET")
 @_NUMBER
 @_PARTIAL
 @pass_session
-def export(session: Session, volume: str, socket: str, number: int | None, partial: bool) -> None:
+def export(session: Session, volume: str, path: str, number: int | None, partial: bool) -> None:
     """Serve a discarded version of VOL read-only over NBD, on a new Unix socket, until Ctrl-C.
 
     With --partial, a read of a block that was not saved fails.
@@ -158,7 +158,7 @@ def export(session: Session, volume: str, socket: str, number: int | None, parti
     from repl.undo.export import serve
 
     chosen, version = _open(session, volume, number, partial)
-    uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(socket))}"
+    uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(path))}"
 
     def announce() -> None:
         if session.as_json:
@@ -169,9 +169,9 @@ def export(session: Session, volume: str, socket: str, number: int | None, parti
 
     with _explained(volume, f"Cannot serve the discarded version of {volume}."):
         try:
-            asyncio.run(serve(version, volume, Path(socket), announce))
+            asyncio.run(serve(version, volume, Path(path), announce))
         except ListenError as error:
-            what = f"Cannot listen on {socket}."
+            what = f"Cannot listen on {path}."
             raise ReplError(what, str(error), "name another path", code="UNDO_FILE") from error
 
 

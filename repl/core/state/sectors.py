@@ -29,24 +29,29 @@ class Sectors:
     def __init__(self, volume: Owner) -> None:
         self._volume = volume
         self._error_times_s: deque[float] = deque(maxlen=ERRORS_MAX)
-        self._repaired_bytes = 0
+        self.repaired_bytes = 0
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the next read error fails the replica."""
+        return self._recent_errors() == ERRORS_MAX
 
     def may_repair(self, offset: int, length: int) -> bool:
         """Count a read error, and return whether the replica survives it."""
-        if self._recent_errors() == ERRORS_MAX:
+        if self.is_exhausted:
             return False
         self._error_times_s.append(self._volume.now)
         return True
 
     def on_repaired(self, offset: int, length: int, peer: str) -> None:
         """Record that an unreadable range was rewritten with the peer's data."""
-        self._repaired_bytes += length
+        self.repaired_bytes += length
         text = f"{length} bytes at {offset} could not be read, and were rewritten from {peer}"
         self._volume.emit("SECTOR_REPAIRED", text, offset=offset, length=length, peer=peer)
 
     def status(self) -> dict[str, int]:
         """Return the `repaired_sectors` object of the volume's status."""
-        return {"total": self._repaired_bytes // SECTOR_BYTES, "recent": self._recent_errors()}
+        return {"total": self.repaired_bytes // SECTOR_BYTES, "recent": self._recent_errors()}
 
     def _recent_errors(self) -> int:
         since_s = self._volume.now - WINDOW_S

@@ -1,8 +1,9 @@
 """Serving the NBD requests that change nothing: reads, block status and hints.
 
-Cached data is served within the turn, and anything else is read by the `DiskQueue`. A failed read
-gets no reply, so that the client resends it to a node that can read the data. The core makes all
-replication decisions.
+Cached data is served within the turn, and anything else is read by the `DiskQueue`. A read that
+meets a bad sector is repeated after the core has mended it. Any other failed read gets no reply, so
+that the client resends it to a node that can read the data. The core makes all replication
+decisions.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
-from repl.store.backing import Backing
+from repl.store.backing import Backing, is_bad_sector
 
 #: The most bytes that one NBD_CMD_CACHE request reads ahead.
 CACHE_BYTES_MAX: Final = 64 << 20
@@ -239,8 +240,10 @@ class Reader:
         return True
 
     def _could_not(self, request: Request, error: Exception) -> None:
-        self._failed(f"read: {error}")
-        self._volume.forget(request)
+        is_mendable = request.command == NBD_CMD_READ and is_bad_sector(error)
+        if not (is_mendable and self._volume.mend_read(request, request.offset, request.length)):
+            self._failed(f"read: {error}")
+            self._volume.forget(request)
 
 
 def _reply_data(request: Request, buffer: Buffer, holes: _Holes | None, hold: Chunk | None) -> None:

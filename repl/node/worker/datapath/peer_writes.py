@@ -8,7 +8,6 @@ space, no further frame is started or reported. The core makes all replication d
 
 from __future__ import annotations
 
-import errno
 from collections import deque
 from collections.abc import Callable
 from functools import cache, partial
@@ -19,10 +18,10 @@ from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.queue import RUN_BUFFERS_MAX, RUN_BYTES_MAX, Buffer, DiskQueue, Io
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
-from repl.core.model.record import Bitmaps, VolumeRecord
+from repl.core.model.record import Bitmaps
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
 from repl.node.worker.datapath.client_writes import describe_no_space
-from repl.store.backing import Backing, DataGone, is_no_space
+from repl.store.backing import Backing, is_bad_sector, is_no_space
 
 #: The limits on what is started and not yet reported. The end of a connection waits for that much.
 #: A zeroing counts with its length, so a long one runs alone.
@@ -42,8 +41,8 @@ class Core(Protocol):
 
     @property
     def maps(self) -> Bitmaps: ...
-    @property
-    def record(self) -> VolumeRecord: ...
+    def may_rewrite(self, offset: int, length: int) -> bool: ...
+    def on_rewritten(self, peer: str, offset: int, length: int) -> None: ...
     def note(self, level: str, text: str) -> None: ...
     def applied(self, peer: str, seq: int) -> None: ...
     def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None: ...
@@ -221,7 +220,7 @@ class Applier:
             if error is not None and io.changes and not is_no_space(error):
                 self._failed(f"write: {error}")
             return
-        if error is not None and (io.changes or not self._is_mendable(error)):
+        if error is not None and (io.changes or not self._is_mendable(io, error)):
             self._on_error(_jobs_of(io)[0], io.length, error)
             return
         while self._started and self._started[0].ended:
@@ -259,7 +258,8 @@ class Applier:
             if unreadable is not None and unreadable.any_in(offset, length):
                 # The next sync verifies that the repaired blocks are readable.
                 self._backing.read_back_at_sync(offset, length)
-                unreadable.clear(offset, length)
+                if blocks := unreadable.clear(offset, length):
+                    self._volume.on_rewritten(peer, offset, blocks << unreadable.block_shift)
             self._volume.applied(peer, seq)
 
     def _report_compared(self, io: Io) -> None:
@@ -283,21 +283,18 @@ class Applier:
                     number |= 1 << block
         return number.to_bytes((blocks + 7) >> 3, "little")
 
-    def _is_mendable(self, error: Exception) -> bool:
-        """Return whether a comparison's read error (EIO) hit an inconsistent replica.
+    def _is_mendable(self, io: Io, error: Exception) -> bool:
+        """Return whether a comparison's read error leaves the replica alive.
 
         The range is then reported as different, so the resync rewrites it. Only a write repairs a
-        bad sector or a page whose writeback failed. If the read error failed the replica again, it
-        could never rejoin. If the disk loses the new write or cannot read it back, the sync before
-        the join fails.
+        bad sector or a page whose writeback failed. If the disk loses the new write or cannot read
+        it back, the sync at the end of the resync fails.
         """
-        if not isinstance(error, OSError) or isinstance(error, DataGone):
-            return False
-        return error.errno == errno.EIO and self._volume.record.inconsistent
+        return is_bad_sector(error) and self._volume.may_rewrite(io.offset, io.length)
 
     def _mark_unreadable(self, offset: int, length: int, error: Exception) -> None:
-        if self._unreadable is None:
-            remaining = self._volume.maps.remaining
+        remaining = self._volume.maps.remaining
+        if self._unreadable is None or self._unreadable.size_bytes != remaining.size_bytes:
             self._unreadable = Bitmap(
                 remaining.size_bytes, remaining.block_shift, remaining.page_bytes
             )

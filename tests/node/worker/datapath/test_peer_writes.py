@@ -44,6 +44,7 @@ class Core:
         self.different: list[bytes] = []
         self.notes: list[str] = []
         self.applied_seqs: list[int] = []
+        self.rewritten: list[tuple[int, int]] = []
         self.full = ""
 
     def applied(self, _peer: str, seq: int) -> None:
@@ -51,6 +52,12 @@ class Core:
 
     def compared(self, _peer: str, _seq: int, _offset: int, _length: int, different: bytes) -> None:
         self.different.append(different)
+
+    def may_rewrite(self, _offset: int, _length: int) -> bool:
+        return self.record.inconsistent
+
+    def on_rewritten(self, _peer: str, offset: int, length: int) -> None:
+        self.rewritten.append((offset, length))
 
     def note(self, _level: str, text: str) -> None:
         self.notes.append(text)
@@ -230,7 +237,7 @@ def test_inconsistent_replica_that_was_truncated_is_failed(tmp_path: Path) -> No
     assert "cut short" in bench.failures[0]
 
 
-def test_up_to_date_replica_that_cannot_be_read_is_failed() -> None:
+def test_replica_that_may_not_be_rewritten_is_failed() -> None:
     bench = Bench()
     bench.apply([digest_frame(1, 10)])
     assert bench.failures == ["read for beta: [Errno 5] Input/output error"]

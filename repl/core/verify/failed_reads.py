@@ -1,0 +1,57 @@
+"""The rule for a client's read that meets an unreadable sector on the primary.
+
+The primary has the range mended from its peer, and then runs the read again from the start. So the
+client gets data from the local disk only, under the usual checks of role and lease. If that cannot
+work, the caller fails the replica, and the client repeats the read on the node that takes over.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from repl.core.model.outbox import Op
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify.verification import Verification
+
+#: A change of generation can interrupt a mend, so one failure proves nothing.
+ATTEMPTS_MAX: Final = 3
+#: The attempts of this many recent mends are remembered.
+REMEMBERED_MAX: Final = 4096
+
+
+class FailedReads:
+    """The client reads that have failed. `read_again` accepts a read as if it were new."""
+
+    def __init__(
+        self, volume: VolumeState, verification: Verification, read_again: Callable[[Op], None]
+    ) -> None:
+        self._volume = volume
+        self._verification = verification
+        self._read_again = read_again
+        self._attempts: deque[Op] = deque(maxlen=REMEMBERED_MAX)
+
+    def on_error(self, op: Op, offset: int, length: int) -> bool:
+        """Take over a read that has failed. Return False if the caller must fail the replica."""
+        volume, sectors = self._volume, self._volume.sectors
+        if not (volume.is_primary and volume.verifies and self._has_peer_to_ask()):
+            return False
+        if sectors.is_exhausted or self._attempts.count(op) == ATTEMPTS_MAX:
+            return False
+        self._attempts.append(op)
+        repaired_bytes = sectors.repaired_bytes
+
+        def read_again(_is_readable: bool) -> None:
+            if sectors.repaired_bytes == repaired_bytes:
+                # A repair counts its own error. One that went away by itself counts too.
+                sectors.may_repair(offset, length)
+            self._read_again(op)
+
+        self._verification.mend(offset, length, read_again)
+        return True
+
+    def _has_peer_to_ask(self) -> bool:
+        """Return whether a member is in sync, and knows the frames."""
+        hellos = [peer.their_hello for peer in self._volume.established_members()]
+        return any(hello is not None and hello.verifies for hello in hellos)

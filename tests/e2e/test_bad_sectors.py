@@ -1,0 +1,75 @@
+"""A sector that one node cannot read is rewritten from the other, unless the disk is dying."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from repl.core.state.sectors import ERRORS_MAX
+from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.e2e.test_disk_errors import LOAD, Faulty, faulty, has_failed, read_somewhere
+from tests.support import libnbd
+from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.daemon import MIB
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient
+
+__all__ = ["faulty"]
+
+
+def test_client_reads_through_bad_sectors_while_another_writes(
+    faulty: Faulty, small_ledger: Ledger
+) -> None:
+    pair, disk = faulty
+    pair.alpha.promote()
+    handle, data, start = libnbd.load().NBD(), random.randbytes(MIB), 12 * MIB
+    handle.connect_uri(pair.alpha.uri())
+    handle.pwrite(data, start)
+    with LedgerClient(small_ledger, pair.alpha.uri(), **LOAD) as client:
+        client.wait_acknowledged(100)
+        for offset in (start + 512, start + 600 * 512):
+            disk.spoil(range(offset, offset + 512))
+        assert handle.pread(MIB, start) == data
+        assert pair.alpha.volume()["repaired_sectors"] == {"total": 16, "recent": 2}
+        for offset in range(0, 8 * MIB, MIB):
+            disk.spoil(range(offset, offset + 512))
+            handle.pread(65536, offset)
+    handle.pwrite(bytes(MIB), start)
+    assert disk.bad_sectors == 0 and client.connection_losses == []
+    assert "SECTOR_REPAIRED" in pair.alpha.ctl_ok("--json", "events")
+    assert_no_error_reached(client)
+    assert_promises_kept(pair, pair.alpha, small_ledger)
+
+
+@pytest.mark.slow
+def test_crash_recovery_rewrites_what_its_target_cannot_read(faulty: Faulty) -> None:
+    pair, disk = faulty
+    pair.beta.promote()
+    handle = libnbd.load().NBD()
+    handle.connect_uri(pair.beta.uri())
+    handle.pwrite(b"x" * MIB, 2 * MIB)
+    pair.alpha.kill()
+    disk.spoil(range(2 * MIB + 200 * 512, 2 * MIB + 201 * 512))
+    pair.alpha.start()
+    pair.wait_in_sync()
+    assert disk.bad_sectors == 0 and pair.alpha.volume()["repaired_sectors"]["total"]
+    pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reason", ["no peer", "too many"])
+def test_replica_still_fails(faulty: Faulty, reason: str) -> None:
+    pair, disk = faulty
+    pair.alpha.promote()
+    handle = libnbd.load().NBD()
+    handle.connect_uri(pair.alpha.uri())
+    handle.pwrite(b"x" * 4096, 0)
+    if reason == "no peer":
+        pair.beta.stop()
+    for _ in range(ERRORS_MAX if reason == "too many" else 0):
+        disk.spoil(range(512))
+        assert handle.pread(4096, 0) == b"x" * 4096
+    disk.spoil(range(512))
+    assert read_somewhere(pair.alpha) == "closed"
+    pair.alpha.wait_volume(has_failed, "says that its disk failed")
