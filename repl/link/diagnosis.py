@@ -54,10 +54,11 @@ class Diagnosis:
     def on_ended(self, cause: Cause, now_s: float, *, was_answered: bool) -> None:
         """Record the end of a connection."""
         before = self._last.get(ENDED, (cause, now_s))[0]
-        if before.code == "LINK_PEER_SLOW" and cause.code == "LINK_SILENT":
-            cause = before  # a peer sends no HELLO while its disk holds a write
-        self._last[ENDED] = cause, now_s
-        if was_answered:
+        is_own = cause.code == "LINK_RESTARTED"
+        # A peer sends no HELLO while its disk holds a write of the connection before.
+        is_effect = is_own or (before.code, cause.code) == ("LINK_PEER_SLOW", "LINK_SILENT")
+        self._last[ENDED] = before if is_effect else cause, now_s
+        if was_answered and not is_own:
             self._ends.append((cause, now_s))
 
     def while_connected(self, now_s: float) -> Cause | None:

@@ -1,0 +1,212 @@
+"""Certificates of running nodes: warnings, refused files, and the manual's ways to replace them."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from tests.e2e.readme_blocks import NODES, steps_of
+from tests.e2e.site import blank_site
+from tests.support.certificates import (
+    issue,
+    make_authority,
+    make_certificates,
+    make_released_certificates,
+)
+from tests.support.daemon import ROOT, wait_for
+
+slow = pytest.mark.slow
+
+
+def problems(node):
+    found = node.status()["certificates"]
+    return {each["use"]: each["problem"]["code"] for each in found if each["problem"]}
+
+
+def events(node):
+    return [each["code"] for each in json.loads(node.ctl_ok("--json", "events"))["events"]]
+
+
+def start(pair, folder):
+    for node in pair.nodes:
+        node.tls_folder = shutil.copytree(folder, pair.folder / f"tls-{node.name}")
+        node.write_config()
+    pair.start_in_sync(primary=pair.alpha)
+
+
+def reconnect(pair):
+    pair.beta.ctl_ok("disconnect", "r0")
+    pair.alpha.wait_alone()
+    pair.beta.ctl_ok("connect", "r0")
+    pair.wait_in_sync()
+
+
+def test_expiry_is_warned_of_until_a_whole_new_certificate_is_loaded(pair, tmp_path):
+    folder = make_certificates(tmp_path / "pki", "alpha", "beta")
+    issue(folder, "alpha", days=29)
+    issue(folder, "beta", days=31)
+    start(pair, folder)
+    alpha = pair.alpha
+    assert (problems(alpha), problems(pair.beta)) == ({"node": "CERTIFICATE_EXPIRING"}, {})
+    assert alpha.status()["health"]["level"] == "degraded"
+    checked = json.loads(alpha.ctl_ok("--json", "config", "check", str(alpha.config_path)))
+    assert any("alpha.crt" in each for each in checked["warnings"])
+
+    issue(folder, "alpha", days=99)
+    shutil.copy(folder / "alpha.key", alpha.tls_folder)
+    assert alpha.ctl("config", "reload").returncode != 0
+    reconnect(pair)
+    shutil.copy(folder / "alpha.crt", alpha.tls_folder)
+    alpha.ctl_ok("config", "reload")
+    assert problems(alpha) == {}
+    assert {"CERTIFICATE_EXPIRING", "CERTIFICATE_CHANGED"} <= set(events(alpha))
+
+
+@slow
+def test_authority_client_and_floating_address_are_warned_of(pair, tmp_path):
+    folder = make_certificates(make_authority(tmp_path / "pki", days_left=10), "alpha", "beta")
+    alpha = pair.alpha
+    alpha.ctl_ok("tls", "client", str(folder), "backup")
+    alpha.nbd_options = ('tls = "required"',)
+    start(pair, folder)
+    uri = f"nbds://127.0.0.1:{alpha.nbd_port}/r0?tls-certificates={folder}/backup"
+    subprocess.run(["nbdinfo", "--size", uri], check=True)
+    assert problems(alpha) == dict.fromkeys(
+        ("node", "authority", "nbd-client"), "CERTIFICATE_EXPIRING"
+    )
+
+    # A new CA under other paths reaches the TLS proxies too.
+    alpha.tls_folder = make_certificates(tmp_path / "new", "alpha")
+    alpha.ctl_ok("tls", "client", str(alpha.tls_folder), "backup")
+    alpha.write_config()
+    alpha.ctl_ok("config", "reload")
+    assert subprocess.run(["nbdinfo", "--size", uri]).returncode != 0
+    subprocess.run(["nbdinfo", "--size", uri.replace("/pki/", "/new/")], check=True)
+    assert problems(alpha) == {}
+
+    alpha.write_config(alpha.config_text() + 'start = ["ip:10.0.0.9/24"]\n')
+    checked = json.loads(alpha.ctl_ok("--json", "config", "check", str(alpha.config_path)))
+    assert any("--host alpha=10.0.0.9" in each for each in checked["warnings"])
+
+
+@slow
+def test_pinned_peer_is_renewed_with_two_pins(pair, tmp_path):
+    folder = make_certificates(tmp_path / "pki", "alpha", "beta")
+    alpha, beta = pair.nodes
+
+    def pin(*values):
+        line = f"[peers.alpha]\nfingerprint = {json.dumps(values)}"
+        beta.write_config(beta.config_text().replace("[peers.alpha]", line))
+        beta.ctl_ok("config", "reload")
+
+    start(pair, folder)
+    old = alpha.status()["certificates"][0]["fingerprint"]
+    new = json.loads(alpha.ctl_ok("--json", "tls", "renew", str(folder)))["fingerprints"]["alpha"]
+    pin(old, new)
+    reconnect(pair)
+    for name in ("alpha.crt", "alpha.key"):
+        shutil.copy(folder / name, alpha.tls_folder)
+    reconnect(pair)
+    pin(new)
+    reconnect(pair)
+
+
+@pytest.fixture
+def site():
+    with blank_site() as site:
+        yield site
+
+
+def ask(site, name, *words):
+    return site.machines[name].call(site.folder / "venv/replctl", "--json", *words).stdout
+
+
+def steps(page, heading=""):
+    """Return the marked steps of a page, or of its section with this heading."""
+    text = (ROOT / "docs" / page).read_text()
+    return steps_of(text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] or text)
+
+
+def disconnects(site):
+    found = [json.loads(ask(site, name, "events"))["events"] for name in NODES]
+    ends = ("PEER_DISCONNECTED", "DAEMON_STOPPED")
+    return {each["time_s"] for events in found for each in events if each["code"] in ends}
+
+
+def run_without_a_disconnect(site, step):
+    """Run a step, and afterwards prove that the nodes can still make a new connection."""
+    before = disconnects(site)
+    site.run(step.node, step.text)
+    assert disconnects(site) <= before
+    site.run("beta", "replctl disconnect r0; replctl connect r0")
+    for name in ("beta", "alpha"):
+        site.run(name, "replctl wait r0 --for in-sync --timeout 60")
+    assert disconnects(site) - before
+
+
+def fingerprints(site):
+    found = [json.loads(ask(site, name, "status"))["certificates"] for name in NODES]
+    return {each["fingerprint"] for certificates in found for each in certificates}
+
+
+def set_up_pair(site, folder):
+    """Install the pair of the manual, with certificates of the last release."""
+    make_released_certificates(folder, *NODES)
+    site.run("witness", f"cp -a {folder} /srv/pki")
+    for step in steps("two-nodes.md"):
+        if step.kind == "file":
+            name = step.node
+            tls = f'certificate = "{name}.crt"\nkey = "{name}.key"\nauthority = "ca.crt"'
+            site.run(
+                name,
+                f"mkdir -p /etc/repl /srv/repl; cp {folder}/{name}.* {folder}/ca.crt /etc/repl\n"
+                f"cat >{step.path} <<'EOF'\n{step.text}\n[tls]\n{tls}\nEOF\n"
+                f"repld --config {step.path} 2>>/var/log/repld.log &",
+            )
+    for name in NODES:
+        wait_for(lambda name=name: '"in_sync": true' in ask(site, name, "status"), what="in sync")
+    site.run("alpha", "replctl promote r0")
+
+
+@slow
+def test_manual_renews_and_changes_the_authority_of_a_pair(site):
+    set_up_pair(site, site.folder / "pki")
+    old = fingerprints(site)
+    for step in steps("operations/certificates.md"):
+        run_without_a_disconnect(site, step)
+    assert not old & fingerprints(site)
+    for name in NODES:
+        site.run(name, f"cd /etc/repl; openssl verify -x509_strict -CAfile ca.crt {name}.crt")
+
+
+@slow
+def test_manual_moves_a_node_to_a_new_address(site):
+    set_up_pair(site, site.folder / "pki")
+    *reloads, last = steps("operations/addresses.md")
+    for step in reloads:
+        run_without_a_disconnect(site, step)
+    site.run(last.node, last.text)
+    site.run("alpha", "ss -Htn state established dst 10.0.0.4 | grep :7790")
+
+
+@slow
+def test_manual_renews_and_changes_the_authorities_of_a_cluster(site):
+    site.run(
+        "alpha",
+        """replctl cluster init cluster alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 \\
+            --volume r0=4MiB
+        replctl cluster join cluster/alpha.tgz
+        ssh 10.0.0.2 replctl cluster join - <cluster/beta.tgz
+        ssh 10.0.0.3 replctl cluster join - <cluster/witness.tgz
+        replctl wait r0 --for primary --timeout 60""",
+    )
+    site.wait_ready()
+    old = fingerprints(site)
+    assert len(old) == 6
+    for step in steps("operations/cluster.md", "Renew the certificates"):
+        run_without_a_disconnect(site, step)
+        site.wait_renewed()
+    assert not old & fingerprints(site)
+    site.power_off("alpha")
+    site.run("beta", "replctl wait r0 --for primary --timeout 60")
