@@ -45,6 +45,14 @@ def find_program(name: str, image: Path | None) -> str:
     )
 
 
+def has_packaged_units(root: Path, image: Path | None) -> bool:
+    """Return whether the programs in use are those of a package that has its own units."""
+    units = (root / folder / "systemd/system/repld.service" for folder in ("usr/lib", "lib"))
+    if not any(unit.exists() for unit in units):
+        return False
+    return find_program("repld", image) in ("/usr/bin/repld", "/bin/repld")
+
+
 def with_programs(unit: str, programs: dict[str, str]) -> str:
     """Return a unit whose commands name the programs by their paths. Raises Refused."""
     for path in programs.values():

@@ -54,7 +54,8 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
                 )
             is_managed = root == Path("/") and host.has_systemd()
             if files.VOTER_DATA in plan.replaced:
-                if is_managed and (root / files.UNITS / files.VOTER_UNIT).exists():
+                has_unit = plan.is_packaged or (root / files.UNITS / files.VOTER_UNIT).exists()
+                if is_managed and has_unit:
                     host.run_all([["systemctl", "stop", files.VOTER_UNIT]])
                 if plan.image is None:
                     host.check_address(bundle.machine, [VOTER_CLIENT_PORT, VOTER_PEER_PORT])

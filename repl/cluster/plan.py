@@ -47,6 +47,11 @@ class Plan:
         """The root, if it is the filesystem of a machine that does not run now."""
         return None if self.prefix or self.root == Path("/") else self.root
 
+    @property
+    def is_packaged(self) -> bool:
+        """Whether a package has the units. Copies in /etc would hide those of its upgrades."""
+        return host.has_packaged_units(self.root, self.image)
+
     def want(self, contents: dict[str, bytes]) -> bool:
         """Add the files that are missing or different. Return whether there is one."""
         is_changed = False
@@ -125,16 +130,16 @@ def _plan_voter(plan: Plan) -> bool:
         plan.replaced.append(files.VOTER_DATA)
     if not (plan.is_voter_new or has_data or (plan.root / files.VOTER_PERMIT).exists()):
         raise lost_voter(machine.name, f"{plan.root / files.VOTER_LOG} is gone")
-    is_changed = plan.want(
-        {
-            files.VOTER_SCRIPT: voter.start_script(cluster, machine, plan.prefix, etcd).encode(),
-            f"{files.UNITS}/{files.VOTER_UNIT}": files.shipped_unit(files.VOTER_UNIT).encode(),
-        }
-    )
+    texts = {files.VOTER_SCRIPT: voter.start_script(cluster, machine, plan.prefix, etcd)}
+    if not plan.is_packaged:
+        texts[f"{files.UNITS}/{files.VOTER_UNIT}"] = files.shipped_unit(files.VOTER_UNIT)
+    is_changed = plan.want({name: text.encode() for name, text in texts.items()})
     return is_changed or plan.is_voter_new
 
 
 def _plan_daemon_units(plan: Plan) -> bool:
+    if plan.is_packaged:
+        return False
     programs = {name: host.find_program(name, plan.image) for name in ("repld", "replctl")}
     texts = {
         f"{files.UNITS}/{name}": host.with_programs(files.shipped_unit(name), programs)

@@ -86,6 +86,14 @@ def test_image_gets_the_shipped_units_and_its_own_paths(folder, root):
     assert sorted(wanted) == [files.VOTER_UNIT, files.DAEMON_UNIT]
 
 
+def test_image_with_the_package_gets_no_copies_of_its_units(folder, root):
+    install_programs(root / "usr/bin")
+    shutil.copytree(ROOT / "deploy/systemd", root / "usr/lib/systemd/system")
+    (enable,) = done("join", folder / "alpha.tgz", "--root", root)["commands"]
+    assert not (root / "etc/systemd").exists()
+    subprocess.run(enable, shell=True, check=True, capture_output=True)
+
+
 def test_systemd_accepts_the_units_with_the_real_paths(trial, programs, root):
     done("join", trial[0], "--root", root)
     units = sorted((root / files.UNITS).iterdir())
