@@ -394,7 +394,7 @@ def _away_why_and_next(
     if volume.arbiter_id == PACEMAKER and link.may_be_down:
         start = f"let Pacemaker start {name} on {peers}"
         next_step = f"see whether {name} runs on {peers}: crm_mon -1rf; if so, {look}"
-    if volume.is_primary and volume.record.released and link.may_be_down:
+    if volume.is_primary and volume.record.released:
         next_step = (
             f"look at the network, then {start}: it could be promoted without "
             f"warning, and would serve an older replica, if it did not reach {volume.node}"
