@@ -396,9 +396,21 @@ def _volume(volume: VolumeStatus) -> Volume:
         worker_transition=_worker_transition(volume, code),
         attachment=_attachment(volume),
         verify=_verify(volume),
+        growth=_growth(volume),
         repaired_sectors=sectors.get("total", 0) if sectors else 0,
         undo_versions=undo.get("versions", 0) if undo else 0,
         undo_bytes=undo.get("used_bytes", 0) if undo else 0,
+    )
+
+
+def _growth(volume: VolumeStatus) -> Growth | None:
+    if (found := volume.get("growth")) is None:
+        return None
+    return Growth(
+        size_bytes=found.get("size_bytes", 0),
+        remaining_bytes=found.get("remaining_bytes", 0),
+        waits_for=found.get("waits_for") or "",
+        problem=_reason(problem) if (problem := found.get("problem")) else None,
     )
 
 

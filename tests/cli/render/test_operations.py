@@ -37,6 +37,8 @@ def of_node(**fields: Any) -> dict[str, Any]:
         (of_volume(verify={"run": RUN | {"state": "stopped"}}), 0, ["verify r0 --resume"]),
         (of_volume(verify=DIFFERS | {"differing_bytes": 0}), 0, ["2026-09-2"]),
         (of_volume(verify=DIFFERS), 10, ["8 KiB", "2 ranges", "verify r0 --repair"]),
+        (of_volume(growth={"size_bytes": 80 * GIB, "waits_for": "x"}), 0, ["80 GiB", "for x"]),
+        (of_volume(growth={"size_bytes": 80 * GIB, "problem": PROBLEM}), 10, SHOWN_PROBLEM),
         (of_volume(undo={"versions": 2, "used_bytes": GIB}), 0, ["1 GiB", "undo list r0"]),
         (of_volume(repaired_sectors={"total": 24}), 0, ["24 unreadable"]),
         (of_node(config={"failure": INVALID}), 10, ["[CONFIG_INVALID]", "two", "the step"]),
