@@ -64,7 +64,8 @@ def pending(
         name = change.volume
         if change.effect is Effect.VOLUME:
             found.append(to_status(change, restart_advice(running, name)))
-        elif change.effect is Effect.GROW and name in volumes:
+        elif change.effect is Effect.GROW and name in volumes and not volumes[name]["problem"]:
+            # Only an open volume shows its stored size.
             size_bytes, wanted_bytes = volumes[name]["size_bytes"], wanted.volumes[name].size_bytes
             if not wanted_bytes or wanted_bytes == size_bytes:
                 continue
