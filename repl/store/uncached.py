@@ -1,7 +1,8 @@
 """Reading a backing from its disk, past the page cache, and hashing what it holds.
 
 A cached page would hide a damaged sector. A direct read first writes the range's dirty pages back,
-so it sees every completed write in either cache mode. All methods block, and may run in any thread.
+so it sees every completed write in either cache mode. Where the file system has no direct I/O, the
+clean pages of the range are dropped instead. All methods block, and may run in any thread.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from functools import lru_cache
 from xxhash import xxh3_128_digest
 
 from nbdserver.disk.direct import SECTOR_BYTES_MAX, DirectIo, DirectRefused
-from nbdserver.linux.writeback import write_range_out
 from repl.store.backing import Backing, DataGone
 
 #: The longest read.
@@ -77,7 +77,6 @@ class UncachedReader:
             view = self._buffers.view = memoryview(mmap.mmap(-1, READ_BYTES_MAX, flags=flags))
         try:
             if not self._is_direct:
-                write_range_out(self._fd, offset, length)
                 os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
             done = 0
             while done < length:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
@@ -9,6 +10,7 @@ import click
 from repl import units
 from repl.api.status import Volume, read_volume
 from repl.cli import names
+from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.errors import UsageError
@@ -34,7 +36,7 @@ UNRELATED_RULES = frozenset({"no-common-contact", "unrelated", "not-a-member"})
     "--from", "source", metavar="NODE", type=names.NODE, help="With --full: the node to keep."
 )
 @click.option(
-    "--confirm", metavar="VOL", help="With --full, if it can lose data: the volume's name."
+    "--confirm", metavar="VOL", help="With --full: the volume's name, instead of being asked."
 )
 @pass_session
 def resync(
@@ -49,8 +51,10 @@ def resync(
     """Pause, resume or limit the resync of VOL.
 
     With --full --from NODE, compare this node's whole replica with NODE's and fetch the blocks that
-    differ. A pause or a limit lasts until it is changed or repld exits. After a restart the
-    configured limit applies again.
+    differ. On a terminal it asks first. To compare without overwriting, use `replctl verify`.
+
+    A pause or a limit lasts until it is changed or repld exits. After a restart the configured
+    limit applies again.
     """
     if full or source is not None or confirm is not None:
         _compare(session, volume, action, full, source, confirm)
@@ -102,11 +106,19 @@ def _compare(
             f"replctl resync {volume} --full --from NODE",
         )
     found = read_volume(session.client.volume(volume))
-    if _is_unrelated(found, source):
+    # Scripts have always run this without a confirmation, unless the replicas are unrelated.
+    is_asked = sys.stdin.isatty() and sys.stderr.isatty() and _may_be_accepted(found, source)
+    if is_asked or _is_unrelated(found, source):
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
-        confirm_by_name(volume, confirm, command, lambda: _stake(found, source))
+        confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source))
     reply = session.client.act(volume, "resync-full", {"source": source})
     session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")
+    session.say("At its end, the event FULL_RESYNC_COMPARED tells what differed:  replctl events")
+
+
+def _may_be_accepted(volume: Volume, source: str) -> bool:
+    """Return False where the daemon is certain to refuse, so that a question would be in vain."""
+    return volume.role != "primary" and any(peer.name == source for peer in volume.peers)
 
 
 def _is_unrelated(volume: Volume, source: str) -> bool:
@@ -117,11 +129,21 @@ def _is_unrelated(volume: Volume, source: str) -> bool:
     )
 
 
-def _stake(volume: Volume, source: str) -> str:
-    lines = [
-        f"The replica of {volume.name} on this node and {source}'s have no common history:",
-        f"every block that differs from {source}'s is overwritten here and cannot be recovered.",
-    ]
-    if volume.why:
-        lines.append(f"Why   {one_line(volume.why)}")
-    return "\n".join(lines)
+def _stake(session: Session, volume: Volume, source: str) -> str:
+    name = volume.name
+    if _is_unrelated(volume, source):
+        lines = [
+            f"The replica of {name} on this node and {source}'s have no common history:",
+            f"every block that differs from {source}'s is overwritten here.",
+        ]
+        if volume.why:
+            lines.append(f"Why   {one_line(volume.why)}")
+    else:
+        lines = [
+            f"Every block of {name} on this node that differs from {source}'s is overwritten,",
+            f"also if {source}'s is the damaged one. Until the end, only {source} has a usable "
+            "replica.",
+            f"To see first what differs, and keep both replicas:  replctl verify {name}",
+        ]
+    node = session.client.status()["node"]
+    return "\n".join([*lines, undo_outlook(session, name, node, None).text])

@@ -170,7 +170,9 @@ def _run_from(fields: Fields) -> Run:
         ended_s=fields.number("ended_s"),
         reason=fields.text("reason", TEXT_CHARACTERS_MAX),
     )
-    if not run.start <= run.cursor <= run.end or run.rate_bytes_per_s > RATE_BYTES_PER_S_MAX:
+    is_aligned = run.cursor == run.end or not run.cursor % BLOCK_BYTES
+    is_cursor = run.start <= run.cursor <= run.end and is_aligned
+    if not is_cursor or run.rate_bytes_per_s > RATE_BYTES_PER_S_MAX:
         raise PeerError("VERIFY_STATE: the run's cursor or rate is out of range")
     return run
 

@@ -199,8 +199,9 @@ class Sweep:
     def _end_work(self, chunk: _Chunk, began_s: float) -> None:
         """Count a read or a check as done, and make way for clients if there are any."""
         chunk.pending -= 1
-        seen, self._requests_seen = self._requests_seen, self._client_requests()
-        self._has_clients = seen != self._requests_seen
+        if not self._is_resting:
+            seen, self._requests_seen = self._requests_seen, self._client_requests()
+            self._has_clients = seen != self._requests_seen
         if self._has_clients and not self._is_resting:
             self._is_resting = True
             rest_s = min((self._volume.now - began_s) * REST_FACTOR, REST_S_MAX)

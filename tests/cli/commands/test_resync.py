@@ -35,13 +35,26 @@ def test_a_command_is_forwarded_and_its_result_is_printed(
     assert posted(daemon) == [body]
 
 
-def test_a_full_comparison_of_replicas_that_know_each_other_asks_nothing(
-    daemon: FakeDaemon, replctl: Operator
+@pytest.mark.parametrize(
+    ("typed", "options", "exit_status"),
+    [(None, [], 0), ("r0\n", [], 0), ("\n", [], 7), ("", ["--confirm", "r0"], 0)],
+    ids=["script", "confirmed", "declined", "option"],
+)
+def test_a_full_resync_of_related_replicas_asks_only_on_a_terminal(
+    daemon: FakeDaemon,
+    replctl: Operator,
+    monkeypatch: pytest.MonkeyPatch,
+    typed: str | None,
+    options: list[str],
+    exit_status: int,
 ) -> None:
     daemon.serve_status(recorded.status(recorded.secondary("r0")))
     daemon.on("POST", "/v1/volumes/r0/resync-full", (200, {}))
-    assert replctl("resync", "r0", "--full", "--from", "beta").exit_status == 0
-    assert posted(daemon) == [{"source": "beta"}]
+    daemon.on("GET", "/v1/volumes/r0/undo", (200, {"rooms": {}}))
+    if typed is not None:
+        at_a_terminal(monkeypatch, typed)
+    assert replctl("resync", "r0", "--full", "--from", "beta", *options).exit_status == exit_status
+    assert posted(daemon) == ([] if exit_status else [{"source": "beta"}])
 
 
 def strangers() -> dict[str, object]:
@@ -58,6 +71,7 @@ def test_replicas_that_do_not_know_each_other_need_the_volumes_name(
 ) -> None:
     daemon.serve_status(recorded.status(strangers()))
     daemon.on("POST", "/v1/volumes/r0/resync-full", (200, {}))
+    daemon.on("GET", "/v1/volumes/r0/undo", (200, {"rooms": {}}))
     command = ["resync", "r0", "--full", "--from", "beta"]
     result = replctl(*command)
     assert result.exit_status == 7

@@ -12,10 +12,12 @@ from __future__ import annotations
 import enum
 import errno
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.findings import Findings
+from repl.core.model.outbox import Commit
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.backing import Backing
 from tests.sim.disk import SECTOR_BYTES
@@ -46,7 +48,8 @@ class Damage:
         self._first: dict[tuple[int, int], Findings] = {}
         #: The stored findings, by node id.
         self.files: dict[int, Findings] = {}
-        self.repaired_sectors = 0
+        #: How long the commit before a repair may take.
+        self.preparation_s = (0.002, 0.02, 0.02, 0.3, 2.5)
         world.on_start.append(lambda node: self._disks[node.name].on_start())
         world.on_verify_jobs = lambda node, jobs: self._disks[node.name].jobs.carry_out(jobs)
 
@@ -131,6 +134,20 @@ class _Disk:
         backing, done = cast(Backing, self), verification.job_done
         self.jobs = VerifyJobs(self, backing, node.work._disk, done, node.disk_failed)
         verification.open(self._damage.files.get(node.node_id, Findings()))
+        self._is_preparing, self._exempt_spans = False, 0
+        commit_step = node.work._commit_step
+
+        def slow_step(commit: Commit, steps: list, index: int) -> None:
+            """The commit before a repair also starts an undo, which may take long."""
+            step = partial(commit_step, commit, steps, index)
+            if index == 0 and self._is_preparing:
+                self._is_preparing = False
+                delay_s = node.world.dice.disks.choice(self._damage.preparation_s)
+                node.later(delay_s, lambda: node.unless_held("commits", step))
+            else:
+                step()
+
+        node.work._commit_step = slow_step
 
     def set_mark(self, place: int, mark: Mark | None) -> None:
         self._before.pop(place, None)
@@ -191,7 +208,8 @@ class _Disk:
         return memoryview(data)
 
     def exempt(self, spans) -> None:
-        """The simulated store takes no samples."""
+        self._is_preparing |= len(spans) > self._exempt_spans
+        self._exempt_spans = len(spans)
 
     def keep(self, findings: Findings) -> None:
         node, node_id = self._node, self._node.node_id
@@ -213,7 +231,6 @@ class _Disk:
             node.effect()
             durable = self._durable_marks().get(place)
             node.data.write(place, sector)
-            self._damage.repaired_sectors += is_flipped or place in self.marks
             self.set_mark(place, Mark.FLIPPED if is_flipped else None)
             self._before[place] = node.data._unsynced[place][-1], durable
         self._damage.on_marks_changed()

@@ -135,7 +135,8 @@ def drill(scenario: Scenario) -> None:
         primary.demote(lambda _verdict: None)
     for node in nodes:
         stop_verify(scenario, node, ())
-    scenario.run(2.0)
+    found.preparation_s = (0.002, 0.02)
+    scenario.run(5.0)
     damage(scenario, choice.choice(nodes), (5, choice.getrandbits(30)))
     findings = _run(scenario, nodes, Order())
     if blocks_of(findings) != found.differing() | found.unreadable():
