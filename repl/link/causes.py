@@ -79,6 +79,12 @@ class Cause:
         return template.format(volume=volume, peer=peer, host=host, ping_bytes=ping_bytes)
 
 
+#: The peer's supervisor has accepted the connection, but no worker has taken it.
+UNANSWERED: Final = Cause(
+    "LINK_CLOSED", "it closed the connection without an answer, as when its volume is not open"
+)
+
+
 class LinkFailure(Exception):
     """A connection did not come about."""
 

@@ -143,7 +143,7 @@ class Dialer:
             async with asyncio.timeout(timeout_s):
                 answer = await self._receive(sock, len(preamble.TAKEN))
                 if not answer:
-                    raise LinkFailure("LINK_CLOSED", "it closed the connection without an answer")
+                    raise LinkFailure(causes.UNANSWERED.code, causes.UNANSWERED.why)
                 if answer != preamble.TAKEN:
                     raise refusal_in(answer + await self._receive(sock, REFUSAL_BYTES_MAX))
         except TimeoutError:

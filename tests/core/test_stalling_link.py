@@ -4,6 +4,7 @@ import pytest
 
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
+from repl.link import causes
 from tests.core.pair_of_cores import data, established_pair
 
 STEP_S = 0.1
@@ -29,3 +30,20 @@ def test_write_waits_as_long_as_for_a_dead_peer_however_its_connection_ends(stal
     documented_s = timeouts.peer_timeout_s + timeouts.reconnect_grace_s
     assert pair.alpha.volume.now - begun_s == pytest.approx(documented_s, abs=3 * STEP_S)
     assert pair.alpha.metadata.record.alone
+
+
+@pytest.mark.parametrize(
+    ("outstanding", "is_stalled", "code"),
+    [
+        ("received_s", False, "LINK_SILENT"),
+        ("unapplied_since_s", True, "LINK_SILENT"),
+        ("unapplied_since_s", False, "LINK_PEER_SLOW"),
+        ("unsynced_since_s", False, "LINK_PEER_SLOW"),
+    ],
+)
+def test_timeout_is_blamed_on_the_disk_only_while_packets_arrive(outstanding, is_stalled, code):
+    volume = established_pair().alpha.volume
+    setattr(volume.state.peers["beta"].live, outstanding, volume.now - 100)
+    volume.tick()
+    ((_, reason),) = volume.take().drop
+    assert causes.of_end(reason, None, is_broken=False, is_stalled=is_stalled).code == code

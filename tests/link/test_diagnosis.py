@@ -11,15 +11,17 @@ from repl.link.diagnosis import ENDED, INCOMING, Diagnosis
 from tests.support.daemon import ROOT
 
 SILENT, CLOSED, PORT = "LINK_SILENT", "LINK_CLOSED", "LINK_PORT_CLOSED"
+SLOW = "LINK_PEER_SLOW"
 
 
 def after(history):
-    """Play (time, source, code) in order. The peer has answered on each connection that ends."""
+    """Play (time, source, code). The peer answers on each connection, unless it is slow."""
     diagnosis = Diagnosis(peer_timeout_s=5, meeting_s=4)
     for at_s, source, code in history:
         if source == ENDED:
-            diagnosis.on_answered()
-            diagnosis.on_ended(Cause(code, code), at_s, was_answered=True)
+            if was_answered := at_s == 0 or history[0][2] != SLOW:
+                diagnosis.on_answered()
+            diagnosis.on_ended(Cause(code, code), at_s, was_answered=was_answered)
         else:
             diagnosis.on_failed(source, Cause(code, f"{code} at {source}"), at_s)
     return diagnosis
@@ -38,6 +40,7 @@ def after(history):
         ([(0, ENDED, SILENT), (6, ENDED, SILENT)], 100, SILENT, None),
         ([(0, ENDED, SILENT), (100, ENDED, SILENT)], 101, SILENT, None),
         ([(0, ENDED, SILENT), (6, ENDED, SILENT), (11, "a", PORT)], 12, PORT, "LINK_STALLS"),
+        ([(0, ENDED, SLOW), (1, ENDED, "LINK_RESTARTED"), (6, ENDED, SILENT)], 7, SLOW, None),
         ([(0, ENDED, CLOSED), (1, ENDED, CLOSED)], 2, CLOSED, None),
         ([(at_s, ENDED, CLOSED) for at_s in range(3)], 3, "LINK_DROPS", "LINK_DROPS"),
         ([(at_s, ENDED, "LINK_RESTARTED") for at_s in range(9)], 9, "LINK_RESTARTED", None),

@@ -147,6 +147,8 @@ class PeerLink:
         )
         if cause.code == "LINK_CORRUPT" and not self._is_answered:
             cause = Cause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
+        elif cause.code == "LINK_CLOSED" and not connection.received_bytes:
+            cause = causes.UNANSWERED
         self._diagnosis.on_ended(cause, self._loop.time(), was_answered=self._is_answered)
 
     def _on_failed(self, source: str, cause: Cause) -> None:

@@ -1,0 +1,328 @@
+"""Each way to keep two real nodes apart, and the cause that status names on each of them."""
+
+import contextlib
+import shutil
+import socket
+import subprocess
+import threading
+
+import pytest
+
+from repl.link import preamble
+from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.e2e.machines import ADDRESSES, two_machines
+from tests.support.certificates import issue, make_certificates
+from tests.support.daemon import PORTS, Place, VolumeSpec, wait_for
+from tests.support.failing_disk import FailingDisk
+from tests.support.ledger_client import LedgerClient
+from tests.support.pair import Pair
+from tests.support.probes import no_network_faults
+from tests.support.released import released_tree
+from tests.support.wire import Way
+
+QUICK = {"peer_timeout_s": 2.0, "connect_timeout_s": 1.0}
+
+
+def problem_of(node, code):
+    """Wait until status has `code`, and explains it in the volume's `why` and `next`."""
+
+    def is_named(volume):
+        problem = volume["peers"][0].get("link_problem")
+        return not volume["problem"] and problem and problem["code"] == code
+
+    volume = node.wait_volume(is_named, f"names {code}", volume=node.volumes[0].name)
+    (peer,) = volume["peers"]
+    problem = peer["link_problem"]
+    assert problem["why"] and problem["next"]
+    if not peer["in_sync"]:
+        assert problem["why"].rstrip(".") in volume["why"]
+        assert problem["next"] in volume["next"]
+    return problem
+
+
+def with_tls(pair):
+    folder = make_certificates(pair.folder / "tls", "alpha", "beta")
+    pair.alpha.tls_folder = pair.beta.tls_folder = folder
+    return folder
+
+
+def no_ports(pair, _node):
+    for node in pair.nodes:
+        node.peer = (node.peer[0], PORTS.take())
+
+
+def other_name(_pair, node):
+    node.name = "aaa" if node.name == "alpha" else "gamma"
+
+
+def other_volume(_pair, node):
+    node.volumes = (VolumeSpec("r9"),)
+
+
+def other_volume_and_cannot_be_dialled(pair, node):
+    other_volume(pair, node)
+    pair.other(node).peer = (node.name, PORTS.take())
+
+
+def other_size(_pair, node):
+    node.volumes = (VolumeSpec("r0", 8 << 20),)
+
+
+def other_protocol(pair, node):
+    node.root = shutil.copytree(released_tree(), pair.folder / "older")
+    command = "sed -i 's/^PROTOCOL_VERSION = .*/PROTOCOL_VERSION = 1/' $(find repl -name '*.py')"
+    subprocess.run(command, shell=True, cwd=node.root, check=True)
+
+
+def no_tls(pair, node):
+    with_tls(pair)
+    node.tls_folder = None
+
+
+def other_authority(pair, node):
+    """Its certificate is of another CA, and it trusts both."""
+    trusted = (with_tls(pair) / "ca.crt").read_bytes()
+    node.tls_folder = make_certificates(pair.folder / "other", node.name)
+    with (node.tls_folder / "ca.crt").open("ab") as file:
+        file.write(trusted)
+
+
+def expired(pair, node):
+    issue(with_tls(pair), node.name, days=1, begun_days_ago=3)
+
+
+def not_yet_valid(pair, node):
+    issue(with_tls(pair), node.name, days=9, begun_days_ago=-3)
+
+
+def certificate_of_another(pair, node):
+    issue(with_tls(pair), node.name, days=99, name="gamma")
+
+
+def not_the_pinned(pair, node):
+    with_tls(pair)
+    other, table = pair.other(node), f"[peers.{node.name}]"
+    text = other.config_text().replace(table, f'{table}\nfingerprint = "{"0" * 64}"')
+    other.config_text = lambda: text
+
+
+#: What is wrong with one node, the code on that node, and the code on the other. 0.1.0 has none.
+MISTAKES = [
+    (no_ports, "PORT_CLOSED", "PORT_CLOSED"),
+    (other_name, "WRONG_NODE", "WRONG_NODE"),
+    (other_volume, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
+    (other_volume_and_cannot_be_dialled, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
+    (other_size, "REFUSED", "REFUSED"),
+    (other_protocol, "", "VERSION"),
+    (no_tls, "TLS_ONE_SIDED", "TLS_ONE_SIDED"),
+    (other_authority, "TLS_REJECTED", "TLS_UNTRUSTED"),
+    (expired, "TLS_REJECTED", "TLS_EXPIRED"),
+    (not_yet_valid, "TLS_REJECTED", "TLS_EXPIRED"),
+    (certificate_of_another, "TLS_REJECTED", "TLS_NAME"),
+    (not_the_pinned, "TLS_REJECTED", "TLS_PIN"),
+]
+IN_QUICK_RUN = {(other_volume_and_cannot_be_dialled, "beta"), (not_the_pinned, "alpha")}
+
+
+@pytest.mark.parametrize(
+    ("mistake", "on", "here", "there"),
+    [
+        pytest.param(
+            mistake,
+            on,
+            *codes,
+            id=f"{mistake.__name__}-{on}",
+            marks=() if (mistake, on) in IN_QUICK_RUN else pytest.mark.slow,
+        )
+        for mistake, *codes in MISTAKES
+        for on in ("alpha", "beta")
+    ],
+)
+def test_both_nodes_name_a_mistake_in_the_setup(pair, mistake, on, here, there):
+    node = getattr(pair, on)
+    mistake(pair, node)
+    for each in pair.nodes:
+        each.write_config()
+    pair.start()
+    for each, code in ((node, here), (pair.other(node), there)):
+        if code:
+            advice = problem_of(each, f"LINK_{code}")["next"]
+            assert advice.startswith("start repld") == (code == "PORT_CLOSED")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on", ["alpha", "beta"])
+@pytest.mark.parametrize(
+    ("order", "undo", "code"),
+    [
+        ("disconnect r0", "connect r0", "LINK_DISABLED"),
+        ("volume stop r0", "volume start r0", "LINK_PEER_STOPPED"),
+    ],
+)
+def test_peer_names_an_operators_order_until_it_is_undone(pair, on, order, undo, code):
+    node = getattr(pair, on)
+    pair.start_in_sync()
+    node.ctl_ok(*order.split())
+    assert f"on {on}: " in problem_of(pair.other(node), code)["next"]
+    node.ctl_ok(*undo.split())
+    pair.wait_in_sync()
+    assert [each.peer_of()["link_problem"] for each in pair.nodes] == [None, None]
+
+
+@contextlib.contextmanager
+def server(port, reply):
+    """Answer each connection with `reply`; with None, hold it and say nothing."""
+    held = []
+
+    def serve():
+        with contextlib.suppress(OSError):
+            while True:
+                held.append(sock := listener.accept()[0])
+                sock.recv(preamble.PREAMBLE_BYTES)
+                if reply is not None:
+                    sock.sendall(reply)
+                    sock.shutdown(socket.SHUT_WR)
+
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join()
+            for sock in held:
+                sock.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("on", "has_tls"), [("alpha", False), ("beta", False), ("alpha", True)])
+@pytest.mark.parametrize(
+    ("reply", "code"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n" * 4, "LINK_NOT_A_PEER"),
+        (preamble.encode_refusal("wrong-node", "This is gamma."), "LINK_WRONG_NODE"),
+        (b"", "LINK_CLOSED"),
+        (None, "LINK_SILENT"),
+    ],
+    ids=["web", "gamma", "closes", "hangs"],
+)
+def test_node_names_what_answers_in_place_of_its_peer(on, has_tls, reply, code):
+    with Pair.make(timeouts=QUICK) as pair:
+        node = getattr(pair, on)
+        if has_tls:
+            with_tls(pair)
+            node.write_config()
+        with server(node.peer[1], reply):
+            node.start()
+            problem_of(node, code)
+
+
+@pytest.mark.slow
+def test_preamble_of_another_release_is_named(pair):
+    pair.beta.start()
+    hello = bytearray(preamble.encode(preamble.Preamble("r0", "alpha", "beta")))
+    hello[9] = 2
+    with socket.create_connection(("127.0.0.1", pair.beta.peer_port)) as sock:
+        sock.sendall(hello)
+        problem_of(pair.beta, "LINK_VERSION")
+
+
+@pytest.mark.slow
+def test_worker_without_usable_tls_files_says_so_and_recovers(pair):
+    folder = with_tls(pair)
+    for node in pair.nodes:
+        node.write_config()
+    pair.start_in_sync()
+    shutil.move(folder / "beta.key", folder / "away")
+    pair.beta.signal_worker(9)
+    assert "beta.key" in problem_of(pair.beta, "LINK_TLS_FILES")["why"]
+    shutil.move(folder / "away", folder / "beta.key")
+    pair.wait_in_sync()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["LINK_DROPS", "LINK_CORRUPT"])
+def test_link_that_keeps_failing_is_named_while_it_is_up(code):
+    with Pair.make(counted=True) as pair:
+        pair.start_in_sync()
+        for _ in range(3):
+            before = pair.wire.connections
+            if code == "LINK_DROPS":
+                pair.wire.cut()
+            else:
+                pair.wire.flip_after(Way.FROM_DIALER, 10, 0)
+            wait_for(lambda before=before: pair.wire.connections > before, what="a new connection")
+            pair.wait_in_sync()
+        problem_of(pair.beta, code)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["LINK_SILENT", "LINK_PEER_DISK"])
+def test_primary_points_to_its_peers_disk(ledger, code):
+    with Pair.make(timeouts=QUICK) as pair:
+        disk = pair.mounts.enter_context(FailingDisk.make(pair.beta.folder / "disk"))
+        pair.beta.disk_folder = disk.mount
+        pair.beta.write_config()
+        pair.start_in_sync(primary=pair.alpha)
+        with LedgerClient(ledger, pair.alpha.uri(), region=range(64), flush_every=10) as client:
+            client.wait_acknowledged(50)
+            if code == "LINK_SILENT":
+                disk.hold("write")
+            else:
+                disk.fail("write")
+            try:
+                pair.alpha.wait_volume(lambda v: not v["peers"][0]["member"], "continues alone")
+                assert "disk" in problem_of(pair.alpha, code)["next"]
+            finally:
+                disk.release()
+
+
+@pytest.fixture
+def networked():
+    if no_network_faults():
+        pytest.skip("this machine cannot drop packets in a namespace")
+    with two_machines() as machines:
+        places = {name: Place(ADDRESSES[name], machine.pid) for name, machine in machines.items()}
+        with Pair.make(timeouts=QUICK, places=places) as pair:
+            yield pair, machines
+
+
+def in_network(machine, script):
+    subprocess.run(["nsenter", "-t", str(machine.pid), "-n", "sh", "-ec", script], check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("address", "code"),
+    [("10.9.9.9", "LINK_NO_ROUTE"), ("beta.invalid", "LINK_ADDRESS"), ("", "LINK_TIMEOUT")],
+)
+def test_node_names_why_its_peers_machine_is_out_of_reach(networked, address, code):
+    pair, machines = networked
+    machines["beta"].drop_what_arrives()
+    pair.alpha.peer_address = address or ADDRESSES["beta"]
+    pair.alpha.write_config()
+    pair.alpha.start()
+    assert pair.alpha.peer_address in problem_of(pair.alpha, code)["why"]
+
+
+@pytest.mark.slow
+def test_path_that_drops_large_packets_is_named_and_loses_no_write(networked, ledger):
+    pair, machines = networked
+    for machine in machines.values():
+        in_network(machine, "ip link set eth0 mtu 9000")
+    pair.start_in_sync(primary=pair.alpha)
+    with LedgerClient(ledger, pair.alpha.uri(), flush_every=30, region=range(512)) as client:
+        client.wait_acknowledged(100)
+        in_network(
+            machines["beta"],
+            "nft add table ip faults\n"
+            "nft 'add chain ip faults in { type filter hook input priority 0 ; }'\n"
+            "nft add rule ip faults in iifname eth0 meta length gt 1500 drop",
+        )
+        for node in pair.nodes:
+            assert "ping -M do -s 8972 10.0.0." in problem_of(node, "LINK_STALLS")["next"]
+        client.wait_acknowledged(100)
+        machines["beta"].take_what_arrives()
+    assert_no_error_reached(client)
+    assert_promises_kept(pair, pair.alpha, ledger)
