@@ -129,6 +129,7 @@ def test_a_resolution_reads_the_status_before_it_sends_the_command(
     assert result.exit_status == 0, result.err
     assert backend.requests == [
         ("r0", "splitbrain", {}),
+        ("r0", "undo", {}),
         ("r0", "splitbrain-resolve", {"keep": "beta", "by": f"uid {os.getuid()}"}),
     ]
 

@@ -51,9 +51,9 @@ class Outlook:
 def undo_outlook(session: Session, volume: str, node: str, needed_bytes: int | None) -> Outlook:
     """Tell whether `node` has room for that many overwritten bytes; None if they are unknown."""
     try:
-        room = session.client.undo(volume)["rooms"].get(node)
-    except NoSuchThing:
-        room = None  # the daemon is of an earlier release
+        room = session.client.undo(volume).get("rooms", {}).get(node)
+    except ReplError:
+        room = None  # the daemon is of an earlier release, or the command itself will fail
     if room is None:
         why = f"{node} reports no undo area; it may run an earlier release"
         return Outlook(False, f"NO UNDO: {why}. Save its backing first if you may need it.")

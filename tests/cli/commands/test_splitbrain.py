@@ -18,8 +18,11 @@ RESOLVE = "/v1/volumes/r0/splitbrain-resolve"
 KEEP_ALPHA = ("splitbrain", "resolve", "r0", "--keep", "alpha")
 
 
-def serve(daemon: FakeDaemon, found: dict[str, Any]) -> None:
+def serve(daemon: FakeDaemon, found: dict[str, Any], room_bytes: int | None = 1 << 30) -> None:
+    """Serve a split-brain. `room_bytes` is beta's room for an undo; None for an old release."""
     daemon.on("GET", SHOW, (200, found))
+    room = None if room_bytes is None else {"free_bytes": room_bytes, "has_whole": False}
+    daemon.on("GET", "/v1/volumes/r0/undo", (200, {"rooms": {"beta": room}}))
 
 
 # show
@@ -140,6 +143,20 @@ def test_a_choice_on_a_terminal_shows_both_sides_and_asks_for_the_name(
         assert "promoted with --lose-data" in screen.getvalue()
         assert "You keep alpha: what only beta has of r0" in (screen.getvalue())
     assert posted(daemon) == [{"keep": "alpha"}]
+
+
+@pytest.mark.parametrize("room_bytes", [None, 0, 8192, 12288])
+def test_lack_of_room_for_an_undo_is_told_before_the_question_and_stops_no_script(
+    daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch, room_bytes: int | None
+) -> None:
+    serve(daemon, recorded.split_brain_shown(), room_bytes)
+    daemon.on("POST", RESOLVE, (200, {}))
+    scripted = replctl(*KEEP_ALPHA, "--confirm", "r0")
+    assert scripted.exit_status == 0
+    screen = at_a_terminal(monkeypatch, "no\n")
+    assert replctl(*KEEP_ALPHA).exit_status == 7
+    for said in (scripted.err, screen.getvalue().partition("Type the")[0]):
+        assert ("UNDO" in said) == (room_bytes != 12288)
 
 
 @pytest.mark.parametrize("flags", [[], ["--confirm", "r0"]])
