@@ -44,7 +44,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo deb lint test test-all bench-quick bench bench-full bench-scale \
-  bench-failover bench-micro sim torture fuzz screenshot clean
+  bench-failover bench-operations bench-micro sim torture fuzz screenshot clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -126,6 +126,10 @@ bench-failover: ## power cuts, switches, the lease's cost and a saturated machin
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench failover $(REPEATED)
+
+bench-operations: setup ## what a reload, a grow, a verify, the histograms and replctl status cost; 3 minutes
+	@deploy/setup/compile.sh
+	@$(IN_COMPILED)$(PYTHON) -m bench.operations
 
 bench-micro: setup ## what the Python between two system calls costs (bench/README.md)
 	@deploy/setup/compile.sh
