@@ -43,12 +43,11 @@ JSON_FRAMES = sorted(
     {Type.HELLO, Type.DECISION, Type.START, Type.READY, Type.PROMOTE_ASK, Type.PROMOTE_ANSWER}
     | {Type.LEAVE, Type.GOODBYE, Type.STATUS, Type.GENERATION}
     | {Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER}
-    | {Type.GROW, Type.GROW_ANSWER}
+    | {Type.GROW, Type.GROW_ANSWER, Type.VERIFY_STATE}
 )
 DATA_FRAMES = (Type.WRITE, Type.RESYNC_WRITE)
-BARE_FRAMES = sorted(
-    set(Type) - set(JSON_FRAMES) - set(DATA_FRAMES) - {Type.MAP, Type.DIGEST, Type.DIFFERENT}
-)
+BINARY_FRAMES = {Type.MAP, Type.DIGEST, Type.DIFFERENT, Type.VERIFY_ASK, Type.VERIFY_ANSWER}
+BARE_FRAMES = sorted(set(Type) - set(JSON_FRAMES) - set(DATA_FRAMES) - BINARY_FRAMES)
 
 
 # Headers.
@@ -308,6 +307,7 @@ NAMES = {
     Type.FORK: ["clients", "client_names", "kept", "agreed"],
     Type.RESOLVE_ASK: ["number", "keep_me", "generation"],
     Type.RESOLVE_ANSWER: ["number", "agree", "code", "reason", "next"],
+    Type.VERIFY_STATE: ["number", "revision", "runs", "differences", "verified_s"],
     Type.GROW: ["step", "size_bytes"],
     Type.GROW_ANSWER: ["code", "reason", "next", "remaining_bytes"],
 }

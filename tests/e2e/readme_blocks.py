@@ -29,6 +29,7 @@ PAIR_PAGES = (
     "docs/two-nodes.md",
     "docs/operations/daily.md",
     "docs/operations/status.md",
+    "docs/operations/verify.md",
     "docs/operations/split-brain.md",
     "docs/operations/tls.md",
     "docs/operations/mounting.md",

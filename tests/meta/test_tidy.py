@@ -29,6 +29,7 @@ CORE_MAY_IMPORT = {
     "crc32c",
     "dataclasses",
     "enum",
+    "functools",
     "itertools",
     "json",
     "math",
