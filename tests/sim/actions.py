@@ -4,7 +4,7 @@ A new kind of fault or order is one function here (or in a file of its own) unde
 the running scenario, a node and the parameters that `draw` made, and does it if it can be done now.
 `lie=True` marks what only an operator who errs does, `aimed=False` what no aim should use,
 `failover=True` what only seeds with an engine use, `forwarding=True` what only those with
-`export = "any"` use, and `verifying=True` what only those that verify use.
+`export = "any"` use, and `own_seeds=True` what only its own module puts into plans.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Action:
     aimed: bool
     failover: bool
     forwarding: bool
-    verifying: bool
+    own_seeds: bool
 
 
 ACTIONS: dict[str, Action] = {}
@@ -60,13 +60,13 @@ def action(
     aimed: bool = True,
     failover: bool = False,
     forwarding: bool = False,
-    verifying: bool = False,
+    own_seeds: bool = False,
 ) -> Callable[[Do], Do]:
     """Register a function as the action of this name."""
 
     def register(do: Do) -> Do:
         assert name not in ACTIONS, name
-        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover, forwarding, verifying)
+        ACTIONS[name] = Action(name, draw, do, lie, aimed, failover, forwarding, own_seeds)
         return do
 
     return register
@@ -82,7 +82,7 @@ def drawn(
         if (known.lie, known.failover, known.forwarding) == (lie, failover, forwarding)
         and (known.aimed or not aimed)
         and known.name not in AIMS
-        and not known.verifying
+        and not known.own_seeds
     ]
 
 

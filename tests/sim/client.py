@@ -61,6 +61,7 @@ class Client:
         #: What the last connection did not answer, to be sent again.
         self._unacknowledged: list[Op] = []
         self._steps = 0
+        self._size_bytes = world.geometry.first_bytes or world.geometry.size_bytes
         self._paused_until_s = 0.0
         choice = world.dice.clients
         last = world.geometry.size_bytes - load.area_bytes
@@ -115,6 +116,7 @@ class Client:
         self.node, self.closed_for = node, ""
         node.client_port.attach(self)
         unanswered, self._unacknowledged = self._unacknowledged, []
+        unanswered = [op for op in unanswered if op.offset + op.length <= node.core.served_bytes]
         for index, op in enumerate(unanswered):
             # The history of both nodes tells the two requests apart by their versions.
             if not self.submit(op.again(self.world.next_version() if self.load.rides else 0)):
@@ -193,12 +195,15 @@ class Client:
 
     def _random_range(self) -> tuple[int, int]:
         choice, load = self.world.dice.clients, self.load
-        size_bytes = self.world.geometry.size_bytes
+        if self.node is not None and self.node.running:
+            self._size_bytes = self.node.core.served_bytes
+        size_bytes = self._size_bytes
         if choice.random() < load.huge:
             length = min(size_bytes, HUGE_BYTES)
             offset = choice.randrange((size_bytes - length) // SECTOR_BYTES) * SECTOR_BYTES
             return offset, length
-        area = choice.choice(self._areas)
+        # While the volume is smaller than it will be, an area beyond its end lies at that end.
+        area = min(choice.choice(self._areas), size_bytes - load.area_bytes)
         offset = area + choice.randrange(load.area_bytes // SECTOR_BYTES) * SECTOR_BYTES
         longest = load.longest_bytes // SECTOR_BYTES
         sectors = choice.choice((1, 1, 8, 8, choice.randint(1, longest)))

@@ -144,6 +144,9 @@ class Cover:
         alpha, beta = (self._present(node) for node in self._world.nodes.values())
         if alpha is None or beta is None:
             return
+        sizes = [(each.volume.size_bytes, each.volume.record.size_bytes) for each in (alpha, beta)]
+        if len({*sizes[0], *sizes[1]}) > 1:
+            return  # one grows first, which only `ask` can follow
         decision = decide(alpha.hello, beta.hello)
         if decision.action in SOURCE_ACTIONS:
             source, target = alpha, beta

@@ -81,6 +81,12 @@ class SectorDisk:
             versions.append(view[start : start + SECTOR_BYTES])
         image[offset : offset + length] = view
 
+    def overwrite_durably(self, offset: int, data: bytes) -> None:
+        """Write whole sectors and make them, and nothing else, durable."""
+        self.image[offset : offset + len(data)] = data
+        for place in [each for each in self._unsynced if offset <= each < offset + len(data)]:
+            del self._unsynced[place]
+
     def begin_sync(self) -> SyncMark:
         """Note what a sync that begins now has to make durable."""
         return {place: len(versions) - 1 for place, versions in self._unsynced.items()}
@@ -155,6 +161,8 @@ class DataDisk(SectorDisk):
     def __init__(self, size_bytes: int) -> None:
         super().__init__(size_bytes)
         self.allocated = bytearray((size_bytes + BLOCK_BYTES - 1) // BLOCK_BYTES)
+        #: Beyond this offset the disk holds old bytes; see `growth_work.py`.
+        self.zeroed_bytes = size_bytes
 
     def write(self, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Write data; its blocks are holes no more."""

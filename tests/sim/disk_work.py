@@ -13,14 +13,17 @@ from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import Done, IoThreads
 from repl.core.model.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
 from repl.store.metadata.commit import Metadata
+from repl.store.metadata.format import Layout
+from tests.sim import growth_work
 from tests.sim.cells import Event
-from tests.sim.disk import SECTOR_BYTES, Operation, SyncMark
+from tests.sim.disk import SECTOR_BYTES, Operation, SectorDisk, SyncMark
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -29,6 +32,11 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
 
 _ZEROES = bytes(SECTOR_BYTES)
+
+
+def metadata_disk(size_bytes: int) -> SectorDisk:
+    """Return an empty metadata file for a volume of this size."""
+    return SectorDisk(-(-Layout.for_volume(size_bytes).file_bytes // SECTOR_BYTES) * SECTOR_BYTES)
 
 
 class _Recorder:
@@ -160,7 +168,6 @@ class DiskWork:
         self._sync_waiting = 0
         background = cast(IoThreads, _Threads(node, "zeroings", 4))
         self._writer = Writer(volume, backing, self._disk, cached, background, node.disk_failed)
-        self._block_bytes = 1 << volume.maps.remaining.block_shift
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
         intents = volume.maps.intents
@@ -175,6 +182,9 @@ class DiskWork:
 
     def commit(self, commit: Commit) -> None:
         """Begin a commit."""
+        if commit.record and commit.record.size_bytes != self._metadata.record.size_bytes:
+            self._commit_new_size(commit, commit.record)
+            return
         self._check_cleared_intents(commit)
         prepared = self._metadata.prepare(commit)
         recorder = _Recorder()
@@ -182,9 +192,7 @@ class DiskWork:
         self._metadata.carry_out(prepared)
         self._metadata._file = file
         if commit.record is not None:
-            self._node.world.lines.mark_begins(self._node, commit.record)
-            if commit.record.everything_suspect and not self._node.core.failed:
-                self._node.world.claim_given_up(self._node)
+            self._record_begins(commit.record)
         self._node.laws.commit_begins(commit)
         core = self._node.core
         bounded = core.is_primary and not core.state.intents.suspect.count
@@ -192,6 +200,43 @@ class DiskWork:
             self._node.laws.check_bound(core.state.intents.limit, core.state.intents.doublings)
         self._bounded = bounded
         self._commit_step(commit, recorder.steps, 0)
+
+    def _record_begins(self, record: VolumeRecord) -> None:
+        self._node.world.lines.mark_begins(self._node, record)
+        if record.everything_suspect and not self._node.core.failed:
+            self._node.world.claim_given_up(self._node)
+
+    def _commit_new_size(self, commit: Commit, record: VolumeRecord) -> None:
+        """Write a new metadata file, which takes the old one's name a little later."""
+        node, intents = self._node, self._node.core.maps.intents
+        successor = metadata_disk(record.size_bytes)
+        self._metadata.carry_out_in(successor, self._metadata.prepare(commit))
+        self._record_begins(record)
+        self._bounded = False
+        self._intent_pages = {
+            page.page_no: int.from_bytes(page.bits, "little")
+            for page in commit.pages
+            if page.map is MapName.INTENTS
+        }
+
+        def rename() -> None:
+            if node.meta.failing:
+                node.metadata_failed(OSError(errno.EIO, "the disk does not write"))
+                return
+            node.effect()
+            node.meta = successor
+            growth_work.show_new_space(node.data, record.size_bytes)
+            node.effect()
+            for look in node.world.on_record:
+                look()
+            node.later(0.0, stored)
+
+        def stored() -> None:
+            node.laws.resized(intents)
+            self._committed(commit)
+
+        delay_s = node.world.disk_delay_s(node) * 4
+        node.later(delay_s, lambda: node.unless_held("commits", rename))
 
     def _check_cleared_intents(self, commit: Commit) -> None:
         """The store samples what a commit takes out of the intents, so that must be durable."""
@@ -324,7 +369,7 @@ class DiskWork:
                     node.disk_failed(f"read for a resync: {error}")
                     return
                 if digest:
-                    digests = digests_of(bytearray(data), self._block_bytes)
+                    digests = digests_of(bytearray(data), 1 << node.core.maps.remaining.block_shift)
                 else:
                     self.ready[number] = data
             told = lambda: report(hole_end, digests)  # noqa: E731

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from types import ModuleType
 
 from repl.core import timers, wire
+from repl.core.cluster import connect
 from repl.core.model import intents, record
 from repl.core.replication import checkpoint, receiver, writes
 from repl.core.resync import recovery, source
@@ -49,6 +50,10 @@ class Geometry:
     remembered_writes: int = 64
     frame_bytes: int = 256 << 10
     receive_buffer_bytes: int = 2 * MIB
+    #: For a volume that grows to `size_bytes`: its configured size, and the size above which its
+    #: blocks double and its extents quadruple.
+    first_bytes: int = 0
+    coarse_from_bytes: int = 1 << 40
 
     def __post_init__(self) -> None:
         assert self.size_bytes % 512 == 0 and (self.page_bytes + 64) % 512 == 0
@@ -87,14 +92,17 @@ def random_geometry(choice: random.Random) -> Geometry:
 def applied(geometry: Geometry) -> Iterator[None]:
     """Give the core, the link and the store these sizes, and take them back at the end."""
 
-    def shift(_size_bytes: int) -> int:
-        return geometry.extent_shift
+    def extent_shift(size_bytes: int) -> int:
+        return geometry.extent_shift + 2 * (size_bytes > geometry.coarse_from_bytes)
+
+    def block_shift(size_bytes: int) -> int:
+        return geometry.block_shift + (size_bytes > geometry.coarse_from_bytes)
 
     frame_max = geometry.frame_bytes + wire.HEADER_BYTES
     values: list[tuple[ModuleType, str, object]] = [
-        (record, "extent_shift_for", shift),
-        (metadata_format, "extent_shift_for", shift),
         (record, "BLOCK_SHIFT_MIN", geometry.block_shift),
+        *((module, "extent_shift_for", extent_shift) for module in _SIZING),
+        *((module, "block_shift_for", block_shift) for module in (*_SIZING, connect)),
         (record, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (metadata_format, "DIRTY_PAGE_BYTES", geometry.page_bytes),
         (source, "CHUNK_BYTES", geometry.chunk_bytes),
@@ -131,3 +139,5 @@ def applied(geometry: Geometry) -> Iterator[None]:
 
 #: The modules that hold the one declared limit of a frame's payload.
 _FRAME_LIMITED = (wire, writes, receiver, connection)
+#: The modules that derive the sizes of blocks and extents from that of the volume.
+_SIZING = (record, metadata_format, durability)

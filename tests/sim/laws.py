@@ -7,6 +7,7 @@ import json
 from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, cast
 
+from repl.core.model.bitmap import Bitmap
 from repl.core.model.lineage import Origin
 from repl.core.model.outbox import Commit, MapName, SendJob
 from repl.core.model.record import Bitmaps, VolumeRecord
@@ -90,6 +91,11 @@ class Laws:
             self.stored(commit.record)
             self._lineage_grows(old, self.record)
 
+    def resized(self, intents: Bitmap) -> None:
+        """A commit that is about to be done replaces all intents, and gives them this geometry."""
+        self._shift = intents.block_shift
+        self._intents = dict.fromkeys(range(intents.page_count), 0)
+
     def stored(self, record: VolumeRecord) -> None:
         """This is what a restart would read."""
         self.record = record
@@ -160,7 +166,7 @@ class Laws:
     # covers: drbd/uuid_send_receive_race
     def sent(self, job: SendJob) -> None:
         """A frame leaves: what it says is stored."""
-        kind, seq, _offset, _length, generation, _flags, source = job
+        kind, seq, offset, _length, generation, _flags, source = job
         record = self.record
         if generation and generation not in self._known:
             raise self._broken(f"{Type(kind).name} under a generation not stored")
@@ -171,6 +177,8 @@ class Laws:
                 raise self._broken(f"{Type(kind).name} shows what is not stored")
         elif kind == Type.GENERATION_STORED and [entry.id for entry in record.lineage[:1]] != [seq]:
             raise self._broken("it confirms a generation that it has not stored")
+        elif kind == Type.RESIZED and offset > record.size_bytes:
+            raise self._broken("it announces a size that it has not stored")
         elif kind == Type.PROMOTE_ANSWER:
             assert isinstance(source, bytes)
             if json.loads(source)["agree"] and record.is_primary:

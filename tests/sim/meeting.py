@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import SendJob
 from repl.core.model.states import Phase
+from repl.core.model.verdict import granted
 from repl.core.volume import Volume
 from repl.core.wire import Type
 
@@ -88,6 +89,8 @@ class Meeting:
                     volume.metadata_done(box.commit.number)
                 if box.sync:
                     volume.sync_done(box.sync)
+                for step in box.growth or ():
+                    volume.growth_done(step.number, granted(""))
                 for job in box.send.get(_peer(volume), ()):
                     self._frames.append((self._other(volume), job))
                 self._broken |= bool(box.drop)

@@ -19,13 +19,13 @@ from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import ReplError
 from repl.store.metadata.commit import Loaded, Metadata
-from repl.store.metadata.format import Layout
 from repl.store.stamp import BackingKind, Stamp
+from tests.sim import growth_work
 from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import DataDisk, Loss, SectorDisk
-from tests.sim.disk_work import DiskWork
+from tests.sim.disk_work import DiskWork, metadata_disk
 from tests.sim.forwarding.port import GatewayPort
 from tests.sim.laws import Laws
 from tests.sim.ledger import Ledger, Op
@@ -68,7 +68,7 @@ class Node:
         self.ledger: Ledger = world.ledger
         size_bytes = world.geometry.size_bytes
         self.data = DataDisk(size_bytes)
-        self.meta = SectorDisk(-(-Layout.for_volume(size_bytes).file_bytes // 512) * 512)
+        self.meta: SectorDisk = metadata_disk(size_bytes)
         self.boot_number = 0
         self.incarnation = 0
         self.running = False
@@ -86,6 +86,10 @@ class Node:
         self.held: set[str] = set()
         #: No new block can be allocated on the data disk. Outlives the process.
         self.full = False
+        #: The backing cannot become larger. Outlives the process.
+        self.has_no_room = False
+        #: The size and the generation for which `check_served` has last run.
+        self._served = (0, 0)
         self._waiting: list[Callable[[], None]] = []
         self.fuse: int | None = None
         self.fuse_loses_power = False
@@ -138,15 +142,17 @@ class Node:
 
     def make_metadata(self, *, known_zeroes: bool) -> None:
         """What `repld` does when a volume is first opened."""
-        self.meta = SectorDisk(self.meta.size_bytes)
+        size_bytes = self.world.geometry.first_bytes or self.data.size_bytes
+        growth_work.limit_to(self.data, size_bytes)
+        self.meta = metadata_disk(size_bytes)
         self.started = True
         record = VolumeRecord(
             node_id=self.node_id,
-            size_bytes=self.data.size_bytes,
+            size_bytes=size_bytes,
             known_zeroes=known_zeroes,
             peers=(PeerRecord(self.peer),),
         )
-        Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, self.data.size_bytes))
+        Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, size_bytes))
 
     def stored(self) -> Loaded:
         """What the metadata file holds at this moment, as a restart would read it."""
@@ -409,6 +415,11 @@ class Node:
     def _look(self) -> None:
         """Notice what the turn changed, for the checkers."""
         volume, world = self.core, self.world
+        if world.geometry.first_bytes and volume.is_primary:
+            served = (volume.served_bytes, self.laws.record.generation.id)
+            if served != self._served:
+                self._served = served
+                growth_work.check_served(self)
         session = volume.state.peers[self.peer]
         seen = (
             volume.is_primary,
@@ -477,6 +488,8 @@ class Node:
             self.work.copy(copy)
         if box.sync:
             self.work.sync(box.sync)
+        for job in box.growth or ():
+            growth_work.carry_out(self, job)
         if box.abandon_clients:
             self.client_port.abandon()
         for op in box.forget:

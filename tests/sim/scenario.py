@@ -10,7 +10,7 @@ from functools import partial
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, orders, unmounted
+from tests.sim import actions, failover, growth, orders, unmounted
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
@@ -28,7 +28,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, orders, unmounted, verifying)
+KINDS = (actions, failover, forwarding, growth, orders, unmounted, verifying)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -111,6 +111,9 @@ class Scenario:
                 self._calm()
             if self.plan.verifies:
                 verifying.drill(self)
+                self._calm()
+            if self.plan.geometry.first_bytes:
+                growth.drill(self)
                 self._calm()
             if self.plan.drill:
                 self._drill()
@@ -401,6 +404,8 @@ def plan_of(seed: int) -> Plan:
         plan = failover.with_failover(plan)
     elif seed % 10 in FORCED_SEEDS:
         plan = forced(plan, honest)
+    if seed in growth.SEEDS:
+        plan = growth.with_growth(plan)
     if forwarding.has_forwarding(seed):
         plan = forwarding.with_forwarding(plan)
     return verifying.with_verify(plan) if verifying.has_verify(seed) else plan

@@ -53,6 +53,8 @@ class Rule(enum.Enum):
     PINNED = "pinned"
     #: A gateway keeps a request or a result that no client needs.
     KEPT_REQUESTS = "kept-requests"
+    #: Clients get a size that a member lacks, or a grow without faults fails or reconnects.
+    SIZE = "served-size"
     #: A verify lists a block in which the replicas were always equal.
     FALSE_DIFFERENCE = "false-difference"
     #: A verify passes a damaged block, or findings drop one that is not durably repaired.

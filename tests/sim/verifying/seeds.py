@@ -70,7 +70,7 @@ def _draw_damage(choice: random.Random):
     return (choice.choice((1, 3, 12)), choice.getrandbits(30))
 
 
-@action("damage", _draw_damage, verifying=True)
+@action("damage", _draw_damage, own_seeds=True)
 def damage(scenario: Scenario, node: Node, values) -> None:
     """Damage sectors, most of them where clients write."""
     choice, size_bytes = random.Random(values[1]), node.data.size_bytes
@@ -95,7 +95,7 @@ def _draw_verify(choice: random.Random):
     return (offset, choice.choice((0, 0, 2 << 20)), choice.choice((0, 0, 2)), choice.random() < 0.5)
 
 
-@action("verify", _draw_verify, verifying=True)
+@action("verify", _draw_verify, own_seeds=True)
 def verify(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify`, which tries again while the peer has not answered."""
     order = Order("", values[0], 0, values[1], values[2], resumes=values[3])
@@ -103,19 +103,19 @@ def verify(scenario: Scenario, node: Node, values) -> None:
     scenario.world.clock.after(0.1, lambda: _order(node, order))
 
 
-@action("stop-verify", verifying=True)
+@action("stop-verify", own_seeds=True)
 def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
     if node.running and not node.stopping:
         node.admin(lambda number: node.core.verification.stop(number, "uid 0"), lambda _: None)
 
 
-@action("repair", lambda choice: (choice.choice(NODE_NAMES),), verifying=True)
+@action("repair", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
 def repair(_scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
     _order(node, Order(source=values[0]))
 
 
-@action("read-bad", verifying=True)
+@action("read-bad", own_seeds=True)
 def read_bad(scenario: Scenario, _node: Node, _values) -> None:
     """The primary mends its bad sectors, as after failed reads of a client."""
     if (node := scenario.world.primary()) is None or node.backlog.frozen:

@@ -1,0 +1,105 @@
+"""Seeds in which the volume grows: their plans, their faults, and what must hold at their end."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+from repl.core.model.verdict import Verdict
+from tests.sim import actions
+from tests.sim.actions import ACTIONS, Values, action
+from tests.sim.disk import SECTOR_BYTES
+from tests.sim.plan import NODE_NAMES, Plan, Step
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.scenario import Scenario
+
+#: The seeds in which the volume grows. They have every engine, and `export = "any"`, in turn.
+SEEDS = range(4_000_000, 5_000_000)
+#: The faults that a step may aim at the middle of a grow.
+STRIKES = ("crash", "power", "fuse", "power-both", "cut", "stop", "switch", "burst", "grow")
+#: How long a grow may take once all is well.
+GROW_S = 30.0
+MIB = 1 << 20
+
+
+def with_growth(plan: Plan) -> Plan:
+    """Return the plan with a volume that begins small, and with grows among its steps."""
+    choice = random.Random(f"growth {plan.seed}")
+    size_bytes = max(plan.geometry.size_bytes, 3 * MIB)
+    first_bytes = size_bytes // 3 // SECTOR_BYTES * SECTOR_BYTES
+    geometry = replace(
+        plan.geometry,
+        size_bytes=size_bytes,
+        first_bytes=first_bytes,
+        coarse_from_bytes=choice.randrange(first_bytes, (first_bytes + size_bytes) // 2),
+        block_shift=min(plan.geometry.block_shift, 13),
+    )
+    rounds = []
+    for steps in map(list, plan.rounds):
+        for _ in range(choice.randint(2, 5)):
+            name = choice.choice(("grow", "grow", "grow", "no-room"))
+            wait_s = choice.choice((0.0, 0.001, 0.01, 0.05, 0.5, 3.0)) * choice.random()
+            group = [Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))]
+            if choice.random() < 0.5:
+                strike = choice.choice(STRIKES)
+                values = ACTIONS[strike].draw(choice)
+                group.append(Step(strike, choice.choice(NODE_NAMES), choice.random(), values))
+            place = choice.randint(0, len(steps))
+            steps[place:place] = group
+        rounds.append(tuple(steps))
+    return replace(plan, geometry=geometry, rounds=tuple(rounds), image_on=())
+
+
+@action("grow", lambda choice: (choice.choice((0.0, 0.002, 0.05, 0.15)),), own_seeds=True)
+def grow(scenario: Scenario, node: Node, values: Values) -> None:
+    """`replctl volume grow`, by this part of the largest size."""
+    if node.running and not node.stopping:
+        most_bytes = scenario.plan.geometry.size_bytes
+        more_bytes = int(most_bytes * cast(float, values[0])) // SECTOR_BYTES * SECTOR_BYTES
+        _order(node, min(node.core.served_bytes + more_bytes, most_bytes))
+
+
+@action("no-room", lambda choice: (choice.choice((0.5, 3.0, 10.0)),), own_seeds=True)
+def no_room(scenario: Scenario, node: Node, values: Values) -> None:
+    """For a while, this node's backing cannot become larger."""
+    scenario.world.fault(node.name, "has no room to grow")
+    node.has_no_room = True
+    scenario.world.clock.after(cast(float, values[0]), lambda: setattr(node, "has_no_room", False))
+
+
+def _order(node: Node, size_bytes: int) -> list[Verdict]:
+    verdicts: list[Verdict] = []
+
+    def answered(verdict: Verdict) -> None:
+        if verdict.ok and node.core.served_bytes < size_bytes:
+            raise Violation(Rule.SIZE, f"{node.name} reports a grow that its clients do not get")
+        verdicts.append(verdict)
+
+    node.say(f"volume grow {size_bytes}")
+    node.admin(lambda number: node.core.grow(number, size_bytes), answered)
+    return verdicts
+
+
+def drill(scenario: Scenario) -> None:
+    """All is well: grow to the largest size under load. The peers must stay connected."""
+    world, size_bytes = scenario.world, scenario.plan.geometry.size_bytes
+    nodes = list(world.nodes.values())
+    scenario.run_until(actions.CONTACT_S * 3, lambda: not any(n.has_no_room for n in nodes))
+    if not world.established():
+        return
+
+    def connections() -> list[int]:
+        return [node.core.state.peers[node.peer].connection_number for node in nodes]
+
+    before = connections()
+    verdicts = _order(world.dice.world.choice(nodes), size_bytes)
+    scenario.run_until(GROW_S, lambda: bool(verdicts))
+    scenario.run(0.5)
+    served = [node.core.served_bytes for node in nodes]
+    if not (verdicts and verdicts[0].ok) or served != [size_bytes] * 2 or connections() != before:
+        text = f"a grow to {size_bytes} ends with {verdicts}, and the sizes {served}"
+        raise Violation(Rule.SIZE, f"{text}; connections {before} became {connections()}")
