@@ -235,17 +235,18 @@ class PeerSettings:
     )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeSettings:
     name: str
     size_bytes: int = setting(
         Key(
             "size",
             kinds.SIZE,
-            "The volume's size: 1 MiB to 64 TiB, the same on both nodes. It is rounded down to a "
-            "multiple of 4096.",
-            'size = "10GiB"',
-        )
+            "The size with which the volume is created: 1 MiB to 64 TiB, the same on both nodes. "
+            "It is rounded down to a multiple of 4096. `replctl volume grow` changes it later.",
+            default_text="the smaller of the two backings, which must exist",
+        ),
+        default=0,
     )
     backing: str = setting(
         Key(

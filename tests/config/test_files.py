@@ -29,7 +29,7 @@ def test_problem_in_a_fragment_names_the_fragment(tmp_path: Path) -> None:
         load(tmp_path, NODE + NBD + PEER + VOLUME)
     lines = refusal.value.why.split("\n")
     assert f"{fragment}: volumes.r1.siez: unknown key; did you mean 'size'?" in lines
-    assert f'{fragment}: volumes.r1.size: required; add  size = "10GiB"' in lines
+    assert f'{fragment}: volumes.r1.backing: required; add  backing = "/srv/repl/r0.img"' in lines
 
 
 @pytest.mark.covers("drbd/add-path-multiple-times")

@@ -183,7 +183,6 @@ peers = ["gamma"]
     )
     assert set(found) == {
         'node.listen: needs a host too, as in "127.0.0.1:7790"',
-        'volumes.r0.size: required; add  size = "10GiB"',
         "volumes.r0.siez: unknown key; did you mean 'size'?",
         "volums: unknown key; did you mean 'volumes'?",
         "node.name: the name 'al pha' is not usable; a name is 1 to 63 letters, digits, '.', '_' "
@@ -213,7 +212,7 @@ def test_odd_keys_are_quoted_so_that_no_control_character_is_printed(tmp_path: P
     assert found == ['nbd."a\\x1b[31m b": unknown key']
 
 
-@pytest.mark.parametrize("key", ["size", "backing", "peers"])
+@pytest.mark.parametrize("key", ["backing", "peers"])
 def test_volume_keys_are_required(tmp_path: Path, key: str) -> None:
     kept = [line for line in VOLUME.splitlines() if not line.startswith(key)]
     [line] = problems(tmp_path, NODE + NBD + PEER + "\n".join(kept))

@@ -60,7 +60,11 @@ def configuration(
         peers={"beta": PeerSettings("beta", (Address("127.0.0.1", 7799),))},
         volumes={
             name: VolumeSettings(
-                name, SIZE_BYTES, str(folder / f"{name}.img"), ("beta",), export=export
+                name=name,
+                size_bytes=SIZE_BYTES,
+                backing=str(folder / f"{name}.img"),
+                peers=("beta",),
+                export=export,
             )
             for name in volumes
         },
