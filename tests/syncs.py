@@ -23,6 +23,7 @@ NO_SYNC = "box.sync"
 _MADE = "store/test_open_power_loss.py::"
 _METADATA = "store/metadata/test_commit_power_loss.py::"
 _OPENS = f"{_MADE}test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made"
+_GROWS = "store/test_growth.py::test_a_power_cut_leaves_the_old_or_the_new_size"
 _UNDO = "undo/test_power_loss.py::"
 _SAVED_FIRST = f"{_UNDO}test_no_block_is_overwritten_before_it_is_saved"
 _UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_durable"
@@ -61,6 +62,9 @@ PROOFS = {
     "repl/store/metadata/commit.py::Metadata.carry_out 3": (
         f"{_METADATA}test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost"
     ),
+    "repl/store/metadata/commit.py::Metadata.carry_out_in": _GROWS,
+    "repl/store/metadata/file.py::DiskMetadataFile.hand_over": _GROWS,
+    "repl/store/growth.py::prepare": _GROWS,
     "repl/store/metadata/commit.py::Metadata._repair": (
         "store/metadata/test_commit.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
     ),

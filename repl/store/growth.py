@@ -29,6 +29,7 @@ from repl.store.stamp import BackingKind
 #: pieces double while each takes less than `PIECE_S`, and halve while each takes twice as long.
 PIECE_BYTES_MIN: Final = 4 << 20
 PIECE_S: Final = 0.025
+_SCAN_BYTES: Final = 1 << 20
 
 #: Gets the number of bytes that are left. It may raise to stop the work.
 Progress = Callable[[int], None]
@@ -43,40 +44,68 @@ class NoRoom(Exception):
         self.next_step = next_step
 
 
-def check_room(store: Store, name: str, size_bytes: int) -> None:
+def check_room(store: Store, size_bytes: int) -> None:
     """Raise NoRoom unless the replica can have this size. Changes nothing. Raises OSError."""
     backing = store.backing
     if not kinds.SIZE_BYTES_MIN <= size_bytes <= kinds.SIZE_BYTES_MAX:
         raise NoRoom(f"a volume has 1 MiB to 64 TiB, not {size_bytes} bytes", "give such a size")
     if size_bytes % kinds.BLOCK_BYTES:
         raise NoRoom(f"{size_bytes} is no multiple of {kinds.BLOCK_BYTES}", "give such a size")
-    if size_bytes < backing.size_bytes:
-        _check_content_fits(store, name, size_bytes)
-    elif backing.kind is BackingKind.BLOCK:
+    if backing.kind is BackingKind.BLOCK:
         device_bytes = os.lseek(backing.fileno(), 0, os.SEEK_END)
         if device_bytes < size_bytes:
             raise NoRoom(
                 f"the device {backing.path} has {device_bytes} bytes, not {size_bytes}",
                 f"enlarge it, as with lvextend --size {size_bytes}B {quote(backing.path)}",
             )
-    else:
+    elif size_bytes > backing.size_bytes:
         _check_file(backing, size_bytes)
     needed_bytes = min(Layout.for_volume(size_bytes).used_bytes(1), RESERVE_BYTES_MAX)
     folder = os.path.dirname(store.metadata_path)
     _check_free(folder, os.statvfs(folder), needed_bytes)
 
 
-def _check_content_fits(store: Store, name: str, size_bytes: int) -> None:
-    """Refuse to cut off the data of an adopted replica whose size is still open."""
-    if store.metadata.record.fresh:
+def check_no_data_is_cut(store: Store, name: str, size_bytes: int, progress: Progress) -> None:
+    """Raise NoRoom if a replica whose size is still open may have data beyond `size_bytes`.
+
+    Content that does not state its length counts as reaching the end. Raises OSError.
+    """
+    path, end = store.backing.path, store.backing.size_bytes
+    if size_bytes >= end or store.metadata.record.fresh:
         return
-    objection = read_content(store.backing.path).objection(name, size_bytes)
-    if objection is not None:
-        raise NoRoom(
-            objection.cause,
-            f"give the peer a backing of {store.backing.size_bytes} bytes, and run there: "
-            f"replctl volume adopt {name} --discard",
-        )
+    advice = (
+        f"give the peer a backing of {end} bytes, and run there: "
+        f"replctl volume adopt {name} --discard"
+    )
+    content = read_content(path)
+    if (objection := content.objection(name, size_bytes)) is not None:
+        raise NoRoom(objection.cause, advice)
+    if content.end_bytes:
+        return
+    with open(path, "rb", buffering=0) as file:
+        fd = file.fileno()
+        if not (
+            _is_blank(fd, 0, _SCAN_BYTES, progress) and _is_blank(fd, size_bytes, end, progress)
+        ):
+            raise NoRoom(
+                f"{path} holds data that may reach beyond the peer's {size_bytes} bytes",
+                f"{advice}; or, if nobody needs that data, run this command here",
+            )
+
+
+def _is_blank(fd: int, start: int, end: int, progress: Progress) -> bool:
+    while start < end:
+        progress(end - start)
+        try:
+            start = os.lseek(fd, start, os.SEEK_DATA)
+        except OSError as error:  # a block device cannot tell
+            if error.errno == errno.ENXIO:
+                break
+        data = os.pread(fd, max(0, min(_SCAN_BYTES, end - start)), start)
+        if data.count(0) != len(data):
+            return False
+        start += _SCAN_BYTES
+    return True
 
 
 def _check_file(backing: Backing, size_bytes: int) -> None:

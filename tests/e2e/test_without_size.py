@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from tests.e2e.conftest import SMALL_BYTES
-from tests.e2e.test_grow import GROWN_BYTES, connect, stored_size
+from tests.e2e.test_grow import GROWN_BYTES, append_old_bytes, connect, stored_size
 from tests.e2e.test_wrong_disk import image_of, plug_in, start_on_devices
 from tests.support.daemon import MIB
 from tests.support.small_disk import needs_loop
@@ -36,15 +36,26 @@ def test_without_a_size_the_smaller_backing_decides_for_good(small_pair, sizes):
 
 
 @slow
-def test_without_a_size_a_smaller_peer_does_not_cut_off_a_filesystem(small_pair):
+@pytest.mark.parametrize("content", ["filesystem", "unknown", "written"])
+def test_without_a_size_a_smaller_peer_cuts_off_no_data(small_pair, content):
     pair, (alpha, beta) = small_pair, small_pair.nodes
     without_size(pair)
-    subprocess.run(["mkfs.ext4", "-q", image_of(alpha.backing(), GROWN_BYTES)], check=True)
+    image = image_of(alpha.backing(), GROWN_BYTES)
+    if content == "filesystem":
+        subprocess.run(["mkfs.ext4", "-q", image], check=True)
+    elif content == "unknown":
+        append_old_bytes(image)
     plug_in(pair, beta, image_of(beta.folder / "image", SMALL_BYTES))
     pair.start()
     for node in pair.nodes:
         node.wait_closed()
     alpha.ctl_ok("volume", "adopt", "r0")
+    if content == "written":
+        alpha.promote("r0", "--peer-dead", "beta")
+        connect(alpha).pwrite(b"last", GROWN_BYTES - 4)
+    before = image.read_bytes()
     beta.ctl_ok("volume", "adopt", "r0", "--discard", "--confirm", "r0")
-    found = alpha.wait_volume(lambda v: (v.get("growth") or {}).get("problem"), "cannot shrink")
-    assert found["size_bytes"] == GROWN_BYTES
+    refuser = beta if content == "written" else alpha
+    found = refuser.wait_volume(lambda v: (v.get("growth") or {}).get("problem"), "refuses")
+    assert found["growth"]["problem"]["code"] == "GROW_NO_ROOM"
+    assert (stored_size(alpha), image.read_bytes()) == (GROWN_BYTES, before)

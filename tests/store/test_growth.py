@@ -1,5 +1,6 @@
 """A new size in the store: what is refused, what is kept, and what a power cut leaves."""
 
+import fcntl
 import os
 import resource
 from dataclasses import replace
@@ -11,7 +12,7 @@ from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import PeerRecord, block_shift_for
 from repl.store import growth
 from tests.store.power_loss_folder import PowerLossFolder
-from tests.store.test_open import Site
+from tests.store.test_open import GENERATION, Site
 from tests.store.test_open_power_loss import SIZE_BYTES, new_site
 
 GROWN_BYTES = 2 * SIZE_BYTES
@@ -91,9 +92,11 @@ def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch,
 
 def test_the_metadata_stays_locked(site):
     grow(open_with_dirty_block(site), GROWN_BYTES)
-    assert site.refusal(site.open).code == "VOLUME_IN_USE"
+    with site.meta.open() as file, pytest.raises(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_not_configured_keeps_its_dirty_bits(site):
     site.size_bytes = TIB
     open_with_dirty_block(site)
@@ -112,14 +115,14 @@ def test_a_peer_that_is_not_configured_keeps_its_dirty_bits(site):
 @pytest.mark.parametrize("size_bytes", [GROWN_BYTES + 512, 65 * TIB])
 def test_an_impossible_size_is_refused(site, size_bytes):
     with pytest.raises(growth.NoRoom, match=str(size_bytes)):
-        growth.check_room(site.open(), "r0", size_bytes)
+        growth.check_room(site.open(), size_bytes)
 
 
 def test_a_limit_on_file_sizes_is_named(site, monkeypatch):
     store = site.open()
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (SIZE_BYTES, SIZE_BYTES))
     with pytest.raises(growth.NoRoom) as caught:
-        growth.check_room(store, "r0", GROWN_BYTES)
+        growth.check_room(store, GROWN_BYTES)
     assert "LimitFSIZE" in caught.value.next_step
 
 
@@ -136,3 +139,16 @@ def test_a_file_has_its_former_length_after_a_failure(site, monkeypatch):
         grow(store, GROWN_BYTES)
     site.close()
     assert site.image.stat().st_size == size_in(site.root, monkeypatch) == SIZE_BYTES
+
+
+@pytest.mark.parametrize("offset", [0, 2 * SIZE_BYTES, 4 * SIZE_BYTES - 1])
+def test_unknown_data_of_an_adopted_image_is_never_cut_off(site, offset):
+    site.size_bytes = 0
+    with site.image.open("wb") as image:
+        image.truncate(4 * SIZE_BYTES)
+    store = site.adopt(discard=False)
+    store.commit(Commit(1, replace(store.record, lineage=(GENERATION,))))
+    growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)
+    store.backing.pwritev([b"x"], offset)
+    with pytest.raises(growth.NoRoom, match="holds data"):
+        growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)

@@ -68,10 +68,11 @@ class Grower:
             self._thread.close()
 
     def _work(self, job: GrowthJob) -> None:
-        growth.check_room(self._store, self._volume.name, job.size_bytes)
+        store, size_bytes, progress = self._store, job.size_bytes, self._on_progress
+        growth.check_room(store, size_bytes)
         if job.step is Step.PREPARE:
-            size_bytes, needs_zeroes = job.size_bytes, job.needs_zeroes
-            growth.prepare(self._store, size_bytes, self._on_progress, needs_zeroes=needs_zeroes)
+            growth.check_no_data_is_cut(store, self._volume.name, size_bytes, progress)
+            growth.prepare(store, size_bytes, progress, needs_zeroes=job.needs_zeroes)
 
     def _on_progress(self, remaining_bytes: int) -> None:
         if self._is_closed:
