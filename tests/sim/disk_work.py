@@ -170,6 +170,7 @@ class DiskWork:
         self._writer = Writer(volume, backing, self._disk, cached, background, node.disk_failed)
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
+        self._doublings = 0
         intents = volume.maps.intents
         self._intent_pages = {
             page_no: int.from_bytes(intents.page(page_no), "little")
@@ -197,8 +198,10 @@ class DiskWork:
         core = self._node.core
         bounded = core.is_primary and not core.state.intents.suspect.count
         if bounded and self._bounded:
-            self._node.laws.check_bound(core.state.intents.limit, core.state.intents.doublings)
-        self._bounded = bounded
+            # The stored intents may have the width of the last commit, if that one took long.
+            doublings = max(core.state.intents.doublings, self._doublings)
+            self._node.laws.check_bound(core.state.intents.limit, doublings)
+        self._bounded, self._doublings = bounded, core.state.intents.doublings
         self._commit_step(commit, recorder.steps, 0)
 
     def _record_begins(self, record: VolumeRecord) -> None:
