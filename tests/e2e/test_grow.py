@@ -196,7 +196,9 @@ def test_a_device_must_hold_the_size_and_its_old_bytes_are_zeroed(small_pair, le
 
     append_old_bytes(images[1])
     subprocess.run(["losetup", "--set-capacity", beta.backing()], check=True)
-    assert_promises_kept(pair, alpha, ledger)
+    pair.wait_in_sync()
+    ledger.judge_file(beta.backing())
+    assert alpha.backing().read_bytes() == beta.backing().read_bytes()
 
 
 @slow
