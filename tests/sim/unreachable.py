@@ -40,6 +40,7 @@ _TARGET = _rows(_SECONDARY, Phase.TARGET)
 _RECEIVERS = _rows(_SECONDARY, Phase.TARGET, Phase.ESTABLISHED)
 _SOURCES = _both(Phase.SOURCE)
 _VERIFY_FRAMES = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
+_GROW_FRAMES = (Type.GROW, Type.GROW_ANSWER, Type.RESIZED)
 
 #: (events, the only states in which they happen, why in no other)
 _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
@@ -155,7 +156,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "elsewhere it is refused (full_compare.py)",
     ),
     (
-        (Type.PING, Type.PONG, Type.STATUS),
+        (Type.PING, Type.PONG, Type.STATUS, *_GROW_FRAMES),
         _both(*_CONNECTED),
         "frames of an ended connection are discarded",
     ),
@@ -259,6 +260,11 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _rows(_PRIMARY, Phase.ESTABLISHED),
         (Type.VERIFY_ASK, Type.VERIFY_CANCEL),
         "a secondary that has not yet heard of this node's promotion still leads a verify",
+    ),
+    (
+        _both(*_CONNECTED),
+        _GROW_FRAMES,
+        "only the seeds of growth.py grow the volume",
     ),
 )
 
