@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import importlib.util
 from collections.abc import Callable, Iterator, MutableMapping
 
 import click
@@ -43,11 +42,6 @@ VERBS = {
     "tls": "tls:tls",
     "report": "report:report",
     "version": "version:version",
-}
-VERBS = {
-    verb: place
-    for verb, place in VERBS.items()
-    if importlib.util.find_spec(f"repl.cli.commands.{place.partition(':')[0]}")
 }
 
 
