@@ -42,16 +42,19 @@ address=$1; shift
 "$@" --root /var/$address --no-start >/dev/null
 systemd-run -q sh /var/$address/etc/repl/voter/start.sh
 config=/var/$address/etc/repl/repld.toml
-if [ -e $config ]; then
-    printf '[node]\\nweb = "127.0.0.2:9791"\\n' >${config%/*}/conf.d/web.toml
-    systemd-run -q repld --config $config
-fi
+[ ! -e $config ] || systemd-run -q repld --config $config
 """
-#: Prints each line of the data from which the web page draws itself.
+BETA = "/var/127.0.0.2"
+#: Prints each new primary in the data from which the web page draws itself.
 PAGE_READER = """
-import urllib.request
-for line in urllib.request.urlopen("http://127.0.0.2:9791/live"):
-    print(line.decode().strip(), flush=True)
+import json, urllib.request
+shown = None
+for line in urllib.request.urlopen("http://127.0.0.1:9791/live"):
+    for volume in json.loads(line).get("view", {}).get("volumes", ()):
+        names = [each["node"] for each in volume["replicas"] if each["role"] == "primary"]
+        if names and names != shown:
+            print(*names, sep="+", flush=True)
+            shown = names
 """
 
 
@@ -82,6 +85,8 @@ def guest(packages):
         files = (packages, make_upgrade(packages, Path(name)))
         with SystemdMachine.boot(Path(name), {}, files) as machine, journal_shown(machine):
             machine.run("mv /usr/local/lib /var/unused; rm -r /var/lib/apt/lists/*")
+            # The package triggers a new initramfs, which takes many minutes here and is not used.
+            machine.write("/etc/initramfs-tools/update-initramfs.conf", "update_initramfs=no\n")
             machine.fetch("packages")
             yield machine
 
@@ -175,41 +180,28 @@ def test_upgrade_is_only_a_pause_and_a_purge_keeps_the_data(guest):
     assert set(reply["missing"]) <= {"kernel.txt"}
 
 
-def guide_until_the_failover():
-    """Return the guide's scripts for alpha, and the one that beta runs after alpha's loss.
-
-    They are changed only for the addresses, beta's root, and the speed of an emulated machine.
-    """
-    steps = steps_of((ROOT / "docs/getting-started.md").read_text())
-    loss = [step.kind for step in steps].index("power-off")
-    *on_alpha, on_beta = (
-        step.text.replace("10.0.0.", "127.0.0.").replace("--timeout 60", "--timeout 300")
-        for step in (*steps[:loss], steps[loss + 1])
-    )
-    return (
-        [re.sub(r"(cluster init \S+)", r"\1 --lease 20s", text) for text in on_alpha],
-        "export REPL_SOCKET=/var/127.0.0.2/run/repl/repld.sock\n"
-        + on_beta.replace("/srv/data", "/var/127.0.0.2/srv/data"),
-    )
+def follow(guest, step):
+    """Run a step of the guide. Only the addresses, beta's root and the timeouts are changed."""
+    script = step.text.replace("10.0.0.", "127.0.0.").replace("--timeout 60", "--timeout 300")
+    script = re.sub(r"cluster init \S+", r"\g<0> --lease 20s", script)
+    if step.node == "beta":
+        script = re.sub(r"/(etc/repl|srv/data)", rf"{BETA}\g<0>", script)
+        script = f"export REPL_SOCKET={BETA}/run/repl/repld.sock\n{script}"
+    guest.run(f"export HOME=/root\n{script}")
 
 
 def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
-    def primaries_on_the_page():
-        """Return each primary that beta's page has shown, in order."""
-        shown = []
-        for line in guest.run("grep '\"view\"' /run/page").splitlines():
-            for volume in json.loads(line)["view"]["volumes"]:
-                names = [each["node"] for each in volume["replicas"] if each["role"] == "primary"]
-                shown += [name for name in names if [name] != shown[-1:]]
-        return shown
+    def wait_shown(*primaries):
+        wait_for(lambda: guest.run("cat /run/page").split() == list(primaries), DEADLINE_S)
 
     guest.run(f"cd /root/packages; {APT} install ./*.deb; systemctl disable --now etcd")
     guest.write("/usr/local/bin/ssh", SSH)
     guest.write("/root/page.py", PAGE_READER)
     guest.run("chmod +x /usr/local/bin/ssh")
-    on_alpha, on_beta = guide_until_the_failover()
-    for script in on_alpha:
-        guest.run(f"export HOME=/root\n{script}")
+    steps = steps_of((ROOT / "docs/getting-started.md").read_text())
+    loss = [step.kind for step in steps].index("power-off")
+    for step in steps[:loss]:
+        follow(guest, step)
     assert guest.run("find /etc/systemd -type f -name 'repl*'") == ""
 
     # With failover paused, the upgraded primary keeps its role. Its voter is not restarted.
@@ -219,11 +211,10 @@ def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     guest.run("replctl wait r0 --for services --timeout 300; replctl failover resume")
     assert unit_property(guest, "repl-voter", "MainPID") == voter
 
-    ready = "replctl --socket /var/127.0.0.2/run/repl/repld.sock failover status"
+    ready = f"replctl --socket {BETA}/run/repl/repld.sock failover status"
     wait_for(lambda: guest.run(ready), DEADLINE_S, "a failover would work")
     guest.run("systemd-run -q -p StandardOutput=file:/run/page python3 /root/page.py")
-    wait_for(lambda: primaries_on_the_page() == ["alpha"], DEADLINE_S)
-
+    wait_shown("alpha")
     guest.run("systemctl kill --signal=STOP repld repl-voter")
-    guest.run(on_beta)
-    wait_for(lambda: primaries_on_the_page() == ["alpha", "beta"], DEADLINE_S)
+    follow(guest, steps[loss + 1])
+    wait_shown("alpha", "beta")
