@@ -143,3 +143,14 @@ def test_public_metrics_permit_nothing_else(tmp_path: Path) -> None:
     [line] = problems(tmp_path, public)
     assert line.startswith("peers.beta.address: ")
     assert load(tmp_path, public.replace("fd00::2", "::1")).node.insecure is False
+
+
+@pytest.mark.parametrize(("backing_bytes", "exit_status"), [(None, 8), (4096, 8), (8 << 20, 0)])
+def test_volume_without_a_size_needs_its_backing(
+    tmp_path: Path, backing_bytes, exit_status
+) -> None:
+    file = write(tmp_path, CLEAN.replace('size = "10GiB"\n', ""))
+    assert load_config(file).volumes["r0"].size_bytes == 0
+    if backing_bytes is not None:
+        (tmp_path / "r0.img").write_bytes(bytes(backing_bytes))
+    assert main(["config", "check", str(file)]) == exit_status
