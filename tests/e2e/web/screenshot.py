@@ -41,7 +41,7 @@ def main(path):
         pair.start()
         pair.alpha.wait_primary()
         with load_on(pair.alpha):
-            time.sleep(35)
+            time.sleep(28)
             pair.beta.stop()
             time.sleep(12)
             pair.beta.start()

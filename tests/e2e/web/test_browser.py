@@ -90,6 +90,11 @@ def test_page_follows_a_failover_and_the_resync_after_it(browser, ledger):
             sees(at_beta, "h1", "Healthy")
             assert at_beta.locator("progress").count() == 0
 
+            beta.ctl_ok("verify", "r0", "--rate", "1MB/s", "--background")
+            for page in (at_alpha, at_beta):
+                sees(page, ".progress", "Verify")
+            look(at_beta, "verifying")
+
 
 def test_page_shows_a_lost_peer_and_then_a_split_brain_with_the_next_command(browser, ledger):
     with Pair.make((VolumeSpec("archive"), VolumeSpec("r0")), counted=True) as pair:

@@ -47,6 +47,7 @@ def test_requests_reach_the_histograms_the_charts_and_the_manuals_hook(pair, tmp
         assert found["repl_volume_peer_duration_seconds_count", "r0"] == 5
         assert 0 < found["repl_volume_request_duration_seconds_sum", "write", "r0"] < 600
         assert found["repl_volume_sync_duration_seconds_sum", "r0"] > 0
+        assert found["repl_verify_completed_timestamp_seconds", "r0"] > 0
         return found["repl_hook_runs_total", "succeeded"]
 
     with get(f"{url}live") as stream:
@@ -63,6 +64,7 @@ def test_requests_reach_the_histograms_the_charts_and_the_manuals_hook(pair, tmp
         client.zero(4096, 0)
         client.flush()
         client.shutdown()
+        pair.alpha.ctl_ok("verify", "r0")
         wait_for(has_counted)
         wait_for(lambda: next(points)[2] > 0, what="a point with written bytes")
 
