@@ -201,8 +201,7 @@ def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refuse
     return Refused(
         f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
         f"It remembers what each of these lacks: {', '.join(peer_names)}.",
-        "Take a peer out of the configuration. To forget the earlier ones by a full resync from "
-        f"another node:  {_discard(name)}",
+        "Take a peer out of the configuration.",
         code="METADATA_MISMATCH",
     )
 

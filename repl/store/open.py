@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 
 from repl.config import backing_checks, kinds
 from repl.config.backing_content import read_content
+from repl.core.cluster.peer_names import configure_peers
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
@@ -375,10 +376,7 @@ def _open_with(
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request) + size_warnings
     sampler = _check_content(request, loaded, backing, found, warnings)
-    record = _with_peers(name, loaded.record, request.peer_names)
-    for peer in request.peer_names:
-        if peer not in loaded.maps.dirty:
-            loaded.maps.dirty[peer] = Bitmaps.empty(record.size_bytes, (peer,)).dirty[peer]
+    record = configure_peers(loaded.record, loaded.maps, request.peer_names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)
     return Store(
@@ -498,16 +496,6 @@ def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.Exi
     record = metadata.record
     metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, record)))
     return backing
-
-
-def _with_peers(name: str, record: VolumeRecord, peer_names: tuple[str, ...]) -> VolumeRecord:
-    """Add a blank record for each configured peer that has none; keep all that exist."""
-    known = [peer.name for peer in record.peers]
-    added = [peer for peer in peer_names if peer not in known]
-    if not added:
-        return record
-    _check_peer_count(name, (*known, *added))
-    return replace(record, peers=record.peers + tuple(PeerRecord(peer) for peer in added))
 
 
 def _check_peer_count(name: str, peer_names: tuple[str, ...]) -> None:

@@ -320,11 +320,19 @@ def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> 
 
 
 @pytest.mark.covers("field/fixed-peer-count")
-def test_a_fifth_peer_ever_is_refused(site: Site) -> None:
-    site.peers = ("a", "b", "c", "d")
-    site.open()
+def test_a_fifth_peer_gets_a_retired_slot_without_its_bits(site: Site) -> None:
+    for name in "abcde":
+        site.peers = (name,)
+        store = site.open()
+        assert store.maps.dirty[name].count == 0
+        page = MapPage(MapName.DIRTY, name, 0, b"\x01" + bytes(4031))
+        store.commit(Commit(1, store.record, [page] if name != "e" else []))
+        site.close()
+    store = site.open()
+    assert [peer.name for peer in store.record.peers] == list("bcde")
+    assert [store.maps.dirty[name].count for name in "bcde"] == [1, 1, 1, 0]
     site.close()
-    site.peers = ("e",)
+    site.peers = tuple("abcde")
     assert site.refusal(site.open).code == "METADATA_MISMATCH"
 
 

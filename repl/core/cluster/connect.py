@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from repl.core.cluster import identity, replacement
+from repl.core.cluster import identity, peer_names, replacement
 from repl.core.cluster.generations import Generations
 from repl.core.cluster.growth import Growth
 from repl.core.cluster.process_pause import ProcessPause
@@ -199,7 +199,7 @@ class Session:
             node=volume.node,
             volume=volume.name,
             peer=self.peer.name,
-            record=volume.record,
+            record=peer_names.as_expected(volume.record, self.peer.name),
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect.count),
@@ -220,6 +220,7 @@ class Session:
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
         theirs = peer.their_hello
+        peer_names.on_hello(peer, theirs.node_id)
         peer.cannot_grow = not theirs.can_grow
         # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
         if not self._volume.is_changing_generation and replacement.needs_confirmation(

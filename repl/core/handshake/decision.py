@@ -223,7 +223,7 @@ def _contact(mine: Hello, theirs: Hello) -> Decision | None:
     return _refuse(
         "no-common-contact",
         "The two nodes do not remember the same last contact: one of them was restored from a "
-        "backup, a snapshot or a clone, or has another name in the configuration since.",
+        "backup, a snapshot or a clone.",
         _comparison(mine, theirs),
     )
 

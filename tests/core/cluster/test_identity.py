@@ -242,21 +242,6 @@ def name_gamma_in_betas_place(alpha: Node) -> None:
     alpha.peer_name = "gamma"
 
 
-def test_a_member_that_goes_by_another_name_is_refused_with_a_way_on() -> None:
-    pair = established_pair(primary=False)
-    pair.cut()
-    name_gamma_in_betas_place(pair.alpha)
-    pair.beta.name = "gamma"
-    pair.alpha.boot("boot-1", peers=("gamma",))
-    pair.beta.boot("boot-1")
-    pair.connect()
-    pair.run()
-    for node in pair.nodes:
-        snapshot = node.volume.status()
-        assert "another name" in snapshot["why"]
-        assert "on gamma: replctl resync r0 --full --from alpha" in snapshot["next"]
-
-
 def test_a_node_in_a_members_place_is_no_evidence_about_that_member() -> None:
     """beta is primary, and goes on; alpha's configuration names gamma in its place."""
     pair = established_pair(primary=False)
