@@ -171,6 +171,10 @@ def test_keys_that_wait_are_shown_and_take_effect_at_the_volumes_start(small_pai
     small_pair.wait_in_sync()
     alpha.promote()
     alpha.wait_volume(lambda v: v["services"]["state"] == "running", "runs its service")
+    alpha.volumes = (replace(alpha.volumes[0], size_bytes=2 * before.size_bytes),)
+    (waiting,) = reload(alpha)["pending"]
+    alpha.ctl_ok(*waiting["next"].split()[1:])
+    assert alpha.status()["config"]["pending"] == []
     alpha.volumes = ()
     assert refusal(alpha) == "VOLUME_IN_USE"
     assert alpha.stop() == 0 and "stop" in log.read_text().split()
@@ -240,7 +244,7 @@ def test_refused_commands_leave_the_files_and_foreign_data_alone(small_pair):
     alpha.write_config(alpha.config_text() + "[timeouts]\npeer_timeout_s = 9\n")
     assert ctl(alpha, *create, "1M") == "RELOAD_PENDING"
     alpha.ctl_ok("config", "reload")
-    created = ctl(alpha, *create, "2M", "--backing", image)
+    created = ctl(alpha, "volume", "create", "r1", "--backing", image)
     assert created["volume"]["problem"]["code"] == "BACKING_UNKNOWN"
     ctl(alpha, "volume", "remove", "r1", "--confirm", "r1", "--delete-data")
     assert names(alpha) == ["r0"] and image.read_bytes() == b"x" * 2 * MIB
