@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from nbdserver.disk.direct import DirectRefused
+from nbdserver.linux.holes import file_system_magic
 from repl.store import uncached
 from repl.store.backing import Backing, DataGone
 
 MIB = 1 << 20
+TMPFS_MAGIC = 0x01021994
 
 
 def read_from_disk_bytes() -> int:
@@ -43,7 +45,8 @@ def test_cached_data_is_read_from_the_disk(
             backing.preadv([bytearray(MIB)], 2 * MIB)
             before = read_from_disk_bytes()
             assert bytes(reader.read(2 * MIB, MIB)) == data
-            assert read_from_disk_bytes() - before >= MIB
+            has_disk = file_system_magic(backing.fileno()) != TMPFS_MAGIC
+            assert read_from_disk_bytes() - before >= MIB * has_disk
             os.truncate(backing.path, MIB)
             with pytest.raises(DataGone):
                 reader.read(2 * MIB, MIB)

@@ -45,7 +45,7 @@ class Damage:
         self._damaged: set[int] = set()
         self._differs_since_s: dict[int, int] = {}
         #: The first findings that were seen of each run.
-        self._first: dict[tuple[int, int], Findings] = {}
+        self._first: dict[int, Findings] = {}
         #: The stored findings, by node id.
         self.files: dict[int, Findings] = {}
         #: How long the commit before a repair may take.
@@ -91,10 +91,11 @@ class Damage:
             raise Violation(Rule.FALSE_DIFFERENCE, text)
         if run is None:
             return
-        if run.reason.startswith("a full resync"):
-            self._differs_since_s.clear()  # a real one would have ended the damage
+        first = self._first.setdefault(run.id, findings)
+        if findings.number > first.number:
+            self._differs_since_s.clear()  # a full resync has begun, which would end real damage
         self.on_marks_changed()
-        known = blocks_of(self._first.setdefault((findings.number, run.id), findings))
+        known = blocks_of(first)
         for block, since_s in self._differs_since_s.items():
             is_passed = not run.source_id and run.start <= block < run.cursor
             if since_s < run.started_s and (is_passed or block in known) and block not in listed:

@@ -12,8 +12,10 @@ from unittest import mock
 from repl.core.model.findings import Findings, RunState
 from repl.core.verify import pieces, sweep
 from repl.core.verify.orders import Order
+from tests.sim import growth
 from tests.sim.actions import ACTIONS, action
 from tests.sim.disk import SECTOR_BYTES
+from tests.sim.ledger import Op, OpKind
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.verifying.damage import Mark, blocks_of
 from tests.sim.violation import Rule, Violation
@@ -41,6 +43,8 @@ def with_verify(plan: Plan) -> Plan:
     def step(name: str, wait_s: float) -> Step:
         return Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
 
+    if plan.seed % 5 == 3:
+        plan = growth.with_growth(plan)
     rounds = []
     for steps in map(list, plan.rounds):
         for place in (choice.randint(0, len(steps)), 0):
@@ -51,6 +55,8 @@ def with_verify(plan: Plan) -> Plan:
                 fault = step(choice.choice(_FAULTS), choice.random())
                 episode.insert(choice.choice((2, len(episode), len(episode))), fault)
             steps[place:place] = episode
+        if choice.random() < 0.5:
+            steps.insert(0, step("stall-repair", 1.0))
         rounds.append(tuple(steps))
     return replace(plan, rounds=tuple(rounds), verifies=True)
 
@@ -73,7 +79,9 @@ def _draw_damage(choice: random.Random):
 @action("damage", _draw_damage, own_seeds=True)
 def damage(scenario: Scenario, node: Node, values) -> None:
     """Damage sectors, most of them where clients write."""
-    choice, size_bytes = random.Random(values[1]), node.data.size_bytes
+    if not node.running:
+        return
+    choice, size_bytes = random.Random(values[1]), node.core.served_bytes
     written = sorted(node.ledger._open)
     for _ in range(values[0]):
         is_hot = written and choice.random() < 0.7
@@ -113,6 +121,36 @@ def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
 def repair(_scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
     _order(node, Order(source=values[0]))
+
+
+@action("stall-repair", own_seeds=True)
+def stall_repair(scenario: Scenario, node: Node, _values) -> None:
+    """A repair of this node hangs until the leader gives it up, and a client writes that block."""
+    world, primary = scenario.world, scenario.world.primary()
+    if primary is None or not primary.clients or not world.established():
+        return
+    client, piece_bytes = primary.clients[0], pieces.PIECE_BYTES
+
+    def write(offset: int) -> None:
+        if client.node is primary:
+            client.submit(Op(world.next_version(), OpKind.WRITE, offset, SECTOR_BYTES, False))
+        scenario.run(0.1)
+
+    scenario.pause_clients(world.timeouts.peer_timeout_s + 3.0)
+    scenario.damage.plant(node, 0, Mark.FLIPPED)
+    stop_verify(scenario, primary, ())
+    _order(primary, Order(length=piece_bytes))
+    for _ in range(10):
+        # Another piece of the same extent. Without its intent, writes would wait for a commit too.
+        write(piece_bytes)
+        if primary.running and not primary.core.verification.findings.number:
+            _order(primary, Order(length=piece_bytes))
+    world.fault(node.name, "hangs in the commit before a repair")
+    node.held.add("commits")
+    _order(primary, Order(source=node.peer, length=piece_bytes))
+    for step in range(int(world.timeouts.peer_timeout_s * 10) + 12):
+        write(SECTOR_BYTES if step == 5 else piece_bytes)
+    node.release()
 
 
 @action("read-bad", own_seeds=True)

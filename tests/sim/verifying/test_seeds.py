@@ -13,10 +13,11 @@ from tests.sim.verifying.seeds import FIRST_SEED
 @pytest.mark.parametrize(
     ("first", "count"),
     [
-        (FIRST_SEED + 502, 2),
+        (FIRST_SEED + 703, 1),
+        (FIRST_SEED + 705, 1),
         *(pytest.param(FIRST_SEED + n * 100, 25, marks=pytest.mark.slow) for n in range(8)),
     ],
 )
 def test_no_seed_that_verifies_breaks_a_promise(first: int, count: int) -> None:
     assert plan_of(first).verifies
-    assert _run(first, count).counted >= count // 2
+    assert _run(first, count).counted > count // 2
