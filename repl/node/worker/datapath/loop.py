@@ -174,6 +174,8 @@ class DataPath:
         """Carry out the core's first commit and start the periodic tick."""
         if not self._store.record.clean or self._backing.direct is not None:
             self.forget_cached()  # the volume does no I/O until its first commit, which follows
+        # The first answer needs a system call that can wait for the disk. Later ones need none.
+        self._commit_threads.run(self._backing.takes_space_back, done=_succeeded)
         self.run()
         self._tick()
 

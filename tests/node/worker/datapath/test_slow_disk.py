@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from nbdserver.linux import fallocate
 from repl.node.worker.datapath import peer_writes
 from tests.node.recorded_pair import RecordedPair, Tape
 
@@ -104,3 +106,16 @@ def test_a_secondary_stops_receiving_while_too_much_waits_for_its_disk(
         await asyncio.gather(first, second)
 
     pair._loop.run_until_complete(scenario())
+
+
+def test_the_event_loop_never_probes_for_holes(request, monkeypatch) -> None:
+    threads, punch_hole = [], fallocate.punch_hole
+
+    def watched(*arguments):
+        threads.append(threading.current_thread())
+        return punch_hole(*arguments)
+
+    monkeypatch.setattr(fallocate, "punch_hole", watched)
+    pair = request.getfixturevalue("pair")
+    assert pair.engines["alpha"]._backing.takes_space_back()
+    assert threads and threading.current_thread() not in threads
