@@ -389,8 +389,8 @@ def test_trim_writes_no_zeroes_where_no_space_comes_back(
     """The kernel's driver gives up a request after 10 s and sends it again: it would never end."""
 
     async def scenario() -> None:
-        served = await ServedEngine.primary(tmp_path)
         monkeypatch.setattr(fallocate, "punch_hole", lambda *_: False)
+        served = await ServedEngine.primary(tmp_path)
         client = served.client(Terms())
         await done(client, write(0, b"d" * 4096))
         before = served.engine.volume.parts.writes.number
