@@ -1,5 +1,6 @@
 """A grow reaches the attached device and its mounted filesystem, while they are written."""
 
+import json
 import os
 
 import pytest
@@ -65,5 +66,21 @@ def test_repeating_the_command_grows_a_filesystem_that_could_not_follow():
         (folder / "thawed").write_text("x")
         shell(alpha, "sync -f $DIR", DIR=folder)
         grow(alpha, "1G")
+        assert filesystem_bytes(folder) > 900 * MIB
+        alpha.ctl_ok("umount", str(folder))
+
+
+@slow
+def test_a_mounted_ext4_grows_or_the_advice_grows_it():
+    with attaching_pair(SIZE_BYTES) as pair:
+        alpha = pair.alpha
+        pair.start_in_sync(primary=alpha)
+        folder = mount_point(alpha)
+        alpha.ctl_ok("mount", "r0", str(folder), "--mkfs", "ext4", *BY_FUSE)
+        done = alpha.ctl("--json", "volume", "grow", "r0", "1G")
+        if done.returncode:
+            error = json.loads(done.stdout)["error"]
+            assert "CAP_SYS_RESOURCE" in error["why"]
+            shell(alpha, error["next"].partition(":  ")[2])
         assert filesystem_bytes(folder) > 900 * MIB
         alpha.ctl_ok("umount", str(folder))

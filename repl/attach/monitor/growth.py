@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from shlex import quote
 from typing import Any, Final
 
 from repl.attach.growth_request import not_grown
@@ -24,6 +25,8 @@ from repl.errors import ReplError
 SIZE_TIMEOUT_S: Final = 5.0
 POLL_PAUSE_S: Final = 0.01
 _SECTOR_BYTES: Final = 512
+_CAP_SYS_RESOURCE: Final = 24
+_CHECK_MOUNT: Final = "check that the filesystem is mounted for writing, and see dmesg"
 
 _log = logging.getLogger("repl.attach")
 
@@ -103,9 +106,19 @@ class DeviceGrowth:
             why = f"{command[0]} is not installed"
             raise not_grown(self._volume, size_bytes, why, missing.next_step) from missing
         if ran.status:
-            why = f"{device} has the new size, but {command[0]} failed: {_complaint(ran.lines)}"
-            remedy = "check that the filesystem is mounted for writing, and see dmesg"
-            raise not_grown(self._volume, size_bytes, why, remedy)
+            complaint = _complaint(ran.lines)
+            why = f"{device} has the new size, but {command[0]} failed: {complaint}"
+            error = not_grown(self._volume, size_bytes, why, _CHECK_MOUNT)
+            if command[0] == "resize2fs" and not _may_resize_ext4():
+                error.why += (
+                    ". Growing a mounted ext4 needs CAP_SYS_RESOURCE, which is missing here"
+                )
+                error.next_step = (
+                    f"grow it unmounted:  replctl umount {quote(mount.point)} && "
+                    f"D=$(replctl attach {self._volume}) && e2fsck -f -p $D && resize2fs $D && "
+                    f"replctl mount {self._volume} {quote(mount.point)}"
+                )
+            raise error
         self._flush(mount)
         return f"{device} and the {mount.kind} filesystem on {mount.point} have the new size."
 
@@ -118,6 +131,11 @@ def _grow_command(device: str, mount: Mount) -> tuple[str, ...]:
     if mount.kind == "xfs":
         return ("xfs_growfs", "-d", mount.point)
     return ("resize2fs", device) if mount.kind in ("ext3", "ext4") else ()
+
+
+def _may_resize_ext4() -> bool:
+    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
+    return bool(int(effective, 16) >> _CAP_SYS_RESOURCE & 1)
 
 
 def _complaint(lines: list[str]) -> str:
