@@ -202,6 +202,52 @@ def test_a_device_must_hold_the_size_and_its_old_bytes_are_zeroed(small_pair, le
 
 
 @slow
+def test_a_size_that_is_none_is_a_usage_error(small_pair):
+    alpha = small_pair.alpha
+    small_pair.start_in_sync(primary=alpha)
+    for size in ("", "+", "-1G", "much", "+-5", "0", "65T", "+64T", "9" * 5000):
+        done = alpha.ctl("volume", "grow", "r0", size)
+        assert done.returncode == 2 and "Traceback" not in done.stderr, (size, done.stderr)
+    assert stored_size(alpha) == SMALL_BYTES
+
+
+@slow
+def test_a_verify_outlives_a_grow_and_the_next_one_covers_the_new_space(small_pair):
+    pair, (alpha, beta) = small_pair, small_pair.nodes
+    pair.start_in_sync(primary=alpha)
+    connect(alpha).pwrite(os.urandom(SMALL_BYTES), 0)
+    alpha.ctl_ok("verify", "r0", "--rate", "1M", "--background")
+    grow(beta, GROWN_BYTES)
+    alpha.ctl_ok("verify", "r0", "--rate", "1G")
+    append_old_bytes(beta.backing())
+    assert alpha.ctl("verify", "r0").returncode == 10
+    alpha.ctl("verify", "r0", "--repair", "--from", "alpha", "--confirm", "r0")
+    pair.assert_copies_equal()
+
+
+@slow
+def test_a_split_brain_between_two_sizes_is_resolved(small_pair):
+    pair, (alpha, beta) = small_pair, small_pair.nodes
+    pair.start_in_sync(primary=alpha)
+    beta.kill()
+    grow(alpha, GROWN_BYTES)
+    connect(alpha).pwrite(b"alpha", GROWN_BYTES - 5)
+    alpha.stop()
+    beta.start()
+    beta.wait_open()
+    beta.promote("r0", "--peer-dead", "alpha")
+    connect(beta).pwrite(b"beta", 0)
+    alpha.start()
+    beta.wait_volume(lambda v: v["peers"][0]["connection_state"] == "split-brain", "is split")
+    beta.ctl_ok("splitbrain", "resolve", "r0", "--keep", "beta", "--confirm", "r0")
+    pair.wait_in_sync()
+    assert alpha.backing().read_bytes() == b"beta".ljust(GROWN_BYTES, b"\0")
+    pair.assert_copies_equal()
+    alpha.ctl_ok("undo", "image", "r0", str(alpha.folder / "undone"))
+    assert (alpha.folder / "undone").read_bytes() == b"alpha".rjust(GROWN_BYTES, b"\0")
+
+
+@slow
 def test_a_peer_of_the_last_release_is_too_old(small_pair):
     small_pair.beta.root = released_tree()
     small_pair.start_in_sync(primary=small_pair.alpha)

@@ -1,6 +1,7 @@
 """A new size in the store: what is refused, what is kept, and what a power cut leaves."""
 
 import fcntl
+import json
 import os
 import resource
 from dataclasses import replace
@@ -11,6 +12,8 @@ from nbdserver.linux import fallocate
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import PeerRecord, block_shift_for
 from repl.store import growth
+from repl.store.metadata import format as disk_format
+from repl.store.metadata.record_json import to_json
 from tests.store.power_loss_folder import PowerLossFolder
 from tests.store.test_open import GENERATION, Site
 from tests.store.test_open_power_loss import SIZE_BYTES, new_site
@@ -88,6 +91,23 @@ def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch,
     assert {size_in(left, monkeypatch) for left in folder.cuts_at_the_end(tmp_path)} == {
         GROWN_BYTES
     }
+
+
+def test_metadata_of_version_2_opens_with_a_fixed_size(site):
+    record = open_with_dirty_block(site).metadata.record
+    site.close()
+    with site.meta.open("r+b") as file:
+        for offset in map(disk_format.superblock_offset, (0, 1)):
+            newest = disk_format.decode_superblock(os.pread(file.fileno(), 1 << 16, offset))
+            body = to_json(newest.body)
+            del body["facts"]["size_is_open"]
+            for peer in body["facts"]["peers"]:
+                del peer["heir_of"]
+            text = json.dumps(body).encode()
+            header = disk_format._SUPERBLOCK.pack(b"REPLMETA", 0, 2, newest.serial, len(text))
+            os.pwrite(file.fileno(), disk_format._with_crc(header + text), offset)
+    store = site.open()
+    assert (store.metadata.record, store.reports) == (record, [])
 
 
 def test_the_metadata_stays_locked(site):
