@@ -160,9 +160,14 @@ class ClientWrites:
     @property
     def drained(self) -> bool:
         """Whether no request is in flight. Requests held by a freeze have not begun."""
-        waiting = self.slots.waiting or any(isinstance(entry, Write) for entry in self._blocked)
+        waiting = self.slots.waiting or self.has_blocked_write
         begun = self.in_flight or self._surveyed
         return not (begun or waiting or self._unacknowledged or self._flushes)
+
+    @property
+    def has_blocked_write(self) -> bool:
+        """Whether a write waits for an overlapping write or reservation."""
+        return any(isinstance(entry, Write) for entry in self._blocked)
 
     def applying(self, start: int, end: int) -> bool:
         """Return whether a launched write into start..end has yet to reach the local backing."""
