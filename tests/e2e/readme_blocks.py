@@ -33,6 +33,7 @@ PAIR_PAGES = (
     "docs/operations/split-brain.md",
     "docs/operations/tls.md",
     "docs/operations/mounting.md",
+    "docs/operations/grow.md",
 )
 #: A page whose commands run on a cluster with automatic failover, apart from the others.
 FAILOVER_PAGE = "docs/operations/failover.md"

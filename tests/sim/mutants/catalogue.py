@@ -919,6 +919,40 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPAIR,
         first_seed=5_000_700,
     ),
+    # Growing.
+    _mutant(
+        "grow-without-zeroing",
+        "Resizing._needs_zeroes",
+        "not record.fresh or record.known_zeroes",
+        "False",
+        Rule.LEDGER,
+        first_seed=4_000_100,
+    ),
+    _mutant(
+        "serve-a-size-that-a-member-lacks",
+        "Growth.update",
+        " and self._smaller_peer() is None",
+        "",
+        Rule.SIZE,
+        first_seed=4_000_100,
+    ),
+    _mutant(
+        "forget-the-bitmaps-in-a-grow",
+        "Bitmap.resize",
+        "self._changed = set(self._pages)",
+        "pass",
+        Rule.DIRTY,
+        Rule.ORDER,
+        first_seed=4_000_100,
+    ),
+    _mutant(
+        "trust-wider-intents-before-they-are-stored",
+        "Intents._mark",
+        " and not self._is_resizing",
+        "",
+        Rule.ORDER,
+        first_seed=4_000_100,
+    ),
     # The metadata file.
     _mutant(
         "overwrite-the-newest-superblock",
