@@ -39,6 +39,8 @@ _FIXES = {
         "gone for good, accept the loss of those writes on {peer}: replctl promote {volume} "
         "--lose-data {volume}"
     ),
+    "GROW_NO_ROOM": "see what the backing of {peer} needs, on {peer}: replctl status {volume}",
+    "VOLUME_BUSY": "wait; to see the progress, on {peer}: replctl status {volume}",
     "disconnected": "on {peer}: replctl connect {volume}",
     "stopped": "see how to start it, on {peer}: replctl status {volume}",
     "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
