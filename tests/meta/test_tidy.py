@@ -37,7 +37,7 @@ CORE_MAY_IMPORT = {
     "typing",
 }
 #: What of `repl` itself the core may import.
-CORE_MAY_IMPORT_OF_REPL = ("repl.core", "repl.errors", "repl.events")
+CORE_MAY_IMPORT_OF_REPL = ("repl.core", "repl.errors", "repl.events", "repl.units")
 
 
 def python_files(*folders: str) -> list[Path]:
