@@ -22,14 +22,14 @@ def percent(run: VerifyRunStatus) -> float:
 def progress(run: VerifyRunStatus, differing_bytes: int) -> str:
     """Return one line on a run that goes on."""
     parts = [f"{percent(run):4.1f} %", f"{format_size(run['remaining_bytes'])} left"]
+    if differing_bytes and run["kind"] == "verify":
+        parts.append(f"{format_size(differing_bytes)} differ")
     if run["reason"]:
         parts.append(f"waits: {one_line(run['reason'])}")
     elif run["rate_bytes_per_s"]:
         parts.append(format_rate(run["rate_bytes_per_s"]))
         if run["eta_s"] is not None:
             parts.append(f"about {describe_duration(run['eta_s'])}")
-    if differing_bytes and run["kind"] == "verify":
-        parts.append(f"{format_size(differing_bytes)} differ")
     return "   ".join(parts)
 
 
@@ -52,7 +52,7 @@ def result(found: dict[str, Any]) -> str:
             more = len(ranges) - LISTED_RANGES
             lines.append(f"and {more} more:  replctl verify {name} --show --json")
     elif found["complete"]:
-        lines.append("No difference is left." if run["source"] else "The replicas are equal there.")
+        lines.append("No difference is left." if run["source"] else "No difference was found.")
     elif run is not None:
         lines.append("No difference is known so far.")
     if run is not None and run["state"] == "stopped" and run["kind"] == "verify":

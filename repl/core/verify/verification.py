@@ -238,6 +238,8 @@ class Verification:
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
             self._progress.done(max(0, gained), self._volume.now)
+            if self._pair is not None and new.run.repaired_bytes:
+                self._pair.replica.keeps_version = False  # an earlier process may have done that
             return
         self._end_sweep()
         self._on_new_run()
