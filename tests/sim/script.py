@@ -361,7 +361,7 @@ class Script:
             return ["granted"] if verdict.ok else ["refused", verdict.code]
         if words[0] == "handshake":
             rules = [
-                line.split(": ")[2]
+                line.partition(" handshake with ")[2].partition("(")[2].partition(")")[0]
                 for line in self.world.log[self._shakes_from :]
                 if " handshake with " in line
             ]

@@ -22,6 +22,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
+from repl.units import format_size
 
 #: A handshake waits this long for the replica to grow. It is refused from then on, until the
 #: replica has grown, because the peer cannot be promoted during a handshake.
@@ -279,7 +280,8 @@ class Growth:
         volume = self._volume
         if volume.served_bytes < volume.size_bytes and self._smaller_peer() is None:
             volume.serve_whole_replica()
-            text = f"{volume.name} has {volume.size_bytes} bytes for new clients of {volume.node}"
+            size = format_size(volume.size_bytes)
+            text = f"{volume.name} has {size} for new clients of {volume.node}"
             volume.emit("VOLUME_GROWN", text, size_bytes=volume.size_bytes)
         self._finish_if_served()
 

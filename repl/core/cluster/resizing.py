@@ -14,6 +14,7 @@ from repl.core.model.growth import GrowthJob, Step
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.units import format_size
 
 Then = Callable[[Verdict], None]
 
@@ -144,7 +145,8 @@ class Resizing:
                 peer.drop("this replica's size changes: the handshake begins anew")
 
         def stored() -> None:
-            text = f"the replica on {volume.node} has {size_bytes} bytes now, not {before_bytes}"
+            now, before = format_size(size_bytes), format_size(before_bytes)
+            text = f"the replica on {volume.node} has {now} now, not {before}"
             volume.emit("REPLICA_RESIZED", text, size_bytes=size_bytes, before_bytes=before_bytes)
             then(granted(""))
 

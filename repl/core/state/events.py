@@ -16,6 +16,7 @@ from repl.core.model.progress import Progress
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.units import format_size
 
 _ORIGINS: dict[Origin, str] = {
     Origin.FIRST_CONTACT: "first handshake of two new replicas",
@@ -80,7 +81,7 @@ def _set_changed(volume: VolumeState, before: Generation | None, new: VolumeReco
 def decided(peer: Peer, decision: Decision) -> None:
     """Report a handshake's decision. A repeated refusal or split-brain is only logged."""
     volume, reported = peer.volume, peer.reported
-    text = f"handshake with {peer.name}: {decision.rule}: {decision.sentence}"
+    text = f"handshake with {peer.name} ({decision.rule}): {decision.sentence}"
     fields = {"peer": peer.name, "rule": decision.rule, "action": decision.action.value}
     fruitless = decision.action in (Action.REFUSE, Action.SPLIT_BRAIN)
     repeated, reported.refusal = (
@@ -117,7 +118,8 @@ def connection_ended(
     `broken` means that the peer's data was corrupt or violated the protocol.
     """
     volume, name, reported = peer.volume, peer.name, peer.reported
-    text = f"connection to {name} ended ({was.value}): {reason}"
+    phase = "" if was is Phase.ESTABLISHED else f" ({was.value})"
+    text = f"connection to {name} ended{phase}: {reason}"
     if broken:
         volume.emit("PEER_BROKE_PROTOCOL", text, peer=name, phase=was.value, reason=reason)
     elif was in (Phase.HANDSHAKE, Phase.REFUSED):
@@ -129,8 +131,8 @@ def connection_ended(
         left = volume.maps.remaining if was is Phase.TARGET else volume.maps.dirty[name]
         volume.emit(
             "RESYNC_INTERRUPTED",
-            f"the resync between {volume.node} and {name} was interrupted with {left.set_bytes} "
-            "bytes left; it resumes when they are connected again",
+            f"the resync between {volume.node} and {name} was interrupted with "
+            f"{format_size(left.set_bytes)} left; it resumes when they are connected again",
             peer=name,
             done_bytes=progress.done_bytes,
             remaining_bytes=left.set_bytes,
@@ -147,8 +149,8 @@ def in_sync(peer: Peer) -> None:
         done_bytes = peer.progress.done_bytes
         volume.emit(
             "RESYNC_FINISHED",
-            f"the resync between {volume.node} and {name} is complete: {done_bytes} bytes in "
-            f"{took_s:g} s",
+            f"the resync between {volume.node} and {name} is complete: "
+            f"{format_size(done_bytes)} in {took_s:g} s",
             peer=name,
             done_bytes=done_bytes,
             took_s=took_s,
@@ -184,7 +186,7 @@ def resync_started(peer: Peer, total_bytes: int, *, source: bool) -> None:
     fields: dict[str, Any] = {"peer": name, "bytes": total_bytes, "source": here, "target": there}
     if decision is not None:
         fields["rule"] = decision.rule
-    text = f"resync from {here} to {there}: {total_bytes} bytes to look at"
+    text = f"resync from {here} to {there}: up to {format_size(total_bytes)} to copy"
     volume.emit("RESYNC_STARTED", text, **fields)
 
 

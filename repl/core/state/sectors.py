@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final, Protocol
 
+from repl.units import format_size
+
 SECTOR_BYTES: Final = 512
 #: The replica fails at the first read error beyond this many within `WINDOW_S`.
 ERRORS_MAX: Final = 256
@@ -46,7 +48,7 @@ class Sectors:
     def on_repaired(self, offset: int, length: int, peer: str) -> None:
         """Record that an unreadable range was rewritten with the peer's data."""
         self.repaired_bytes += length
-        text = f"{length} bytes at {offset} could not be read, and were rewritten from {peer}"
+        text = f"{format_size(length)} at byte {offset} was unreadable; rewritten from {peer}"
         self._volume.emit("SECTOR_REPAIRED", text, offset=offset, length=length, peer=peer)
 
     def status(self) -> dict[str, int]:
