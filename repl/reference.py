@@ -23,7 +23,7 @@ import click
 from repl import errors, units
 from repl.api import commands
 from repl.api.codes import all_uses
-from repl.api.schema import NodeStatus
+from repl.api.schema import NodeStatus, ReloadResult
 from repl.cli.main import cli
 from repl.config.schema import Entry, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
@@ -164,14 +164,14 @@ def _verbs() -> Iterator[str]:
                 f"{verb.timeout_s:g} s",
                 "yes" if verb.needs_caller else "no",
             )
-            for name, verb in commands.VERBS.items()
+            for name, verb in (*commands.VERBS.items(), ("config/reload", commands.RELOAD))
         ],
     )
 
 
 def _status() -> Iterator[str]:
     # `_json_type` appends each object that it meets to this list.
-    objects: list[Any] = [NodeStatus]
+    objects: list[Any] = [NodeStatus, ReloadResult]
     for schema in objects:
         rows = []
         for name, hint in get_type_hints(schema, include_extras=True).items():

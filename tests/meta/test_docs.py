@@ -22,6 +22,15 @@ def pages_matching(*patterns):
 PAGES = pages_matching("*.md", "docs/**/*.md", *(f"{each}/**/README.md" for each in SOURCE_FOLDERS))
 #: The pages from which an operator copies commands.
 OPERATOR_PAGES = pages_matching("README.md", "docs/*.md", "docs/operations/*.md")
+#: The how-tos whose marked commands a test in `tests/e2e/` runs apart from the other pages.
+OWN_TESTS = {
+    "addresses.md": "test_certificates.py",
+    "backup.md": "test_backup.py",
+    "bad-sectors.md": "test_renaming_and_sector_pages.py",
+    "certificates.md": "test_certificates.py",
+    "reload.md": "test_reload.py",
+    "renaming.md": "test_renaming_and_sector_pages.py",
+}
 
 FENCE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -120,7 +129,7 @@ def unknown_words(words):
 
 @pytest.mark.parametrize("page", OPERATOR_PAGES)
 def test_replctl_has_every_command_and_option_that_is_shown(page):
-    commands = re.findall(r"(?:^ *|`|&& )replctl ([^`#&\n]+)", text_of(page), re.MULTILINE)
+    commands = re.findall(r"(?:^ *|`|&& )replctl ([^`#&'|;\n]+)", text_of(page), re.MULTILINE)
     assert not [command for command in commands if unknown_words(command.split())]
 
 
@@ -130,4 +139,10 @@ def test_every_page_with_marked_commands_is_executed():
         *readme_blocks.PAGES,
         readme_blocks.FAILOVER_PAGE,
         readme_blocks.SERVICES_PAGE,
+        *(f"docs/operations/{name}" for name in OWN_TESTS),
     }
+
+
+@pytest.mark.parametrize(("name", "test"), OWN_TESTS.items())
+def test_a_page_that_runs_by_itself_is_named_in_its_test(name, test):
+    assert f'operations/{name}"' in text_of(f"tests/e2e/{test}")
