@@ -130,7 +130,7 @@ def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair
     assert 0 < limited["rate_bytes_per_s"] < 2.5 * MIB
     assert "limit 1 MB/s" in alpha.ctl_ok("status")
     said = alpha.ctl("resync", "r0", "limit", "none").stderr
-    assert f"beta limits them to {MIB} bytes/s" in said, "the stricter of both holds"
+    assert "beta limits them to 1 MB/s" in said, "the stricter of both holds"
     beta.ctl_ok("resync", "r0", "limit", "none")
     pair.wait_in_sync()
     pair.assert_copies_equal()

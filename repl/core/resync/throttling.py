@@ -5,6 +5,7 @@ from __future__ import annotations
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.verdict import granted, operator
 from repl.core.state.volume_state import VolumeState
+from repl.units import format_rate
 
 
 def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSettings) -> None:
@@ -17,7 +18,7 @@ def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSe
         volume.emit(code, text, by=throttle_settings.by)
     elif throttle_settings.rate_bytes_per_s != before.rate_bytes_per_s:
         limit = (
-            f"{throttle_settings.rate_bytes_per_s} bytes/s"
+            format_rate(throttle_settings.rate_bytes_per_s)
             if throttle_settings.rate_bytes_per_s
             else "no limit"
         )
@@ -44,5 +45,5 @@ def _stricter(volume: VolumeState) -> str:
             text += f"; {peer.name} still pauses them"
         limit = volume.throttle.limit(theirs)
         if limit != own.rate_bytes_per_s:
-            text += f"; {peer.name} limits them to {limit} bytes/s"
+            text += f"; {peer.name} limits them to {format_rate(limit)}"
     return text

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.verify_jobs import UNREADABLE, Result
 from repl.core.replication.writes import ClientWrites, Reservation
 from repl.core.verify.pair import Pair
@@ -72,10 +73,15 @@ class Pieces:
             check.end(check.outcome)
 
     def tick(self) -> None:
-        """End the term if clients may have waited for a reservation as long as for a lost peer."""
+        """End the term if clients may have waited for a reservation as long as for a lost peer.
+
+        A disk can take many seconds to give up on a bad sector, so a check that holds no write back
+        gets as long as a sync.
+        """
         volume = self._volume
         held_s = volume.now - min(self._checks.values(), default=volume.now)
-        if held_s > volume.timeouts.peer_timeout_s and self._writes.pending:
+        factor = 1 if self._writes.has_blocked_write else SYNC_TIMEOUT_FACTOR
+        if held_s > factor * volume.timeouts.peer_timeout_s:
             self._pair.end_term()
 
 

@@ -10,6 +10,7 @@ from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.units import format_size
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8
@@ -82,25 +83,28 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
         return
     summary = _summary(new.differences)
     differing_bytes, left = summary["differing_bytes"], run.end - run.cursor
+    differing = format_size(differing_bytes)
+    outcome = f"the replicas differ in {differing}" if differing_bytes else "no difference is known"
     if run.state is RunState.RUNNING and run.source_id:
         source = _source(volume, run)
-        text = f"{operator(run.by)} has the blocks that differ overwritten with those of {source}"
+        text = f"{operator(run.by)} started a repair from the replica on {source}"
         volume.emit("REPAIR_STARTED", text, source=source, by=run.by, **summary)
     elif run.state is RunState.RUNNING:
-        text = f"{operator(run.by)} has the replicas compared: {left} bytes from byte {run.cursor}"
+        text = f"{operator(run.by)} started a verify of {format_size(left)}"
+        text += f", from byte {run.cursor}" if run.cursor else ""
         volume.emit("VERIFY_STARTED", text, offset=run.cursor, bytes=left, by=run.by)
     elif run.state is RunState.STOPPED:
         text = f"the {run.kind} was stopped at byte {run.cursor}: {run.reason}"
         volume.emit("VERIFY_STOPPED", text, kind=run.kind, offset=run.cursor, reason=run.reason)
     elif run.source_id:
-        text = f"the repair has copied {run.repaired_bytes} bytes; {differing_bytes} still differ"
+        text = f"the repair has copied {format_size(run.repaired_bytes)}; {outcome}"
         volume.emit("REPAIR_FINISHED", text, repaired_bytes=run.repaired_bytes, **summary)
     else:
-        text = f"the verify has compared {done_bytes(run)} bytes; {differing_bytes} differ"
+        text = f"the verify has compared {format_size(done_bytes(run))}; {outcome}"
         volume.emit("VERIFY_FINISHED", text, done_bytes=done_bytes(run), **summary)
     if differing_bytes and run.state is not RunState.RUNNING:
         first = new.differences[0].start
-        text = f"the replicas differ in {differing_bytes} bytes, the first at byte {first}"
+        text = f"{outcome}, first at byte {first}"
         volume.emit("REPLICAS_DIFFER", text, **summary)
 
 
@@ -114,13 +118,11 @@ def emit_full_resync(peer: Peer) -> None:
     target = peer.name if decision.action is Action.FULL_SOURCE else volume.node
     differing_bytes = progress.differing_bytes
     uncompared_bytes = max(0, volume.size_bytes - progress.compared_bytes)
-    text = f"the full resync found {differing_bytes} bytes that differed"
+    text = f"the full resync found {format_size(differing_bytes)} that differed"
     if differing_bytes:
-        text += (
-            f", the first at byte {progress.differences[0].start}, and overwrote them on {target}"
-        )
+        text += f", first at byte {progress.differences[0].start}, and overwrote that on {target}"
     if uncompared_bytes:
-        text += f"; {uncompared_bytes} bytes were copied or zeroed without a comparison"
+        text += f"; {format_size(uncompared_bytes)} was copied or zeroed without a comparison"
     fields = {
         "differing_bytes": differing_bytes,
         "ranges": _summary(progress.differences)["ranges"],

@@ -195,7 +195,7 @@ def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
     assert peer["resync"]["rate_limit_bytes_per_s"] == 64 << 10
     assert peer["resync"]["stalled"] == ""
     reason = order(pair.alpha, ThrottleSettings(rate_bytes_per_s=1 << 30))
-    assert f"beta limits them to {64 << 10} bytes/s" in reason
+    assert "beta limits them to 65.5 kB/s" in reason
     order(pair.beta, ThrottleSettings())
     pair.advance(3.0)
     assert pair.beta.peer_state.phase is Phase.ESTABLISHED
