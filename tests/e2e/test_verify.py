@@ -223,3 +223,15 @@ def test_full_resync_ends_a_verify_and_reports_what_differed(small_pair: Pair) -
         assert (event["fields"]["target"], spans(event["fields"])) == ("beta", [(3 * MIB, 4096)])
         assert node.volume()["verify"]["run"]["state"] == "stopped"
     assert json.loads(beta.ctl_ok("--json", "undo", "list", "r0"))["versions"]
+
+
+@pytest.mark.slow
+def test_verify_of_the_whole_volume_covers_what_it_grows_by(small_pair: Pair) -> None:
+    alpha, beta = small_pair.nodes
+    small_pair.start_in_sync(primary=alpha)
+    fill(alpha, 8, 3)
+    verify(beta, "--rate", "4KiB/s", "--background")
+    alpha.ctl_ok("volume", "grow", "r0", "32M")
+    damage(beta, 20 * MIB)
+    found = verify(beta, "--rate", "1G", exit_status=10)
+    assert (spans(found), found["run"]["done_bytes"]) == ([(20 * MIB, 4096)], 32 * MIB)

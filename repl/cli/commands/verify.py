@@ -155,7 +155,7 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
         arguments["resume"] = "--resume" in given
         arguments["older_than_s"] = math.ceil(given.get("--older-than", 0))
         reply = client.act(name, "verify-start", arguments)
-    session.say(f"{reply['reason']}.")
+    session.say(f"{name}: {reply['reason']}.")
     if "--background" not in given:
         reply = _follow(session, name, reply, plain)
     return _result(name, reply, given)
@@ -189,7 +189,7 @@ def _confirm_repair(
 
 def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> dict[str, Any]:
     """Wait for the end of the run in `reply`, also across a restart of the daemon."""
-    ordered, answered_s = _scope(reply), time.monotonic()
+    ordered, answered_s = reply["verify"]["run"], time.monotonic()
     try:
         with ProgressLine(plain) as line:
             while (run := reply["verify"]["run"])["state"] == "running":
@@ -202,7 +202,7 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
                     is_restart = isinstance(error, DaemonUnreachable) or error.code in _RESTARTING
                     if not is_restart or time.monotonic() - answered_s > UNREACHABLE_GRACE_S:
                         raise
-                if _scope(reply) != ordered:
+                if not _covers((reply["verify"] or _NEVER)["run"], ordered):
                     raise Refused(
                         f"The {run['kind']} of {name} did not run to its end.",
                         "another command has taken its place",
@@ -215,9 +215,11 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
     return reply
 
 
-def _scope(reply: dict[str, Any]) -> list[object]:
-    run = (reply["verify"] or _NEVER)["run"] or {}
-    return [run.get(key) for key in ("kind", "source", "start_bytes", "end_bytes")]
+def _covers(run: dict[str, Any] | None, ordered: dict[str, Any]) -> bool:
+    """Return whether `run` does the work of `ordered`. Its range grows with the volume."""
+    if run is None or run["end_bytes"] < ordered["end_bytes"]:
+        return False
+    return all(run[key] == ordered[key] for key in ("kind", "source", "start_bytes"))
 
 
 def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:

@@ -38,7 +38,7 @@ class Run:
     end: int
     #: Everything before this offset is done.
     cursor: int
-    #: Whether the range was the whole volume when the run began.
+    #: Whether the range is the whole volume. Such a verify grows with the volume.
     is_whole: bool
     by: str
     started_s: int
@@ -83,6 +83,13 @@ class Findings:
         assert run is not None and run.cursor <= cursor <= run.end, "the cursor only advances"
         run = replace(run, cursor=cursor, repaired_bytes=run.repaired_bytes + repaired_bytes)
         return replace(self, revision=self.revision + 1, run=run, differences=differences)
+
+    def extend(self, end: int) -> Findings:
+        """Give the run a larger range, because the volume has grown."""
+        run = self.running
+        assert run is not None and run.end < end
+        run = replace(run, end=end, cursor=run.cursor - run.cursor % BLOCK_BYTES)
+        return replace(self, revision=self.revision + 1, run=run)
 
     def finish(self, now_s: int) -> Findings:
         """End the run, whose cursor has reached its end."""

@@ -80,7 +80,7 @@ def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict
     last = findings.run
     age_s = abs(volume.wall_clock_s - findings.verified_s)
     if findings.running is None and findings.verified_s and age_s < order.older_than_s:
-        return granted(f"{name} was verified {age_s} s ago")
+        return granted(f"the last verify ended {age_s} s ago")
     if last is not None and last.state is RunState.RUNNING:
         return _beside(volume, last, run, order)
     if run.source_id and not any(
@@ -111,7 +111,7 @@ def _beside(volume: VolumeState, running: Run, run: Run, order: Order) -> Run | 
             f"wait for its end, or: replctl verify {volume.name} --stop",
         )
     if order.rate_bytes_per_s in (0, running.rate_bytes_per_s) and not order.duration_s:
-        return granted(f"the {running.kind} of {volume.name} is already running")
+        return granted(f"a {running.kind} is running already")
     rate = run.rate_bytes_per_s or running.rate_bytes_per_s
     until_s = run.until_s or running.until_s
     return _continued(running, replace(run, rate_bytes_per_s=rate, until_s=until_s))

@@ -85,7 +85,7 @@ class Verification:
             return granted(f"the {planned.kind} can start")
         self._change(self.findings.begin(planned))
         self._work()
-        return granted(f"the {planned.kind} of {volume.name} has started")
+        return granted(f"the {planned.kind} has started")
 
     def stop(self, number: int, by: str) -> None:
         """Stop the run. That needs no peer, which learns of it when it is connected."""
@@ -182,6 +182,9 @@ class Verification:
         is_heard = self._heard_on == pair.peer.connection_number == self._sent_on
         if not (pair.check_term() and is_heard and pair.is_leader):
             self._end_sweep()
+        elif run.is_whole and not run.source_id and run.end < self._volume.size_bytes:
+            self._end_sweep()
+            self._change(self.findings.extend(self._volume.size_bytes))
         elif self._sweep is not None and not self._sweep.is_over:
             self._sweep.advance()
         elif run.end > self._volume.size_bytes or run.source_id not in self._source_ids():
