@@ -272,6 +272,11 @@ def _record_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the volume record shows that this replica may lack writes."""
     record, name = volume.record, volume.name
     wait = f"replctl wait {name} --for promotable"
+    for peer in volume.peers.values():
+        if record.inconsistent and peer.phase is Phase.TARGET:
+            # A better replica is connected, so do not suggest that this one could be forced.
+            why = f"this replica is inconsistent until the resync from {peer.name} has finished"
+            return refused("PROMOTE_INCONSISTENT", why, wait)
     if record.inconsistent:
         return refused(
             "PROMOTE_INCONSISTENT",

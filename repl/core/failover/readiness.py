@@ -12,7 +12,7 @@ from typing import Any, Final
 from repl.core.cluster import promotion
 from repl.core.failover.controller import Failover
 from repl.core.model.failover import Blocker
-from repl.core.model.states import AGREED
+from repl.core.model.states import AGREED, Phase
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
 
@@ -96,7 +96,7 @@ class Readiness:
             found.append(Blocker("NO_PEER", why, f"add one to [volumes.{name}] peers"))
         for peer in volume.peers.values():
             if not peer.is_established:
-                why = f"{peer.name} is not {'in sync' if peer.phase in AGREED else 'connected'}"
+                why = _why_not_in_sync(peer)
                 found.append(Blocker("PEER_NOT_IN_SYNC", why, f"replctl status {name}"))
             if peer.shares_arbiter is False:
                 why = f"{peer.name} does not use the same {engine}, so failover is manual"
@@ -115,6 +115,15 @@ class Readiness:
             why = f"an operator demoted {volume.node}, and no other node has been primary since"
             found.append(Blocker("DEMOTED", why, f"replctl promote {volume.name}"))
         return found
+
+
+def _why_not_in_sync(peer: Peer) -> str:
+    """Name the node that lacks writes. On a resync target, that is not the peer."""
+    if peer.phase in (Phase.TARGET_STARTING, Phase.TARGET):
+        return f"{peer.volume.node} is not in sync"
+    if peer.phase is Phase.SPLIT_BRAIN:
+        return "the replicas have diverged"
+    return f"{peer.name} is not {'in sync' if peer.phase in AGREED else 'connected'}"
 
 
 def _to_json(blocker: Blocker) -> dict[str, str]:

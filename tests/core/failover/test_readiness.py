@@ -60,6 +60,15 @@ def test_a_blocked_takeover_is_critical_unless_the_peer_has_continued(ready, lin
     assert advice in status["next"].partition("--peer-dead")[0]
 
 
+def test_a_resync_target_is_named_as_behind_and_is_told_to_wait(ready):
+    ready.play("crash beta", "alpha write 0 32k v1", "expect ack v1", "hold alpha reads")
+    ready.play("start beta", "expect beta phase target", "run 1s")
+    for node in ready.world.nodes.values():
+        found = {each["code"]: each for each in node.core.status()["failover"]["blockers"]}
+        assert found["PEER_NOT_IN_SYNC"]["why"].startswith("beta ")
+        assert "--lose-data" not in found["NOT_PROMOTABLE"]["next"]
+
+
 def test_nodes_with_different_arbiters_do_not_arm(script):
     script.play("engine alpha beta")
     beta = script.world.beta
