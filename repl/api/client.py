@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from repl import errors
+from repl import __version__, errors
 
 READ_TIMEOUT_S = 10.0
 """How long the daemon may take to respond to a query before it counts as unreachable."""
@@ -25,6 +26,10 @@ RESPONSE_BYTES_MAX = 64 << 20
 FOLLOW_TIMEOUT_S = 30.0
 """An event stream has a keepalive every few seconds. Without one, the daemon hangs."""
 CONNECT_PAUSE_S = 0.02
+#: How every release refuses a volume's verb or query that it lacks.
+_UNKNOWN_REQUEST = re.compile(
+    r"there is no verb .*|GET /v1/volumes/.*: (Not Found|Method Not Allowed)"
+)
 _START = "start it:  systemctl start repld   (or in the foreground:  repld --config FILE)"
 
 
@@ -165,7 +170,22 @@ class Client:
             raise self._connection_lost(method, failure) from failure
         finally:
             connection.close()
-        return self._decode(status, data)
+        try:
+            return self._decode(status, data)
+        except errors.UsageError as refusal:
+            if _UNKNOWN_REQUEST.fullmatch(refusal.what):
+                self._refuse_other_release()
+            raise
+
+    def _refuse_other_release(self) -> None:
+        """Raise Refused if the daemon is of another release, as it is just after an upgrade."""
+        if (running := self.version().get("version")) != __version__:
+            raise errors.Refused(
+                "The running repld does not know this command.",
+                f"it has version {running}, and this replctl has {__version__}",
+                "after an upgrade, restart it:  systemctl restart repld",
+                code="DAEMON_TOO_OLD",
+            ) from None
 
     def _not_connected(self, failure: OSError) -> errors.ReplError:
         if isinstance(failure, PermissionError):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from repl import errors
+from repl import __version__, errors
 from repl.api import client as client_module
 from repl.api.client import Client
 from tests.cli import recorded
@@ -32,6 +32,19 @@ def test_missing_socket_says_which_and_how_to_start(tmp_path: Path) -> None:
     assert path in failure.what
     assert "there is no such socket" in failure.why
     assert "systemctl start repld" in failure.next_step
+
+
+@pytest.mark.parametrize(("version", "code"), [("0.0.1", "DAEMON_TOO_OLD"), (__version__, "USAGE")])
+def test_unknown_command_names_another_release_as_its_cause(daemon, version, code) -> None:
+    def refusal(what: str) -> tuple[int, object]:
+        return 400, {"error": errors.UsageError(what, "why", "next").to_json()}
+
+    daemon.on("GET", "/v1/version", (200, {"version": version}))
+    daemon.on("POST", "/v1/volumes/r0/grow", refusal("there is no verb 'grow'"))
+    daemon.on("GET", "/v1/volumes/r0/undo", refusal("GET /v1/volumes/r0/undo: Method Not Allowed"))
+    client = Client(daemon.socket_path)
+    assert failure_of(lambda: client.act("r0", "grow", {})).code == code
+    assert failure_of(lambda: client.undo("r0")).code == code
 
 
 def test_stale_socket_and_plain_file_are_unreachable(tmp_path: Path) -> None:
