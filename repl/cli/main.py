@@ -25,6 +25,7 @@ from repl.spawn import open_closed_streams
 INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""
 _HELP_OPTIONS = ["-h", "--help"]
+_SUMMARY_MAX = 200
 
 
 def _client(socket: str) -> Client:
@@ -57,6 +58,8 @@ def _accept_global_options(command: click.Command) -> None:
     """Let the global options also stand behind `command`, and behind each command in it."""
     unlisted: dict[str, Any] = {"hidden": True, "expose_value": False, "is_eager": True}
     command.context_settings["help_option_names"] = _HELP_OPTIONS
+    # By itself, click cuts a summary off where the line ends.
+    command.short_help = command.short_help or command.get_short_help_str(limit=_SUMMARY_MAX)
     taken = {form for parameter in command.params for form in parameter.opts}
     command.params += [
         option
@@ -146,8 +149,24 @@ def _usage(failure: click.ClickException, arguments: list[str]) -> UsageError:
         tried = [word for word in arguments if word not in known and f"'{word}'" in str(failure)]
         close = difflib.get_close_matches(tried[0], known, n=1) if tried else []
         next_step = f"{path} {close[0]} --help" if close else next_step
+        if tried and (nested := _nested_verbs(context.command, tried[0])):
+            forms = " or ".join(f"`{path} {verb}`" for verb in nested)
+            what = f"No such command {tried[0]!r}."
+            return UsageError(what, f"it is called {forms}", f"{path} {nested[0]} --help")
     message = " ".join(failure.format_message().split())
     return UsageError(message or "The arguments are not usable.", why, next_step)
+
+
+def _nested_verbs(group: click.Group, word: str) -> list[str]:
+    """Return the commands one level below `group` that end in `word`: "volume stop" for "stop".
+
+    A volume's command comes first, because it is the likeliest.
+    """
+    return [
+        f"{name} {word}"
+        for name, inner in sorted(group.commands.items(), key=lambda pair: pair[0] != "volume")
+        if isinstance(inner, click.Group) and word in inner.commands
+    ]
 
 
 def entry() -> None:

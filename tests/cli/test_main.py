@@ -54,6 +54,9 @@ def test_released_verbs_exist() -> None:
         (["wait", "r0", "--for", "never"], "Invalid value for '--for'", "replctl wait --help"),
         (["wait", "r0", "--for", "primary", "--timeout", "-1"], "Invalid value", "wait --help"),
         (["wait", "r0", "--for", "primary", "--timeout", "x"], "Invalid value", "wait --help"),
+        (["start", "r0"], "No such command 'start'", "replctl volume start --help"),
+        (["reload"], "No such command 'reload'", "replctl config reload --help"),
+        (["explain", "DEGRADED"], "not a code", "replctl status"),
         (["volume"], "Missing command.", "replctl volume --help"),
         (["volume", "adapt", "r0"], "No such command 'adapt'", "replctl volume adopt --help"),
         (["--socket", "", "status"], "'' cannot be a Unix socket.", "--socket"),
@@ -77,6 +80,12 @@ def test_usage_errors_have_our_three_lines(
     error = json.loads(out)["error"]
     assert (error["code"], error["exit_status"], err) == ("USAGE", 2, "")
     assert error["why"] and error["next"]
+
+
+@pytest.mark.parametrize("group", [[], ["volume"]])
+def test_help_cuts_no_summary_off(capsys: pytest.CaptureFixture[str], group: list[str]) -> None:
+    assert main([*group, "--help"]) == 0
+    assert "..." not in capsys.readouterr().out.partition("Commands:")[2]
 
 
 @pytest.mark.parametrize("position", range(4))

@@ -13,8 +13,12 @@ from repl.cli.render.page import BOLD, Page
 from repl.errors import UsageError
 
 
+def _complete(_context: click.Context, _argument: click.Parameter, start: str) -> list[str]:
+    return [code for code in _by_code() if code.startswith(start.upper())]
+
+
 @click.command()
-@click.argument("code", metavar="[CODE]", required=False)
+@click.argument("code", metavar="[CODE]", required=False, shell_complete=_complete)
 @pass_session
 def explain(session: Session, code: str | None) -> None:
     """Say what CODE means, and what to do about it.
@@ -50,6 +54,12 @@ def _uses_of(typed: str) -> list[Use]:
     code, known = typed.strip(" []`'\":.,").upper().replace("-", "_"), _by_code()
     if code in known:
         return known[code]
+    if code in ("OK", "DEGRADED", "CRITICAL") or code.isdecimal():
+        raise UsageError(
+            f"{typed!r} is a verdict or an exit status, not a code.",
+            "a code stands in brackets behind a message, such as [PEER_SLOW]",
+            "the cause of a verdict:  replctl status;  the exit statuses:  replctl --help",
+        )
     close = [each for each in known if code and code in each][:5]
     close = close or difflib.get_close_matches(code, known)
     raise UsageError(

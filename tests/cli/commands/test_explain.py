@@ -7,14 +7,20 @@ import json
 import re
 
 import pytest
+from click.shell_completion import ShellComplete
 
 from repl import reference
 from repl.api import codes
-from repl.cli.main import main
+from repl.cli.main import cli, main
 from tests.meta.test_docs import unknown_words
 from tests.support.daemon import ROOT
 
 KNOWN = {use.code for use in codes.all_uses()}
+
+
+def test_the_shell_completes_a_code() -> None:
+    offered = ShellComplete(cli, {}, "replctl", "").get_completions(["explain"], "peer_sl")
+    assert [item.value for item in offered] == ["PEER_SLOW"]
 
 
 def test_every_code_has_a_meaning_and_a_remedy() -> None:
