@@ -61,5 +61,7 @@ def blockers_of(volume: VolumeStatus, node: str) -> list[BlockerStatus]:
         next_step = (
             f"if the primary dies, run on its peer:  replctl promote {name} --peer-dead NODE"
         )
+        if volume.get("peers") == []:
+            next_step = f"{name} has no peer; add one to [volumes.{name}] peers"
         return [{"code": "MANUAL", "node": node, "why": why, "next": next_step}]
     return failover["blockers"]

@@ -209,21 +209,37 @@ def judge_node(node: Node) -> Finding:
         return Finding(Level.DEGRADED, f"{concerns[0]}.")
     if not unhealthy:
         return Finding(Level.OK, _all_healthy(total))
-    critical = [pair for pair in unhealthy if pair[1].level is Level.CRITICAL]
-    if critical:
-        volume, finding = critical[0]
-        more = f" ({len(unhealthy) - 1} more need attention)" if len(unhealthy) > 1 else ""
-        return Finding(Level.CRITICAL, f"{volume.name}: {finding.sentence}{more}.")
+    volume, finding = max(unhealthy, key=lambda pair: pair[1].level.value)
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
-    all_in_sync = all(volume.is_in_sync for volume, _ in unhealthy)
-    if all_in_sync or any(_absent_worker(volume) or volume.is_stopped for volume, _ in unhealthy):
-        return Finding(Level.DEGRADED, f"{unhealthy[0][0].name}: {unhealthy[0][1].sentence}.")
+    exposed = [each for each, _ in unhealthy if _has_lost_redundancy(each)]
+    if finding.level is Level.CRITICAL or not exposed:
+        more = _more(len(unhealthy) - 1)
+        return Finding(finding.level, f"{volume.name}: {finding.sentence}{more}.")
     noun = "volume" if total == 1 else "volumes"
-    verb = "has" if len(unhealthy) == 1 else "have"
-    is_up = any(volume.serving or volume.is_forwarding for volume, _ in found)
-    service = "; service is up" if is_up else ""
-    sentence = f"{len(unhealthy)} of {total} {noun} {verb} lost redundancy{service}."
+    verb = "has" if len(exposed) == 1 else "have"
+    unserved = [each.name for each in exposed if not _is_served(each)]
+    service = "service is up"
+    if unserved:
+        others = f" and {len(unserved) - 1} more" if len(unserved) > 1 else ""
+        service = f"no known primary for {unserved[0]}{others}"
+    more = _more(len(unhealthy) - len(exposed))
+    sentence = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
     return Finding(Level.DEGRADED, sentence)
+
+
+def _has_lost_redundancy(volume: Volume) -> bool:
+    is_at_work = not (_absent_worker(volume) or volume.is_stopped)
+    return is_at_work and bool(volume.peers) and not volume.is_in_sync
+
+
+def _is_served(volume: Volume) -> bool:
+    """Return whether this node serves the volume, or is connected to its primary."""
+    linked = (peer for peer in volume.peers if peer.connection_state == "connected")
+    return volume.serving or volume.is_forwarding or any(peer.role == "primary" for peer in linked)
+
+
+def _more(count: int) -> str:
+    return f" ({count} more {'needs' if count == 1 else 'need'} attention)" if count else ""
 
 
 def _concerns(node: Node) -> list[str]:

@@ -15,9 +15,9 @@ from repl.api.health import describe_slow
 from repl.api.status import Peer, Volume
 
 _KINDS = {
-    "alone": "permit to continue degraded",
-    "peer-dead": "promotion after confirming that the peer is down",
-    "data-lost": "promotion that accepts data loss",
+    "alone": "running without the peer",
+    "peer-dead": "promoted without the peer",
+    "data-lost": "promoted with a loss of data",
 }
 #: The most clients that are named for one route.
 _NAMES_MAX = 8
@@ -46,9 +46,9 @@ def remarks(volume: Volume, now_s: float | None = None) -> Iterator[str]:
 def permits(volume: Volume, now_s: float | None = None) -> Iterator[str]:
     """Yield the permits that still apply, newest first: their time, kind and source."""
     for permit in volume.permits:
-        when = moment(permit.at_s, now_s) or "at an unknown time"
+        when = moment(permit.at_s, now_s) or "an unknown time"
         kind = _KINDS.get(permit.kind, permit.kind)
-        yield f"{when}: {kind}" + (f" ({permit.source})" if permit.source else "")
+        yield f"{when}, {kind}" + (f": {permit.source}" if permit.source else "")
 
 
 def services(volume: Volume) -> str:
@@ -112,7 +112,8 @@ def _away(peer: Peer, now_s: float | None) -> Iterator[str]:
     lost, back = moment(from_s, now_s), moment(to_s, now_s)
     if lost is not None and back is not None:
         away = units.describe_duration(to_s - from_s)
-        yield f"{peer.name} was away {away} (link lost {lost}, back {back})"
+        # The status does not tell which of the two nodes was away.
+        yield f"the link to {peer.name} was down for {away}, from {lost} to {back}"
 
 
 def _no_primary(volume: Volume) -> Iterator[str]:
@@ -123,7 +124,7 @@ def _no_primary(volume: Volume) -> Iterator[str]:
     connected = all(peer.connection_state == "connected" for peer in volume.peers)
     if roles == {"secondary"} and connected and promotable and not volume.resume_pending:
         name = volume.name
-        yield f"no node is primary of {name}; to serve it here: replctl promote {name}"
+        yield f"no node is primary of {name}; to serve it here:  replctl promote {name}"
 
 
 def _throttling(volume: Volume, now_s: float | None) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """The words in which `replctl status` and the web page describe a node and its volumes.
 
-A `Line` is a label, such as "Why", and its text. The text may come from a peer or a client, and is
-not escaped here.
+A `Line` is a label, such as "Why", and its text. A line without a label continues the one before.
+The text may come from a peer or a client, and is not escaped here.
 """
 
 from __future__ import annotations
@@ -41,15 +41,25 @@ def service(volume: Volume) -> str:
 
 
 def redundancy(volume: Volume) -> str:
-    """Return how many replicas are known to be up-to-date now: "2 of 2 replicas" or "unknown"."""
+    """Return how many replicas are known to be up-to-date now: "2 of 2 replicas up-to-date"."""
+    if has_diverged(volume):
+        return "the replicas have diverged"
     linked = [peer for peer in volume.peers if peer.connection_state == "connected"]
     good = (volume.disk_state == "up-to-date") + sum(
         peer.disk_state == "up-to-date" for peer in linked
     )
     total = 1 + len(volume.peers)
     if not good:
-        return "unknown"
-    return f"{good} of {total} " + ("replica" if total == 1 else "replicas")
+        return "redundancy unknown"
+    return f"{good} of {total} {'replica' if total == 1 else 'replicas'} up-to-date"
+
+
+def has_diverged(volume: Volume) -> bool:
+    """Return whether the volume is in a split-brain.
+
+    Each node then calls its own replica up-to-date. That must not suggest which one to keep.
+    """
+    return any(peer.is_split_brain for peer in volume.peers)
 
 
 def peer_state(peer: Peer) -> str:
@@ -98,8 +108,12 @@ def failover(volume: Volume) -> str:
     engine, blockers = volume.failover.engine, volume.failover.blockers
     if not blockers:
         return f"{engine}, ready"
-    more = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
-    return f"{engine}, blocked by {blockers[0].code}{more}: {blockers[0].why}"
+    first = blockers[0]
+    words = f"{engine}, not ready: {first.why}  [{first.code}]"
+    # Without a peer in sync, most other blockers only follow from that.
+    if len(blockers) > 1 and first.code != "PEER_NOT_IN_SYNC":
+        words += f"; for all {len(blockers)} reasons:  replctl failover status {volume.name}"
+    return words
 
 
 def _manual_failover(volume: Volume) -> str:
@@ -109,7 +123,7 @@ def _manual_failover(volume: Volume) -> str:
     if volume.is_in_sync:
         doubt = ", but the replicas differ" if health.describe_differences(volume) else ""
         return f"ready: {standby} has every write{doubt}"
-    if any(peer.is_split_brain for peer in volume.peers):
+    if has_diverged(volume):
         return "not ready: the replicas have diverged"
     if not is_primary and promotable is not None and promotable.ok:
         return "ready: this node can be promoted"
@@ -195,8 +209,10 @@ def explanations(volume: Volume) -> Iterator[Line]:
     yield from _main_explanation(volume)
     for peer in volume.peers:
         # Unless the peer is in sync, the daemon has put the problem into the volume's `why`.
-        if peer.link_problem is not None and peer.link_problem.why.rstrip(".") not in volume.why:
-            yield from _advice("Note", peer.link_problem)
+        if (problem := peer.link_problem) is None or problem.why.rstrip(".") in volume.why:
+            continue
+        if not (problem.next_step and problem.next_step in volume.next_step):
+            yield from _advice("Note", problem)
     if count := volume.repaired_sectors:
         sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
         yield "Note", f"{sectors} rewritten from the peer; check this node's disk."
@@ -207,11 +223,12 @@ def explanations(volume: Volume) -> Iterator[Line]:
 def _main_explanation(volume: Volume) -> Iterator[Line]:
     finding, problem = health.judge_volume(volume), volume.problem
     why, next_step = volume.why, volume.next_step
+    waiting = f"wait; if it lasts:  replctl events {volume.name}"
     if volume.worker_transition:
         # The rest of `problem` is the error that a command would get, which would mislead here.
         what = problem.what.removeprefix(f"{volume.name}: ") if problem else finding.sentence
         yield "Why", f"{what}."
-        yield "Next", f"wait; if it lasts:  replctl events {volume.name}"
+        yield "Next", waiting
         return
     if problem is not None:
         yield "What", f"{problem.what}  [{problem.code}]"
@@ -226,13 +243,13 @@ def _main_explanation(volume: Volume) -> Iterator[Line]:
         why = f"{finding.sentence}."
     if not next_step and finding.level is not Level.OK:
         next_step = _default_next_step(volume)
+    if next_step == f"replctl status {volume.name}":  # advice for a command that has failed
+        next_step = waiting
     notes = [] if volume.is_stopped else list(remarks.remarks(volume))
     if why:
-        more = "".join(f"; {note}" for note in notes)
-        yield "Why", f"{why.rstrip('.')}{more}." if more else why
-    else:
-        yield from (("Note", f"{note}.") for note in notes)
-    yield from (("Given", words) for words in remarks.permits(volume))
+        yield "Why", why
+    yield from (("" if why else "Note", note) for note in notes)
+    yield from (("Since", words) for words in remarks.permits(volume))
     if next_step:
         yield "Next", next_step
 

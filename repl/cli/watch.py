@@ -104,7 +104,8 @@ def _text(before: Status | None, after: Status, verbose: bool) -> str:
         name = volume.get("name", "")
         if name in earlier and (found := between(earlier[name], volume)) is not None:
             activity[name] = list(_activity_lines(found))
-    return render_status(after, sys.stdout, verbose=verbose, activity=activity)
+    # A terminal may have room for only a few volumes.
+    return render_status(after, sys.stdout, verbose=verbose, activity=activity, worst_first=True)
 
 
 def _activity_lines(found: Activity) -> Iterator[Line]:

@@ -89,14 +89,22 @@ def test_check_line_names_every_sick_volume_worst_first() -> None:
         ([recorded.volume()], "1 volume is healthy."),
         ([recorded.volume(), recorded.volume("r1")], "2 volumes are healthy."),
         ([recorded.alone()], "1 of 1 volume has lost redundancy; service is up."),
-        ([recorded.cut_off()], "1 of 1 volume has lost redundancy."),
+        ([recorded.cut_off()], "1 of 1 volume has lost redundancy; no known primary for r0."),
+        (
+            [recorded.alone(), recorded.cut_off("r1"), recorded.cut_off("r2")],
+            "3 of 3 volumes have lost redundancy; no known primary for r1 and 1 more.",
+        ),
+        (
+            [recorded.secondary(worker_pid=None), recorded.alone()],
+            "1 of 2 volumes has lost redundancy; service is up (1 more needs attention).",
+        ),
         (
             [recorded.alone(), recorded.alone("r1"), recorded.volume("r2")],
             "2 of 3 volumes have lost redundancy; service is up.",
         ),
         (
             [recorded.alone(), recorded.closed("r1")],
-            "r1: not usable: The backing /srv/repl/r0.img is missing (1 more need attention).",
+            "r1: not usable: The backing /srv/repl/r0.img is missing (1 more needs attention).",
         ),
         ([recorded.secondary(worker_pid=None)], "r1: its worker process does not respond."),
     ],

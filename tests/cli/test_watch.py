@@ -57,6 +57,12 @@ def test_rates_are_shown_and_a_lost_daemon_replaces_them(watched) -> None:
     assert "[DAEMON_UNREACHABLE]" in lost and "Lost" in labelled(lost) and "primary" not in lost
 
 
+def test_the_worst_volume_comes_first(watched) -> None:
+    volumes = recorded.volume("fine"), recorded.alone("bad"), recorded.split_brain("worst")
+    out = watched([(200, recorded.status(*volumes))]).out
+    assert out.index("\n worst ") < out.index("\n bad ") < out.index("\n fine ")
+
+
 def test_each_reading_is_one_line_of_json(watched) -> None:
     first, second = map(json.loads, watched([HANGS_UP, reading(1)], "--json").out.splitlines())
     assert first["error"]["code"] == "DAEMON_UNREACHABLE"

@@ -32,6 +32,7 @@ def render_status(
     *,
     verbose: bool = False,
     activity: Mapping[str, Sequence[Line]] | None = None,
+    worst_first: bool = False,
 ) -> str:
     """Return the result of `GET /v1/status` as text, in the width and colours that `stream` has.
 
@@ -45,7 +46,10 @@ def render_status(
     if fields is not None:
         _add_lines(page, cells, details.of_node(fields))
     _add_lines(page, cells, wording.node_explanations(node))
-    for index, volume in enumerate(node.volumes):
+    volumes = list(enumerate(node.volumes))
+    if worst_first:
+        volumes.sort(key=lambda pair: -health.judge_volume(pair[1]).level.value)
+    for index, volume in volumes:
         page.add("")
         _add_title(page, volume)
         _add_lines(page, cells, _replicas(node.name, volume))
@@ -75,11 +79,9 @@ def _add_headline(page: Page, node: Node) -> None:
 
 def _add_title(page: Page, volume: Volume) -> None:
     size = "size unknown" if not volume.size_bytes else units.format_size(volume.size_bytes)
-    replicas = wording.redundancy(volume)
-    replicas = "redundancy unknown" if replicas == "unknown" else f"{replicas} up-to-date"
     level = health.judge_volume(volume).level
     colour = BOLD if level is Level.OK else _COLOURS[level]
-    page.add(f" {volume.name}  ", f"{size}, {replicas}", colour)
+    page.add(f" {volume.name}  ", f"{size}, {wording.redundancy(volume)}", colour)
 
 
 def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
@@ -92,14 +94,16 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
 
 def _replicas(node: str, volume: Volume) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
-    yield node, f"{volume.role:9}  {volume.disk_state:12}  {wording.service(volume)}"
+    disk = "diverged" if wording.has_diverged(volume) else volume.disk_state
+    yield node, f"{volume.role:9}  {disk:12}  {wording.service(volume)}"
     for peer in volume.peers:
-        yield peer.name, f"{peer.role:9}  {peer.disk_state:12}  {_peer_state(volume, peer)}"
+        disk = "diverged" if peer.is_split_brain else peer.disk_state
+        yield peer.name, f"{peer.role:9}  {disk:12}  {_peer_state(volume, peer)}"
 
 
 def _peer_state(volume: Volume, peer: Peer) -> str:
     if peer.connection_state != "connected":
-        state = "diverged" if peer.is_split_brain else "not connected"
+        state = "split-brain" if peer.connection_state == "split-brain" else "not connected"
     else:
         state = wording.peer_state(peer)
     if peer.resync is None and (behind_bytes := wording.out_of_sync_bytes(volume, peer)):

@@ -56,7 +56,7 @@ def _machine(name: str, roles: list[str]) -> JsonObject:
     """Describe a node by its role in each volume."""
     counts = Counter(roles)
     if len(counts) > 1:
-        words = ", ".join(f"{role} of {count}" for role, count in sorted(counts.items()))
+        words = ", ".join(f"{count} {role}" for role, count in sorted(counts.items()))
     else:
         words = roles[0] if roles else "no volumes"
     return {"name": name, "words": words, "is_primary": "primary" in counts, "is_reachable": True}
@@ -121,15 +121,12 @@ def _voter(voter: VoterStatus) -> JsonObject:
 def _volume(node: str, volume: Volume, is_explained: bool) -> JsonObject:
     level = health.judge_volume(volume).level
     size = units.format_size(volume.size_bytes) if volume.size_bytes else "size unknown"
-    replicas = wording.redundancy(volume)
-    replicas = "redundancy unknown" if replicas == UNKNOWN else f"{replicas} up-to-date"
     own = _replica(node, volume.role, volume.disk_state, wording.service(volume))
-    if any(peer.is_split_brain for peer in volume.peers):
-        # Each node calls its own replica up-to-date. That must not suggest which one to keep.
-        own, replicas = own | _DIVERGED, "the replicas have diverged"
+    if wording.has_diverged(volume):
+        own |= _DIVERGED
     return {
         "name": volume.name,
-        "summary": f"{size} · {replicas}",
+        "summary": f"{size} · {wording.redundancy(volume)}",
         "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
         "replicas": [own, *(_peer_replica(volume, peer) for peer in volume.peers)],
         "progress": list(_progress(volume)),

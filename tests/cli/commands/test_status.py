@@ -68,9 +68,36 @@ def test_cut_off_secondary_is_told_what_its_promotion_needs(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     daemon.serve_status(recorded.status(recorded.cut_off()))
-    lines = labelled(replctl("status").out)
-    assert "contact with beta was lost at 2026-09-21 " in lines["Why"]
-    assert lines["Next"] == "if beta is stopped: replctl promote r0 --peer-dead beta"
+    out = replctl("status").out
+    assert "contact with beta was lost at 2026-09-21 " in out
+    assert labelled(out)["Next"] == "if beta is stopped: replctl promote r0 --peer-dead beta"
+
+
+def test_split_brain_calls_neither_replica_up_to_date(daemon, replctl) -> None:
+    daemon.serve_status(recorded.status(recorded.split_brain(), recorded.split_brain_away("r1")))
+    assert "up-to-date" not in replctl("status").out
+
+
+def test_advice_is_given_once_and_never_leads_back_to_the_status(daemon, replctl) -> None:
+    silent = recorded.closed("r1", "WORKER_SILENT")
+    silent["problem"]["next"] = "replctl status r1"
+    cut = recorded.alone() | {"why": "r0 is disconnected", "next": "replctl connect r0; or wait"}
+    problem = {"code": "LINK_DISABLED", "why": "disconnected it", "next": "replctl connect r0"}
+    cut["peers"][0]["link_problem"] = problem
+    daemon.serve_status(recorded.status(cut, silent))
+    out = replctl("status").out
+    assert out.count("replctl connect r0") == 1 and "replctl status" not in out
+
+
+@pytest.mark.parametrize(("first", "points_on"), [("PAUSED", True), ("PEER_NOT_IN_SYNC", False)])
+def test_further_blockers_are_mentioned_unless_they_follow_from_the_first(
+    daemon, replctl, first, points_on
+) -> None:
+    blockers = [{"code": code, "why": "so", "next": "x"} for code in (first, "NOT_ARMED")]
+    failover = {"engine": "etcd", "blockers": blockers}
+    daemon.serve_status(recorded.status(recorded.volume(failover=failover)))
+    line = labelled(replctl("status").out)["Failover"]
+    assert f"[{first}]" in line and ("replctl failover status r0" in line) == points_on
 
 
 @pytest.mark.parametrize(

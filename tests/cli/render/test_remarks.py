@@ -57,10 +57,10 @@ def test_what_is_not_known_is_said_to_be_not_known() -> None:
     assert said(away()) == []
 
 
-def test_a_resync_says_how_long_the_peer_was_away() -> None:
+def test_a_resync_says_how_long_the_link_was_down() -> None:
     fields = recorded.resyncing()
     fields["peers"][0]["last_away"] = {"from_s": NOW_S - 300, "to_s": NOW_S - 50}
-    assert said(fields) == ["beta was away 4 min 10 s (link lost 11:55:00, back 11:59:10)"]
+    assert said(fields) == ["the link to beta was down for 4 min 10 s, from 11:55:00 to 11:59:10"]
     fields["peers"][0]["last_away"] = {"from_s": NOW_S, "to_s": NOW_S - 50}
     assert said(fields) == []
 
@@ -96,7 +96,7 @@ def test_a_limit_is_said_while_something_is_copied() -> None:
 
 def test_a_pair_that_nobody_serves_says_so() -> None:
     idle = recorded.secondary("r0", peers=[recorded.peer(role="secondary")])
-    assert said(idle) == ["no node is primary of r0; to serve it here: replctl promote r0"]
+    assert said(idle) == ["no node is primary of r0; to serve it here:  replctl promote r0"]
     assert said(recorded.secondary("r0", peers=[recorded.peer(role="primary")])) == []
     away = recorded.peer(role="secondary", connection_state="disconnected")
     assert said(recorded.secondary("r0", peers=[away])) == []
@@ -110,9 +110,9 @@ def test_permits_are_said_with_when_what_and_who() -> None:
         {},
     ]
     assert list(permits(read_volume(recorded.volume(permits=given_ones)), NOW_S)) == [
-        "11:59:00: promotion after confirming that the peer is down (uid 0)",
-        "at an unknown time: from-the-future",
-        "at an unknown time: unknown",
+        "11:59:00, promoted without the peer: uid 0",
+        "an unknown time, from-the-future",
+        "an unknown time, unknown",
     ]
 
 
@@ -162,8 +162,8 @@ def test_picture_shows_the_permits_that_matter(
 ) -> None:
     fields = recorded.volume(permits=[{"kind": kind, "at_s": 1_790_000_000, "permit": "by uid 0"}])
     daemon.serve_status(recorded.status(fields))
-    shown = labelled(replctl("status").out)["Given"]
-    assert shown.endswith("(by uid 0)") and "2026-09-2" in shown
+    shown = labelled(replctl("status").out)["Since"]
+    assert shown.endswith(": by uid 0") and "2026-09-2" in shown
 
 
 @pytest.mark.parametrize("fallback", ["", "the filesystem refuses O_DIRECT"])

@@ -4,6 +4,7 @@ import { html, icon, show } from "./dom.js";
 
 const LEVELS = { ok: "Healthy", degraded: "Degraded", critical: "Critical" };
 const SEVERITIES = { info: "info", warning: "degraded", error: "critical" };
+const ADVICE = ["Next", "Note", "Failover", "Undo"];
 // A command in a next step ends at punctuation, two spaces or a remark in brackets.
 const COMMAND =
   /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) .+?)(?=[;,] | {2}| \(|\.?$)/;
@@ -38,7 +39,7 @@ function verdict({ verdict: { level, sentence }, advice }) {
 function lines(pairs) {
   return pairs.length > 0 && html("dl", { class: "lines" }, pairs.map(([word, sentence]) => [
     html("dt", {}, word),
-    html("dd", {}, ["Next", "Note"].includes(word) ? withCommands(sentence) : sentence),
+    html("dd", {}, ADVICE.includes(word) ? withCommands(sentence) : sentence),
   ]));
 }
 
