@@ -17,8 +17,10 @@ ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("repl/store", "repl/node")
 #: The system calls, and what stands for them: methods of both files, a folder's and a range's sync.
 NAMES = frozenset({"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "write_range_out"})
-#: A field of that name: the number of a sync that the core asks for.
-NO_SYNC = "box.sync"
+#: Fields of that name: the number of a sync that the core asks for, and a histogram.
+NO_SYNC = frozenset({"box.sync", "replicas.sync"})
+#: A file that only measures syncs.
+MEASURES = "repl/node/worker/datapath/latency.py"
 
 _MADE = "store/test_open_power_loss.py::"
 _METADATA = "store/metadata/test_commit_power_loss.py::"
@@ -144,6 +146,8 @@ def places() -> tuple[Place, ...]:
     for folder in FOLDERS:
         for file in sorted((ROOT / folder).glob("**/*.py")):
             path = str(file.relative_to(ROOT))
+            if path == MEASURES:
+                continue
             counts: dict[str, int] = {}
             for scope, first_line, node in _mentions(ast.parse(file.read_text()), "", 0):
                 number = counts[scope] = counts.get(scope, 0) + 1
@@ -169,7 +173,7 @@ def _mentions(node: ast.AST, scope: str, first_line: int) -> Iterator[tuple[str,
             line = child.lineno
         name = getattr(child, "attr", getattr(child, "id", ""))
         if isinstance(child, ast.Attribute | ast.Name) and name in NAMES:
-            if ast.unparse(child) != NO_SYNC:
+            if ast.unparse(child) not in NO_SYNC:
                 yield inside, line, child
         else:
             yield from _mentions(child, inside, line)
