@@ -31,6 +31,7 @@ PAIR_PAGES = (
     "docs/operations/status.md",
     "docs/operations/verify.md",
     "docs/operations/split-brain.md",
+    "docs/operations/undo.md",
     "docs/operations/tls.md",
     "docs/operations/mounting.md",
     "docs/operations/grow.md",
