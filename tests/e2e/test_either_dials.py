@@ -58,6 +58,8 @@ def test_each_restart_costs_one_connection(pair, ledger, old, has_tls):
         before = connections(other)
         node.kill()
         other.wait_alone()
+        absent = "connecting" if other is pair.alpha else "disconnected"  # as in release 0.1.0
+        other.wait_volume(lambda v, s=absent: v["peers"][0]["connection_state"] == s, absent)
         node.start()
         pair.wait_in_sync()
         assert connections(other) == before + 1

@@ -179,7 +179,8 @@ class PeerLink:
         if peer["connection_state"] == "disconnected":
             peer["last_failure"] = "" if cause is None or cut_by else cause.why
             peer["enabled"] = not cut_by
-            if not cut_by:
+            # Release 0.1.0 says `connecting` only on the chooser, and alerts may rely on that.
+            if not cut_by and self._connector.is_chooser:
                 peer["connection_state"] = "connecting"
         if cause is None:
             return status
