@@ -23,7 +23,7 @@ class Effect(enum.Enum):
     #: At the next start of the daemon. A reload refuses the whole configuration: the other keys
     #: were validated together with this one, and may be unsafe without it.
     DAEMON = "daemon-restart"
-    #: Never. The size is stored with the volume.
+    #: Only for a replica that is created or adopted later. An open volume keeps its stored size.
     GROW = "grow"
 
 
@@ -103,7 +103,7 @@ def as_running(wanted: Config, running: Config, restarted: Collection[str] = ())
 _FIELDS_READ_AT_START: Final = frozenset(
     entry.field
     for entry in Table.of(VolumeSettings).entries
-    if EFFECTS.get(f"volumes.*.{entry.key.name}") is not Effect.LIVE
+    if EFFECTS.get(f"volumes.*.{entry.key.name}") not in (Effect.LIVE, Effect.GROW)
 )
 
 

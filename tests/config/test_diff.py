@@ -81,7 +81,7 @@ def test_a_running_volume_keeps_its_peer_and_backing_until_it_starts_again(load)
     text = TEXT.replace("beta", "gamma").replace("r0.img", "new.img").replace("1GiB", "2GiB")
     wanted = load(text + 'resync_rate_limit = "1MB/s"')
     config = as_running(wanted, running)
-    limited = replace(running.volumes["r0"], resync_rate_bytes_max=10**6)
+    limited = replace(running.volumes["r0"], resync_rate_bytes_max=10**6, size_bytes=2 << 30)
     assert config.volumes == {"r0": limited}
     assert WorkerSettings.of(config, limited).peer.name == "beta"
     assert as_running(wanted, config) == config

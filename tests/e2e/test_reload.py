@@ -182,6 +182,39 @@ def test_keys_that_wait_are_shown_and_take_effect_at_the_volumes_start(small_pai
 
 
 @slow
+@pytest.mark.parametrize("corrected", ["alpha", "beta"])
+def test_a_volume_created_with_two_sizes_is_corrected_as_the_status_advises(small_pair, corrected):
+    sizes, node = {"alpha": 4 * MIB, "beta": 8 * MIB}, getattr(small_pair, corrected)
+    for each in small_pair.nodes:
+        each.volumes = (VolumeSpec("r0", sizes[each.name]),)
+        each.write_config()
+    small_pair.start()
+    node.wait_volume(lambda v: "adopt r0 --discard" in v["next"], "refuses the peer's size")
+    node.volumes = small_pair.other(node).volumes
+    plan = reload(node)
+    assert plan["changes"] == [] and len(plan["pending"]) + len(plan["notes"]) == 1
+    if corrected == "alpha":
+        node.backing().unlink()
+    node.ctl_ok("volume", "adopt", "r0", "--discard", "--confirm", "r0")
+    node.wait_volume(lambda v: v["size_bytes"] == node.volumes[0].size_bytes, "has the new size")
+    assert node.status()["config"]["pending"] == []
+
+
+@slow
+def test_a_size_that_was_raised_before_a_start_is_shown_as_waiting(small_pair):
+    alpha = small_pair.alpha
+    alpha.start()
+    size_bytes = alpha.wait_open()["size_bytes"]
+    alpha.stop()
+    alpha.volumes = (VolumeSpec("r0", 2 * size_bytes),)
+    alpha.write_config()
+    alpha.start()
+    alpha.wait_open()
+    (waiting,) = alpha.status()["config"]["pending"]
+    assert (waiting["effect"], waiting["old"]) == ("grow", str(size_bytes))
+
+
+@slow
 def test_a_removed_volume_resumes_with_its_backing_and_frees_its_name_without(small_pair):
     pair, alpha, beta, ledger = small_pair, small_pair.alpha, small_pair.beta, r1_ledger()
     for node in pair.nodes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from repl.api.schema import ChangeStatus, VolumeStatus
@@ -46,7 +46,11 @@ def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatu
         added=[name for name in wanted.volumes if name not in running.volumes],
         removed=[name for name in running.volumes if name not in wanted.volumes],
         reopened=reopened,
-        changes=diff.changes(running, config),
+        changes=[
+            each
+            for each in diff.changes(running, config)
+            if each.effect is not Effect.GROW or each.volume in reopened
+        ],
     )
 
 
@@ -59,21 +63,34 @@ def pending(
     running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]
 ) -> list[ChangeStatus]:
     """Return the changes that wait for an operator, each with its command."""
-    found = []
-    for change in diff.changes(running, wanted):
-        name = change.volume
-        if change.effect is Effect.VOLUME:
-            found.append(to_status(change, restart_advice(running, name)))
-        elif change.effect is Effect.GROW and name in volumes and not volumes[name]["problem"]:
-            # Only an open volume shows its stored size.
-            size_bytes, wanted_bytes = volumes[name]["size_bytes"], wanted.volumes[name].size_bytes
-            if not wanted_bytes or wanted_bytes == size_bytes:
-                continue
-            advice = f"replctl volume grow {name} {wanted_bytes}"
-            if wanted_bytes < size_bytes:
-                advice = f"a volume cannot shrink; write  size = {size_bytes}"
-            found.append(to_status(change, advice) | {"old": str(size_bytes)})
+    found = [
+        to_status(change, restart_advice(running, change.volume))
+        for change in ([] if running == wanted else diff.changes(running, wanted))
+        if change.effect is Effect.VOLUME
+    ]
+    for name, stored_bytes, wanted_bytes in _sizes(wanted, volumes):
+        if wanted_bytes > stored_bytes:
+            key = ("volumes", name, "size")
+            change = Change(key, Effect.GROW, str(stored_bytes), str(wanted_bytes))
+            found.append(to_status(change, f"replctl volume grow {name} {wanted_bytes}"))
     return found
+
+
+def size_notes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[str]:
+    """Yield a note for each volume that is larger than the files say, as after a grow."""
+    for name, stored_bytes, wanted_bytes in _sizes(wanted, volumes):
+        if wanted_bytes < stored_bytes:
+            yield (
+                f"volumes.{name}.size is {wanted_bytes}, but {name} has {stored_bytes} bytes and "
+                f"never shrinks. Write:  size = {stored_bytes}"
+            )
+
+
+def _sizes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[tuple[str, int, int]]:
+    """Yield each volume's name, stored size and configured size. Only an open one shows its own."""
+    for name, volume in wanted.volumes.items():
+        if volume.size_bytes and name in volumes and not volumes[name]["problem"]:
+            yield name, volumes[name]["size_bytes"], volume.size_bytes
 
 
 def restart_advice(config: Config, volume: str) -> str:

@@ -139,6 +139,7 @@ class Reloader:
         if not dry_run:
             notes += await self._apply(plan, order)
             self._texts, self._failure, self._loaded_s = texts, None, time.time()
+        notes += plans.size_notes(wanted, self._last_volumes())
         result: ReloadResult = {
             "file": file,
             "dry_run": dry_run,
@@ -185,7 +186,7 @@ class Reloader:
         return self.config
 
     def _pending(self, running: Config, wanted: Config) -> list[ChangeStatus]:
-        found = [] if running == wanted else plans.pending(running, wanted, self._last_volumes())
+        found = plans.pending(running, wanted, self._last_volumes())
         for name, worker in self._volumes.workers.items():
             if worker.has_old_settings:
                 change = Change(("volumes", name), Effect.VOLUME, "an older release's worker", "")
