@@ -7,8 +7,9 @@ import os
 from typing import Any
 
 from repl.cluster import files
-from repl.cluster.description import Cluster, Machine, Volume
+from repl.cluster.description import REPLICATION_PORT, Cluster, Machine, Volume
 from repl.cluster.toml_text import to_toml
+from repl.config.addresses import Address, parse_address
 
 Table = dict[str, Any]
 
@@ -22,11 +23,20 @@ _HEADER = """\
 def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
     """Return `existing` with the keys that the cluster decides."""
     table, peer = copy.deepcopy(existing), cluster.peer_of(node)
-    table.setdefault("node", {}).update(name=node.name, listen=node.replication_address)
+    own = table.setdefault("node", {})
+    own["name"] = node.name
+    if not _has_address(own.get("listen"), node.address, may_be_wildcard=True):
+        own["listen"] = node.replication_address
     # Relative paths stay right under any root.
     names = files.tls_names(os.path.relpath(files.NODE_TLS, files.SETTINGS), node.name)
     table["tls"] = dict(zip(("certificate", "key", "authority"), names, strict=True))
-    table.setdefault("peers", {})[peer.name] = {"address": peer.replication_address}
+    # A second link stays. A pinned fingerprint goes, because the bundle may be a renewal.
+    addresses = table.setdefault("peers", {}).get(peer.name, {}).get("addresses")
+    table["peers"][peer.name] = (
+        {"addresses": addresses}
+        if isinstance(addresses, list) and any(_has_address(a, peer.address) for a in addresses)
+        else {"address": peer.replication_address}
+    )
     if cluster.has_voters:
         table.setdefault("failover", {}).update(
             engine="etcd",
@@ -34,9 +44,19 @@ def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
             certificates=os.path.relpath(files.VOTER_TLS, files.SETTINGS),
             lease_s=cluster.lease_s,
         )
-    elif table.get("failover", {}).get("engine", "manual") != "manual":
+    elif table.get("failover", {}).get("engine") not in (None, "manual", "pacemaker"):
         del table["failover"]
     return table
+
+
+def _has_address(value: object, host: str, *, may_be_wildcard: bool = False) -> bool:
+    """Return whether a key's value names the replication port on this host."""
+    try:
+        address = parse_address(str(value), REPLICATION_PORT)
+    except ValueError:
+        return False
+    wanted = Address(host, REPLICATION_PORT)
+    return address.collides(wanted) if may_be_wildcard else address == wanted
 
 
 def initial(prefix: str = "") -> Table:

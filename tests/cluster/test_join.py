@@ -131,6 +131,22 @@ def test_existing_pair_needs_the_option_and_keeps_its_volumes(folder, root):
 
 
 @pytest.mark.parametrize(
+    ("engine", "links", "are_kept"),
+    [("pacemaker", '"10.0.0.2", "10.0.1.2"', True), ("etcd", '"10.0.9.2", "10.0.1.2"', False)],
+)
+def test_pair_keeps_pacemaker_and_a_second_link(tmp_path, root, engine, links, are_kept):
+    done("init", tmp_path / "pair", *MACHINES[:2])
+    text = EXISTING.replace('"10.0.0.2:7790"', links).partition("start =")[0]
+    configure(root, f'{text}[failover]\nengine = "{engine}"\n')
+    done("join", tmp_path / "pair/alpha.tgz", "--root", root, "--overwrite")
+    new = load_config(root / files.CONFIGURATION)
+    hosts = [address.host for address in new.peers["beta"].addresses]
+    assert hosts == (["10.0.0.2", "10.0.1.2"] if are_kept else ["10.0.0.2"])
+    assert new.failover.engine == ("pacemaker" if are_kept else "manual")
+    assert new.node.listen.is_wildcard
+
+
+@pytest.mark.parametrize(
     ("text", "code"),
     [
         (EXISTING.replace("alpha", "left"), "CLUSTER_CONFLICT"),
