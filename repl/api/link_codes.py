@@ -45,7 +45,8 @@ KINDS: Final[dict[str, Kind]] = {
     ),
     "LINK_UNKNOWN_VOLUME": Kind(
         "One node does not have the volume.",
-        f"define the volume under the same name on both nodes, {_RELOAD}",
+        "on the node that lacks it: replctl volume create {volume} --size SIZE; or give it one "
+        f"name in both nodes' files, {_RELOAD}",
     ),
     "LINK_WRONG_NODE": Kind(
         "The node at the peer's address has another name, or expects another peer.",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from shlex import quote
+
 from repl.api.schema import VolumeStatus
 from repl.errors import Refused
 
@@ -12,6 +14,11 @@ def local_use(volume: VolumeStatus) -> Refused | None:
     if volume["clients"]:
         why = f"clients hold it: {', '.join(volume['client_names'][:8])}"
         advice = "unmount or detach it, or disconnect its clients"
+        if (attachment := volume.get("attachment")) and attachment["mount_points"]:
+            why = f"it is mounted on {', '.join(attachment['mount_points'])}"
+            advice = f"replctl umount {quote(attachment['mount_points'][0])}"
+        elif attachment:
+            why, advice = f"it is attached as {attachment['device']}", f"replctl detach {name}"
         return in_use(
             name, why, f"replctl services stop {name}" if volume.get("services") else advice
         )

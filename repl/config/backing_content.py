@@ -99,7 +99,10 @@ class Content:
 
     def _wrong_size(self, name: str, size_bytes: int, cause: str, data_bytes: int) -> Objection:
         needed_bytes = -(-data_bytes // BLOCK_BYTES) * BLOCK_BYTES
-        advice = f"Set volumes.{name}.size to {needed_bytes} on both nodes, and restart repld."
+        advice = (
+            f"Set volumes.{name}.size to {needed_bytes} on both nodes. Then:  "
+            f"replctl config reload && replctl volume adopt {name}"
+        )
         if needed_bytes > self.backing_bytes:
             advice = f"Enlarge the backing to {needed_bytes} bytes. {advice}"
         return Objection("ADOPT_SIZE", f"{cause}, and the volume has {size_bytes} bytes", advice)

@@ -3,14 +3,15 @@
 from repl.api.remedies import NOTHING
 
 _OVERWRITE = "`replctl volume adopt VOL --discard`"
+_RESTART = "`replctl volume stop VOL && replctl volume start VOL`"
 
 REMEDIES = {
-    "BACKING_MISSING": "Mount or connect the disk, and restart repld. If it is lost and the peer "
-    f"has every write, put a new one in its place and run {_OVERWRITE}.",
+    "BACKING_MISSING": f"Mount or connect the disk, and run {_RESTART}. If it is lost and the "
+    f"peer has every write, put a new one in its place and run {_OVERWRITE}.",
     "BACKING_UNREADABLE": "Check the backing's path and permissions, and `dmesg` for disk errors. "
-    "Then restart repld.",
-    "BACKING_SIZE": "Enlarge the backing, or put the right one in its place. Then restart repld.",
-    "BACKING_FOREIGN": "Put the right backing back, and restart repld. If this one is to be "
+    f"Then run {_RESTART}.",
+    "BACKING_SIZE": f"Enlarge the backing, or put the right one in its place. Then run {_RESTART}.",
+    "BACKING_FOREIGN": f"Put the right backing back, and run {_RESTART}. If this one is to be "
     f"overwritten from the peer, run {_OVERWRITE}.",
     "BACKING_UNKNOWN": "If the backing holds the volume's data, run `replctl volume adopt VOL`. "
     f"If it may be overwritten from the peer, run {_OVERWRITE}.",
@@ -21,8 +22,9 @@ REMEDIES = {
     "`/dev/disk/by-id`.",
     "BACKING_DRBD": "After the adoption, and before the first write, erase DRBD's signature with "
     "the `wipefs` command in the text.",
-    "BACKING_LARGER": "If a filesystem fills the whole backing, grow the volume to that size "
-    "before you mount it. Otherwise nothing needs to be done.",
+    "BACKING_LARGER": "If the rest of the backing holds data, do not grow the volume, because a "
+    "grow zeroes it. Adopt the backing again with its whole size, as the text describes. "
+    "Otherwise nothing needs to be done.",
     "METADATA_CORRUPT": f"If the peer has every write, run {_OVERWRITE}. If only this replica has "
     "the data, follow `replctl status VOL`.",
     "METADATA_DAMAGED": "Check the disk under `state_dir`, and let any resync finish.",
@@ -30,19 +32,20 @@ REMEDIES = {
     "METADATA_MISMATCH": "Make the configuration match what the message names, or put the right "
     "metadata file into `state_dir`.",
     "DISK_FAILED": "If this node was primary and its peer is in sync, promote the peer. Read "
-    "`dmesg`. After a passing error, restart repld. Otherwise replace the disk, restart repld and "
-    f"run {_OVERWRITE}, but only while the peer has every write.",
+    f"`dmesg`. After a passing error, run {_RESTART}. Otherwise replace the disk between these two "
+    f"commands, and run {_OVERWRITE}, but only while the peer has every write.",
     "DISK_FULL": "Free some space under the backing. The volume then continues by itself. "
     "`preallocate = true` reserves the space in advance.",
     "DISK_HAS_ROOM": NOTHING,
-    "SPACE_NOT_RESERVED": "Free some space under the backing and restart repld, or remove "
+    "SPACE_NOT_RESERVED": f"Free some space under the backing and run {_RESTART}, or remove "
     "`preallocate`.",
     "STORAGE_IN_RAM": "Unless this is a trial, move the backing and `state_dir` to a disk.",
     "CACHE_LOST": "Let the nodes connect. They compare the regions that were being written.",
     "ADOPT_NOT_NEEDED": "Use the volume as it is. To overwrite this replica from the peer, add "
     "`--discard`.",
     "ADOPT_LAST_COPY": "Connect the peer, and wait for it with `replctl wait VOL --for in-sync`.",
-    "ADOPT_SIZE": "Set `size` on both nodes to the number in the message, and restart repld.",
+    "ADOPT_SIZE": "Set `size` on both nodes to the number in the message, and run "
+    "`replctl config reload`.",
     "ADOPT_STALE": f"Adopt the other node's backing instead, and run {_OVERWRITE} here.",
     "ADOPT_PRIMARY": "If the peer has the data to keep, run `replctl demote VOL` here first.",
     "COPY_ADOPTED": "Run `replctl promote VOL` on this node to serve the data.",

@@ -64,6 +64,8 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
     reply = session.client.act(name, "adopt", {"discard": discard})
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"
     session.done(reply, f"The replica of {name} on this node is now {meaning}.")
+    for warning in () if session.as_json else reply.get("warnings", ()):
+        session.say(f"Warning: {one_line(warning)}")
 
 
 def _stake(session: Session, name: str) -> str:
