@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+CONFIG_DEFAULT = "/etc/repl/repld.toml"
 CONTROL_DEFAULT = "/run/repl/repld.sock"
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 NAME_RULE = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"

@@ -21,7 +21,8 @@ _WEB_KEYS: Final = ("web_certificate", "web_key", "web_token_file", "web_public"
 
 
 def _command(value: Any, place: Place) -> tuple[str, ...]:
-    if isinstance(value, str):
+    if isinstance(value, str) and len(value.split()) != 1:
+        # No shell splits it, so it would be taken for one path.
         raise ValueError('must be a list like ["/usr/local/bin/notify", "--to", "ops"]')
     words: tuple[str, ...] = kinds.NAMES.parse(value, place)
     if not words or not os.path.isabs(words[0]) or any("\0" in word for word in words):

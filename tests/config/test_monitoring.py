@@ -39,6 +39,7 @@ def folder(tmp_path_factory):
         (NEAR + 'metrics = "127.0.0.1:9791"', "node.web"),
         (HOOK + 'events = ["ROLE_PRIMARY"]', None),
         (HOOK + 'events = ["ROLE_PRIMAY"]', "hook.events"),
+        ('[hook]\ncommand = "/bin/true"', None),
         ('[hook]\ncommand = "/bin/echo $REPL_TEXT"', "hook.command"),
         ('[hook]\ncommand = ["notify"]', "hook.command"),
         ("[hook]\ncommand = []", "hook.command"),

@@ -6,9 +6,11 @@ import subprocess
 from collections import defaultdict
 from types import SimpleNamespace
 
+import click
 import pytest
 from prometheus_client import generate_latest
 
+from repl.cli.main import cli
 from repl.control.metrics import VolumeCollector
 from tests.control import healthy
 from tests.control.healthy import DAY_S
@@ -138,6 +140,16 @@ def test_queries_name_only_metrics_and_label_values_that_exist():
                     assert label in dict(exposed[name]), query
                 else:
                     assert (label, value) in exposed[name], query
+
+
+def test_each_command_that_an_alert_advises_is_complete():
+    commands = re.findall(r'next: "replctl (.*)"', ALERTS.read_text())
+    assert commands
+    for text in commands:
+        command, words = cli, text.replace("{{ $labels.volume }}", "r0").split()
+        while isinstance(command, click.Group):
+            command = command.commands[words.pop(0)]
+        command.make_context(text, words)  # raises for a missing or unknown argument
 
 
 def test_every_alert_has_a_case_and_a_row_in_the_manual():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import shutil
 from dataclasses import dataclass, field
 from shlex import quote
 
@@ -19,6 +20,7 @@ from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
 from repl.config.backing_content import read_content
+from repl.config.constants import CONFIG_DEFAULT
 from repl.config.groups import group_id
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings, load_config
@@ -32,17 +34,22 @@ def config() -> None:
 
 
 @config.command()
-@click.argument("file", metavar="FILE", type=click.Path(readable=False))
+@click.argument("file", metavar="[FILE]", type=click.Path(readable=False), default=CONFIG_DEFAULT)
 @click.option(
     "--node", type=names.NODE, metavar="NAME", help="If FILE describes both nodes: which this is."
 )
 @pass_session
 def check(session: Session, file: str, node: str | None) -> None:
-    """Check FILE, conf.d/*.toml beside it, and the backings; name every mistake at once."""
+    """Check FILE, conf.d/*.toml beside it, and the backings; name every mistake at once.
+
+    The default is /etc/repl/repld.toml.
+    """
     found = load_config(file, node)
     problems, warnings = _check_storage(found)
     warnings += found.notes
     warnings += _group_warnings(found.node.status_group)
+    if found.hook is not None and not shutil.which(program := found.hook.command[0]):
+        warnings.append(f"hook.command: {program} is not an executable file on this machine")
     if found.tls is not None or found.failover.certificates is not None:
         from repl.config.certificates import warnings_of
 

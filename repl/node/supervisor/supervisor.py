@@ -140,7 +140,9 @@ class Supervisor:
         self._listeners.add(
             "[node] metrics", lambda config: config.node.metrics, self._serve_metrics
         )
-        self._listeners.add("[node] web", lambda config: config.node.web, self._page.make_serve)
+        self._listeners.add(
+            "[node] web", lambda config: config.node.web, self._page.make_serve, is_optional=True
+        )
         self._servers.push_async_callback(self._page.close)
         await self._page.open(self._config)
         await self._listeners.open(self._config)

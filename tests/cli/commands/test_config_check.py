@@ -18,6 +18,14 @@ def check(replctl, folder, *backings, state_dir="state"):
     return replctl("--json", "config", "check", str(folder / "repld.toml"))
 
 
+@pytest.mark.parametrize(("program", "is_missing"), [("/bin/sh", False), ("/no/notify", True)])
+def test_missing_hook_is_a_warning(replctl, tmp_path, program, is_missing):
+    file = tmp_path / "repld.toml"
+    file.write_text(f'node.name = "alpha"\nnbd.socket = "nbd.sock"\nhook.command = ["{program}"]\n')
+    result = replctl("config", "check", str(file))
+    assert (result.exit_status, "hook.command" in result.err) == (0, is_missing)
+
+
 @pytest.mark.parametrize(
     ("backing", "cause"),
     [

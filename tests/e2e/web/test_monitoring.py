@@ -139,10 +139,13 @@ def test_busy_port_is_named_and_a_reload_turns_the_page_on_protects_it_and_turns
 
 
 @pytest.mark.slow
-def test_busy_port_stops_the_start_before_any_volume_is_opened(pair):
-    port = PORTS.take()
-    configure(pair.alpha, f'web = "127.0.0.1:{port}"')
+def test_busy_port_at_the_start_delays_only_the_page(pair):
+    node, port = pair.alpha, PORTS.take()
+    configure(node, f'web = "127.0.0.1:{port}"')
     with socket.create_server(("127.0.0.1", port)):
-        done = pair.alpha.run_to_exit()
-    assert done.returncode != 0 and "[node] web" in done.stderr
-    assert not pair.alpha.backing().exists()
+        pair.start_in_sync(primary=node)
+        check = node.ctl("status", "--check")
+        assert check.returncode == 10 and "[node] web" in check.stdout
+        assert f"127.0.0.1:{port}" in node.log_text()
+    wait_for(lambda: node.ctl("status", "--check").returncode == 0)
+    assert first_view(f"http://127.0.0.1:{port}/")["node"] == "alpha"

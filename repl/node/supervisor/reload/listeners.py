@@ -23,6 +23,7 @@ class _Setting:
     name: str
     address_of: Callable[[Config], Address | None]
     make_serve: Callable[[], Awaitable[Serve]]
+    is_optional: bool
     serve: Serve | None = None
     listener: TcpListener | None = None
 
@@ -48,16 +49,25 @@ class Listeners:
         setting: str,
         address_of: Callable[[Config], Address | None],
         make_serve: Callable[[], Awaitable[Serve]],
+        *,
+        is_optional: bool = False,
     ) -> None:
-        """Declare a setting. `make_serve` is called once, when the setting first has an address."""
-        self._settings.append(_Setting(setting, address_of, make_serve))
+        """Declare a setting. `make_serve` is called once, when the setting first has an address.
+
+        If the port of an optional setting is busy or forbidden, the daemon starts without it.
+        """
+        self._settings.append(_Setting(setting, address_of, make_serve, is_optional))
 
     async def open(self, config: Config) -> None:
         """Bind what can be bound now. Raises ReplError for a failure that waiting cannot fix."""
         for setting in self._settings:
             if (address := setting.address_of(config)) is not None:
                 setting.listener = TcpListener(address, setting.name, self._emit)
-                await setting.listener.open()
+                try:
+                    await setting.listener.open()
+                except ReplError:
+                    if not setting.is_optional:  # Otherwise the listener reports it, and retries.
+                        raise
 
     async def start(self) -> None:
         """Accept connections."""
