@@ -338,7 +338,7 @@ class VolumeSettings:
             'With `"direct"`, the backing is read and written past the page cache. With '
             '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
             "and the nodes may differ. See [Choose the cache mode]"
-            "(../operations/daily.md#choose-the-cache-mode).",
+            "(../operations/tuning.md#choose-the-cache-mode).",
         ),
         default="direct",
     )
