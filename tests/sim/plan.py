@@ -78,6 +78,8 @@ class Plan:
     drill: str = ""
     #: Replicas are damaged, verified and repaired.
     verifies: bool = False
+    #: Clients and resyncs meet the unreadable sectors of that damage.
+    bad_sectors: bool = False
 
     @property
     def has_engine(self) -> bool:

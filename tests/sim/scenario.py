@@ -11,6 +11,7 @@ from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
 from tests.sim import actions, failover, growth, orders, unmounted
+from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
@@ -93,6 +94,8 @@ class Scenario:
             world.export_any(*world.nodes.values())
         if plan.verifies:
             self.damage = Damage(world)
+        if plan.bad_sectors:
+            self.bad_sectors = BadSectors(self)
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world)
@@ -108,6 +111,9 @@ class Scenario:
                 if number >= self.plan.rounds_wanted and self._counts:
                     break
                 self._faults(steps)
+                self._calm()
+            if self.plan.bad_sectors:
+                self.bad_sectors.drill()
                 self._calm()
             if self.plan.verifies:
                 verifying.drill(self)
@@ -408,7 +414,7 @@ def plan_of(seed: int) -> Plan:
         plan = growth.with_growth(plan)
     if forwarding.has_forwarding(seed):
         plan = forwarding.with_forwarding(plan)
-    return verifying.with_verify(plan) if verifying.has_verify(seed) else plan
+    return with_bad_sectors(verifying.with_verify(plan)) if verifying.has_verify(seed) else plan
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:

@@ -61,6 +61,8 @@ class Rule(enum.Enum):
     MISSED_DIFFERENCE = "missed-difference"
     #: A repair undoes a write, changes its source, or leaves a difference.
     REPAIR = "repair"
+    #: A bad sector costs a replica that could be mended, or a dying replica is kept.
+    BAD_SECTOR = "bad-sector"
 
 
 class Violation(AssertionError):
