@@ -63,7 +63,7 @@ class Manual:
 
     def ask(self, question: PermitRequest) -> str:
         """Grant the permit, since the configuration allows it in advance."""
-        return f"manual: {question.peer} did not answer"
+        return f"{question.peer} did not answer"
 
     def withdraw(self) -> None:
         """Do nothing, since this provider keeps no state."""

@@ -43,7 +43,7 @@ def go_on(node: Node, by: str = "uid 0") -> int:
 
 
 def test_the_default_gives_leave_at_once_and_in_words() -> None:
-    assert Manual().ask(PermitRequest("beta", 1, 1)) == "manual: beta did not answer"
+    assert Manual().ask(PermitRequest("beta", 1, 1)) == "beta did not answer"
 
 
 def test_an_operators_word_counts_for_one_question_only() -> None:
