@@ -438,7 +438,8 @@ class ServedVolume:
             await commands.adopt(engine)
         code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
         self._emit(code, f"{operator(by)} {did} the replica on {self._node}", by=by)
-        return {"volume": self.status()}
+        warnings = [] if self._store is None else self._store.warnings
+        return {"volume": self.status(), "warnings": [text for _, text in warnings]}
 
     def _reopen(self, *, discard: bool, in_contact: bool) -> None:
         discarded_id = self._store.record.node_id if self._store is not None and in_contact else 0
