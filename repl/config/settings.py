@@ -288,7 +288,7 @@ class VolumeSettings:
             "resync_rate_limit",
             kinds.RATE,
             "The highest rate of a resync. `replctl resync VOL limit` overrides it until the "
-            "daemon restarts.",
+            "daemon restarts or a reload changes this key.",
             default_text="no limit",
         ),
         default=0,

@@ -41,7 +41,7 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
         return PermissionRefused(
             what,
             "The user that runs repld may not read and write there.",
-            f"Allow it, and restart repld. Look at:  ls -ld {_with_folder(path)}",
+            f"Allow it. Look at:  ls -ld {_with_folder(path)}   Then:  {_restart(name)}",
         )
     if error.errno == errno.EISDIR:
         return not_a_backing(path, name)
@@ -73,10 +73,15 @@ def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         _sentence(problem.cause),
-        f"Correct volumes.{name}.backing or what it names, then restart repld. "
+        f"Correct volumes.{name}.backing or what it names. Then:  "
+        f"replctl config reload && {_restart(name)}   "
         f"{problem.advice}".rstrip(),
         code="BACKING_UNREADABLE",
     )
+
+
+def _restart(name: str) -> str:
+    return f"replctl volume stop {name} && replctl volume start {name}"
 
 
 def _discard(name: str) -> str:
@@ -90,6 +95,19 @@ def _move_away(path: str) -> str:
 def _keep_replica(name: str, metadata_path: str) -> str:
     """Return the command that keeps a replica whose metadata is mismatched or unreadable."""
     return f"{_move_away(metadata_path)} && replctl volume adopt {name}"
+
+
+def larger_backing(
+    name: str, path: str, metadata_path: str, found_bytes: int, size_bytes: int
+) -> str:
+    """Return the warning for an adopted backing that extends beyond the volume."""
+    return (
+        f"{path} has {found_bytes} bytes, and only the first {size_bytes} belong to the volume. "
+        "If the rest holds data, do not grow the volume: that zeroes it. Instead, set "
+        f"volumes.{name}.size to {found_bytes - found_bytes % 4096} on both nodes, and run here:  "
+        f"replctl volume stop {name} && {_move_away(metadata_path)} && replctl config reload;  "
+        f"replctl volume start {name};  replctl volume adopt {name}"
+    )
 
 
 def unknown_backing(
@@ -118,8 +136,8 @@ def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refuse
     return Refused(
         f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
         f"An empty file would be a replica without its data. {cause}",
-        "Mount or connect the disk, and restart repld. If it is lost and another node has every "
-        f"write, {replaced}:  {_discard(name)}",
+        f"Mount or connect the disk, then:  {_restart(name)}   "
+        f"If it is lost and another node has every write, {replaced}:  {_discard(name)}",
         code="BACKING_MISSING",
     )
 
@@ -129,7 +147,8 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
     return Refused(
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
-        "Put the right one in its place and restart repld. If another node has every write, "
+        f"Put the right one in its place, then:  {_restart(name)}   "
+        "If another node has every write, "
         f"overwrite this backing:  {_discard(name)}   If only this backing has the data, keep it, "
         "and afterwards discard the peer's replica:  "
         f"{_keep_replica(name, metadata_path)}",
@@ -152,8 +171,8 @@ def shrunk_backing(
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "It was cut short or replaced. Making it longer does not bring the data back.",
-        "Put the right one in its place and restart repld. If another node has every write, "
-        + _replace_small(name, path, kind),
+        f"Put the right one in its place, then:  {_restart(name)}   "
+        "If another node has every write, " + _replace_small(name, path, kind),
         code="BACKING_SIZE",
     )
 

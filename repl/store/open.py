@@ -243,9 +243,8 @@ def adopt_store(
         found_bytes = backing_checks.size_of(backing_path) or 0
         is_larger = found_bytes > size_bytes > 0
         if not discard and is_larger and "BACKING_DRBD" not in dict(store.warnings):
-            text = (
-                f"{backing_path} has {found_bytes} bytes, and only the first {size_bytes} belong "
-                "to the volume: a filesystem that fills the whole backing will not mount"
+            text = errors.larger_backing(
+                name, backing_path, request.metadata_path, found_bytes, size_bytes
             )
             store.warnings.append(("BACKING_LARGER", text))
         return store

@@ -32,6 +32,8 @@ def grow(session: Session, name: str, size: str) -> None:
 
     It grows both replicas, then the primary's device and a mounted ext4 or XFS. To finish a grow
     that was interrupted, repeat the command with the total size.
+
+    It zeroes whatever the backings hold beyond the old size.
     """
     before = session.client.volume(name)
     if isinstance(before.get("problem"), dict):

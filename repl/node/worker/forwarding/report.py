@@ -119,7 +119,10 @@ class Report:
             return {
                 "code": "EXPORT_DIFFERS",
                 "why": f'{name} has export = "any" on {self._node}, but not on {peer}',
-                "next": f'on {peer}: set export = "any" in [volumes.{name}] and restart repld',
+                "next": (
+                    f'on {peer}: set export = "any" in [volumes.{name}], then: replctl config '
+                    f"reload && replctl volume stop {name} && replctl volume start {name}"
+                ),
             }
         if self._backend.gateway.has_declined:
             return {
