@@ -389,7 +389,8 @@ def _evidence(volume: VolumeState) -> Evidence:
             )
         )
     if survives:
-        return Evidence(granted("this node was the last one to acknowledge writes, while degraded"))
+        degraded = ", while degraded" if volume.peers else ""
+        return Evidence(granted(f"this node was the last one to acknowledge writes{degraded}"))
     alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
     if record.holds_release and alive is not None:
         return Evidence(
