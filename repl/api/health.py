@@ -65,7 +65,7 @@ def _critical(volume: Volume) -> Finding | None:
             if peer.connection_state != "split-brain":
                 what += f"; {peer.name} is not connected now"
             return Finding(Level.CRITICAL, what)
-    if volume.disk_state in UNUSABLE and _has_no_usable_peer(volume):
+    if volume.disk_state in UNUSABLE and _has_no_usable_peer(volume) and not _awaits_peer(volume):
         what = f"the local replica is {volume.disk_state}, and no usable replica is connected"
         return Finding(Level.CRITICAL, what)
     if volume.disk_full and volume.role == "primary":
@@ -128,9 +128,19 @@ def _has_no_usable_peer(volume: Volume) -> bool:
     )
 
 
+def _awaits_peer(volume: Volume) -> str:
+    """Return the peer on which a new volume has yet to be created; "" if there is none."""
+    for peer in volume.peers if volume.is_new else ():
+        if peer.link_problem is not None and peer.link_problem.code == "LINK_UNKNOWN_VOLUME":
+            return peer.name
+    return ""
+
+
 def _degraded(volume: Volume) -> Finding | None:
     if reason := _absent_worker(volume):
         return Finding(Level.DEGRADED, reason)
+    if awaited := _awaits_peer(volume):
+        return Finding(Level.DEGRADED, f"new, and not created on {awaited} yet")
     if volume.disk_full:
         return Finding(Level.DEGRADED, "no space is left for the local replica")
     if volume.growth is not None and volume.growth.problem is not None:
@@ -228,7 +238,7 @@ def judge_node(node: Node) -> Finding:
 
 
 def _has_lost_redundancy(volume: Volume) -> bool:
-    is_at_work = not (_absent_worker(volume) or volume.is_stopped)
+    is_at_work = not (_absent_worker(volume) or volume.is_stopped or _awaits_peer(volume))
     return is_at_work and bool(volume.peers) and not volume.is_in_sync
 
 

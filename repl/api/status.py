@@ -286,6 +286,8 @@ class Volume:
     #: The discarded versions that this node keeps, and their size.
     undo_versions: int = 0
     undo_bytes: int = 0
+    #: The replica has no generation yet, so it has never acknowledged a write.
+    is_new: bool = False
 
     @property
     def is_forwarding(self) -> bool:
@@ -362,6 +364,7 @@ def _volume(volume: VolumeStatus) -> Volume:
     problem = _error(volume.get("problem"), "the volume could not be opened")
     space, export = volume.get("space"), volume.get("export")
     undo, sectors = volume.get("undo"), volume.get("repaired_sectors")
+    generation = volume.get("generation")
     has_no_worker = "worker_pid" in volume and not volume["worker_pid"]
     code = "" if problem is None else problem.code
     return Volume(
@@ -400,6 +403,7 @@ def _volume(volume: VolumeStatus) -> Volume:
         repaired_sectors=sectors.get("total", 0) if sectors else 0,
         undo_versions=undo.get("versions", 0) if undo else 0,
         undo_bytes=undo.get("used_bytes", 0) if undo else 0,
+        is_new=generation is not None and generation.get("counter") == 0,
     )
 
 

@@ -107,7 +107,7 @@ def failover(volume: Volume) -> str:
         return f"manual, {_manual_failover(volume)}" if volume.peers and not volume.problem else ""
     engine, blockers = volume.failover.engine, volume.failover.blockers
     if not blockers:
-        return f"{engine}, ready"
+        return f"{engine}, ready{_doubt(volume)}"
     first = blockers[0]
     words = f"{engine}, not ready: {first.why}  [{first.code}]"
     # Without a peer in sync, most other blockers only follow from that.
@@ -116,13 +116,16 @@ def failover(volume: Volume) -> str:
     return words
 
 
+def _doubt(volume: Volume) -> str:
+    return ", but the replicas differ" if health.describe_differences(volume) else ""
+
+
 def _manual_failover(volume: Volume) -> str:
     """Return whether an operator could promote the secondary without losing a write."""
     is_primary, promotable = volume.role == "primary", volume.promotable
     standby = volume.peers[0].name if is_primary else "this node"
     if volume.is_in_sync:
-        doubt = ", but the replicas differ" if health.describe_differences(volume) else ""
-        return f"ready: {standby} has every write{doubt}"
+        return f"ready: {standby} has every write{_doubt(volume)}"
     if has_diverged(volume):
         return "not ready: the replicas have diverged"
     if not is_primary and promotable is not None and promotable.ok:
@@ -195,7 +198,7 @@ def node_explanations(node: Node) -> Iterator[Line]:
         yield "Note", f"the new value of {key} is not in effect yet."
         yield "Next", next_step
     if node.hook_failure:
-        yield "Note", f"the hook's last run failed: {node.hook_failure}"
+        yield "Note", f"{node.hook_failure}  [HOOK_FAILED]"
 
 
 def _advice(label: str, problem: Blocker) -> Iterator[Line]:

@@ -62,6 +62,23 @@ def test_slow_peer_degrades_before_it_is_dropped_though_nothing_is_lost_yet() ->
     assert judge_node(read_node(recorded.status(slow))).sentence == f"r0: {words}."
 
 
+@pytest.mark.parametrize(
+    ("counter", "code", "level"),
+    [
+        (0, "LINK_UNKNOWN_VOLUME", Level.DEGRADED),
+        (3, "LINK_UNKNOWN_VOLUME", Level.CRITICAL),
+        (0, "LINK_WRONG_NODE", Level.CRITICAL),
+    ],
+)
+def test_new_volume_that_the_peer_still_lacks_is_not_critical(counter, code, level) -> None:
+    problem = {"code": code, "why": "so", "next": "x"}
+    peer = recorded.peer(connection_state="refused", disk_state="unknown", link_problem=problem)
+    fields = recorded.secondary(
+        disk_state="inconsistent", generation={"counter": counter}, peers=[peer]
+    )
+    assert judge_node(read_node(recorded.status(fields))).level is level
+
+
 def test_one_bad_peer_of_two_degrades() -> None:
     peers = [recorded.peer(), recorded.peer(name="gamma", disk_state="failed")]
     finding = judge_volume(read_volume(recorded.volume(peers=peers)))

@@ -18,7 +18,8 @@ def of_node(node: NodeStatus) -> Iterator[Line]:
         yield "Listens", f"{listener.get('setting')} on {listener.get('address')}"
     for voter in node.get("voters", ()):
         state = "usable" if voter.get("usable") else voter.get("why") or "not usable"
-        yield "Voter", f"{voter.get('endpoint')}: {state}"
+        endpoint = f"{voter.get('endpoint')}: "
+        yield "Voter", endpoint + state.removeprefix(endpoint)
 
 
 def of_volume(volume: VolumeStatus) -> Iterator[Line]:

@@ -105,6 +105,8 @@ def _witness(volumes: Sequence[Volume], voters: Sequence[VoterStatus]) -> JsonOb
             state = _state("degraded", "Pacemaker does not answer")
         else:
             state = _state("info", "Pacemaker decides")
+    elif volumes and not any(volume.peers for volume in volumes):
+        state = _state("info", "none; this node has no peer")
     elif any(volume.problem is None for volume in volumes):
         state = _state("info", "none; an operator decides on a failover")
     else:
