@@ -1,6 +1,7 @@
 """pip installs a working product from a checkout, a wheel and a git URL, on old and new Pythons.
 
-Only the wheel is compiled, because that takes minutes. The other two ways build a wheel too.
+Only the newest Python's wheel is compiled, because that takes minutes. The other two ways build a
+wheel too, and the rest of the tests meet the compiled code on the oldest.
 """
 
 import glob
@@ -76,8 +77,10 @@ def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, c
     run(found[choose(found)], "-m", "venv", "venv", cwd=tmp_path)
     pip, replctl = (tmp_path / "venv/bin" / name for name in ("pip", "replctl"))
     source = f"git+{checkout.as_uri()}" if way == "git" else checkout
+    is_compiled = way == "wheel" and choose is max
     if way == "wheel":
-        run(pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE="yes")
+        wish = "yes" if is_compiled else "no"
+        run(pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE=wish)
         (source,) = tmp_path.glob("*.whl")
     run(pip, "install", "--no-compile", source, cwd=tmp_path, REPL_COMPILE="no")
     shutil.rmtree(checkout)
@@ -101,7 +104,7 @@ def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, c
         assert node.backing().read_bytes().startswith(b"installed")
         said = json.loads(run(replctl, "--socket", node.control, "--json", "version", cwd=tmp_path))
         assert said["repld"] == __version__
-        assert said["build"] == ("compiled" if way == "wheel" else "interpreted")
+        assert said["build"] == ("compiled" if is_compiled else "interpreted")
         run(
             replctl,
             "cluster",
