@@ -89,8 +89,8 @@ class Host:
         self.machine.write_file("/etc/repl/conf.d/r0.toml", table.replace("beta", peer))
 
     def refusal(self):
-        """Restart the daemon, and return the code with which it refuses the adoption."""
-        script = "systemctl restart repld; replctl --json volume adopt r0"
+        """Reload, and return the code with which the daemon refuses the adoption."""
+        script = "replctl config reload >/dev/null 2>&1; replctl --json volume adopt r0"
         return json.loads(self.run_on_machine(script, status=5))["error"]["code"]
 
     def received_bytes(self):
@@ -135,6 +135,7 @@ def host(name, folder, machine, layout):
         machine.write_file("/etc/systemd/system/repld.service", UNIT)
         made.run_on_machine("mkdir -p /srv/data /run/systemd/system /run/repl /var/lib/repl")
         try:
+            made.run_on_machine("systemctl start repld")
             yield made
         finally:
             made.run_on_machine("replctl detach-all || true; systemctl stop repld")
