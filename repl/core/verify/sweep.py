@@ -197,9 +197,12 @@ class Sweep:
         self._end_work(chunk, began_s)
 
     def _end_work(self, chunk: _Chunk, began_s: float) -> None:
-        """Count a read or a check as done, and make way for clients if there are any."""
+        """Count a read or a check as done, and make way for clients if there are any.
+
+        A repair does not make way. The data stays bad until it ends, and it mostly waits for syncs.
+        """
         chunk.pending -= 1
-        if not self._is_resting:
+        if not self._is_resting and not self._run.source_id:
             seen, self._requests_seen = self._requests_seen, self._client_requests()
             self._has_clients = seen != self._requests_seen
         if self._has_clients and not self._is_resting:
