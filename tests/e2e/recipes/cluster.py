@@ -163,6 +163,7 @@ class PacemakerCluster(Cluster):
             for name in NODES:
                 engine = '[failover]\nengine = "pacemaker"\n'
                 site.machines[name].write_file("/etc/repl/conf.d/failover.toml", engine)
+                site.run(name, "systemctl restart repld")
             cluster = cls(site, cleanups)
             cluster.lab = lab
             yield cluster
