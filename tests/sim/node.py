@@ -289,6 +289,10 @@ class Node:
         self.meta.lose_power(loss, choice, tear=TEAR)
         self.world.cache_lost(self)
 
+    @property
+    def is_armed(self) -> bool:
+        return self._arming is not None and self._arming.is_armed
+
     def end_daemon(self) -> None:
         """The supervisor ends too, after its worker."""
         self._has_daemon, self._arming = False, None

@@ -544,6 +544,9 @@ class World:
         before the two have met."""
         if node.started and node.stored_facts().holds_release:
             self._sworn.add(node.name)
+        if not node.running and node.is_armed:
+            # Only its worker is down. A true `--peer-dead` needs the daemon stopped too.
+            node.end_daemon()
 
     def is_sworn_off(self, node: Node) -> bool:
         if node.name in self._sworn and not node.stored_facts().holds_release:
