@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from repl.cli.output import Session, pass_session
-from repl.cli.report.archive import WITHHELD, make_report
+from repl.cli.report.archive import CONFIG_DEFAULT, WITHHELD, make_report
 from repl.errors import PermissionRefused, ReplError
 
 _FILE = click.Path(readable=False, path_type=Path)
@@ -23,9 +23,7 @@ _FILE = click.Path(readable=False, path_type=Path)
     "--config",
     metavar="FILE",
     type=_FILE,
-    default="/etc/repl/repld.toml",
-    show_default=True,
-    help="The daemon's configuration.",
+    help=f"The daemon's configuration. The default is the one in use, or else {CONFIG_DEFAULT}.",
 )
 @click.option(
     "--log", metavar="FILE", type=_FILE, help="The daemon's log, if it is not in the journal."
@@ -41,7 +39,7 @@ _FILE = click.Path(readable=False, path_type=Path)
 )
 @pass_session
 def report(
-    session: Session, file: Path | None, config: Path, log: Path | None, timeout_s: int
+    session: Session, file: Path | None, config: Path | None, log: Path | None, timeout_s: int
 ) -> None:
     """Write an archive for a bug report.
 
@@ -54,7 +52,7 @@ def report(
     host = re.sub(r"[^\w.-]", "_", socket.gethostname())
     name = f"repl-report-{host}-{time.strftime('%Y%m%d-%H%M%S')}"
     path = file or Path(f"{name}.tar.gz")
-    made = make_report(str(config), session.client, log, timeout_s)
+    made = make_report(config, session.client, log, timeout_s)
     _create(path, made.packed(name))
     if session.as_json:
         session.object(

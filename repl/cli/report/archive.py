@@ -29,6 +29,7 @@ WITHHELD: Final = (
     "Comments in the configuration.",
     f"Tokens, passwords, the values of unknown keys and the arguments of commands: {REMOVED}",
 )
+CONFIG_DEFAULT: Final = "/etc/repl/repld.toml"
 TOKEN_BYTES_MAX: Final = 4096
 
 
@@ -62,8 +63,9 @@ class Report:
         return "\n".join(lines) + "\n"
 
 
-def make_report(config: str, client: Client, log: Path | None, timeout_s: float) -> Report:
-    """Collect what can be had. With the default socket, ask the daemon that `config` names."""
+def make_report(file: Path | None, client: Client, log: Path | None, timeout_s: float) -> Report:
+    """Collect what can be had. With the default socket, ask the daemon that `file` names."""
+    config = str(file) if file else _config_in_use(client, timeout_s)
     folder, redactor = Path(config).absolute().parent, Redactor()
     tables = _read_configuration(config, timeout_s)
     parts: dict[str, Any] = {n: each for n, each in tables.items() if isinstance(each, Missing)}
@@ -95,6 +97,11 @@ def make_report(config: str, client: Client, log: Path | None, timeout_s: float)
         else:
             report.files[name] = json.dumps(redactor.json(part), indent=1, default=str) + "\n"
     return report
+
+
+def _config_in_use(client: Client, timeout_s: float) -> str:
+    found = sources.collect({"": lambda: client.status()["config"]["file"]}, timeout_s)[""]
+    return found if isinstance(found, str) else CONFIG_DEFAULT
 
 
 def _read_configuration(config: str, timeout_s: float) -> dict[str, Any]:

@@ -75,7 +75,7 @@ def report(replctl, folder, *options):
 
 
 def test_report_has_all_that_can_be_had_and_no_secret(node, replctl, tmp_path):
-    options = ("--socket", node.control, "--config", node.config_path, "--log", node.log_path)
+    options = ("--socket", node.control, "--log", node.log_path)
 
     def check(lacks, *more):
         reply, files = report(replctl, tmp_path, *options, *more)
@@ -91,6 +91,7 @@ def test_report_has_all_that_can_be_had_and_no_secret(node, replctl, tmp_path):
     assert configuration["volumes"]["r0"]["backing"] == str(node.backing())
     assert "no login with" in files["log.txt"]
 
+    options += ("--config", node.config_path)
     node.freeze()
     check(FROM_THE_DAEMON, "--timeout", 1)
 
