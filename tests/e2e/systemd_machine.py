@@ -68,6 +68,8 @@ class SystemdMachine:
         self._console = console
         self._received = b""
         self._commands = 0
+        #: For one command.
+        self.deadline_s = DEADLINE_S
 
     @classmethod
     @contextmanager
@@ -140,7 +142,7 @@ class SystemdMachine:
         self._channel.sendall(line.encode() + b"\n")
 
     def _read_until(self, pattern):
-        ends = time.monotonic() + DEADLINE_S
+        ends = time.monotonic() + self.deadline_s
         while not (found := re.search(pattern, self._received)):
             try:
                 self._channel.settimeout(max(ends - time.monotonic(), 0.001))

@@ -19,14 +19,14 @@ from tests.e2e.test_init_system import add_daemon, config, journal_shown, monito
 from tests.support import probes
 from tests.support.daemon import ROOT, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_DEADLINE_S + 3 * DEADLINE_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * BUILD_DEADLINE_S + 6 * DEADLINE_S)]
 
 NEXT_VERSION = f"{__version__}.1"
 BUILD = "interpreted" if os.environ.get("REPL_COMPILE") == "no" else "compiled"
 APT = "DEBIAN_FRONTEND=noninteractive apt-get -q -y"
 #: Appends one number after the other, and reports each that is durable. Any error ends it.
 WRITER = """
-import itertools, os
+import itertools, os, time
 with open("/mnt/r0/numbers", "w") as file, open("/run/durable", "w") as durable:
     for number in itertools.count():
         print(number, file=file, flush=True)
@@ -34,6 +34,7 @@ with open("/mnt/r0/numbers", "w") as file, open("/run/durable", "w") as durable:
         print(number, file=durable, flush=True)
         if os.path.exists("/run/enough"):
             break
+        time.sleep(0.2)
 """
 #: `ssh ADDRESS replctl cluster join -` for the guide's other two machines. Each gets a root of its
 #: own in the guest, and transient units for the commands that `join` prints.
@@ -87,6 +88,8 @@ def guest(packages):
             machine.run("mv /usr/local/lib /var/unused; rm -r /var/lib/apt/lists/*")
             # The package triggers a new initramfs, which takes many minutes here and is not used.
             machine.write("/etc/initramfs-tools/update-initramfs.conf", "update_initramfs=no\n")
+            machine.write("/etc/dpkg/dpkg.cfg.d/test", "force-unsafe-io\n")
+            machine.deadline_s = 3 * DEADLINE_S  # for apt
             machine.fetch("packages")
             yield machine
 
