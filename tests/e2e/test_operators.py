@@ -151,7 +151,8 @@ def test_a_full_resync_finds_and_repairs_a_silent_difference(pair: Pair) -> None
         node.wait_volume(lambda v: not v["hot_extents"], "has no extent in doubt")
     assert beta.stop() == 0
     with beta.backing().open("r+b") as image:
-        image.seek(3 * MIB)
+        # Not where a write may begin: the next start would find that piece changed.
+        image.seek(4 * MIB - 100)
         image.write(b"rot")
     beta.start()
     pair.wait_in_sync()
