@@ -10,6 +10,7 @@ from repl.core.cluster import identity, promotion
 from repl.core.model.states import Phase
 from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer
+from repl.units import format_rate
 
 
 def why_stalled(peer: Peer) -> str:
@@ -79,5 +80,5 @@ def _missing(peer: Peer) -> str:
         return f"waiting for another change to end: {volume.generation_change.value}"
     limit = volume.throttle.limit(peer.their_throttle)
     if limit:
-        return f"held back by the rate limit of {limit} bytes/s; nothing moved"
+        return f"held back by the rate limit of {format_rate(limit)}; nothing moved"
     return "nothing moved, and this node does not know why,"
