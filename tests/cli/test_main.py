@@ -89,6 +89,7 @@ def test_help_cuts_no_summary_off(capsys: pytest.CaptureFixture[str], group: lis
 
 
 @pytest.mark.parametrize("position", range(4))
+@pytest.mark.covers("field/options-anywhere")
 def test_global_options_stand_anywhere(
     daemon: FakeDaemon, capsys: pytest.CaptureFixture[str], position: int
 ) -> None:

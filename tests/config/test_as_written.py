@@ -42,6 +42,7 @@ start = ["mount:/srv/data"]
 @pytest.mark.parametrize(
     "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
 )
+@pytest.mark.covers("field/editors-encoding")
 def test_encoding_and_line_ends_do_not_matter(tmp_path: Path, encoding: str, line_end: str) -> None:
     clean = load(tmp_path, CLEAN)
     Path(clean.file).write_bytes(CLEAN.replace("\n", line_end).encode(encoding))
@@ -68,6 +69,7 @@ def test_encoding_and_line_ends_do_not_matter(tmp_path: Path, encoding: str, lin
         ("= 90", '= "1m 30s"'),
     ],
 )
+@pytest.mark.covers("field/sizes-as-typed", "field/short-forms")
 def test_other_spellings_mean_the_same(tmp_path: Path, clean: str, typed: str) -> None:
     assert CLEAN.count(clean) == 1
     found = load(tmp_path, CLEAN.replace(clean, typed))
@@ -124,6 +126,7 @@ def test_any_bytes_are_read_or_refused_on_one_printable_line(data: bytes) -> Non
     assert message.isprintable()
 
 
+@pytest.mark.covers("field/decimal-size")
 def test_check_says_what_was_rounded_or_left_out(tmp_path: Path, capsys) -> None:
     file = write(tmp_path, CLEAN.replace("10GiB", "10 GB"))
     backups = ["r0.toml~", ".r0.toml.swp", "#r0.toml#", "r0.toml.bak", "r0.toml.dpkg-old"]
@@ -138,6 +141,7 @@ def test_check_says_what_was_rounded_or_left_out(tmp_path: Path, capsys) -> None
     assert [name for name in backups + misnamed if name in said] == misnamed
 
 
+@pytest.mark.covers("field/public-metrics")
 def test_public_metrics_permit_nothing_else(tmp_path: Path) -> None:
     public = CLEAN.replace("127.0.0.1:9790", "0.0.0.0").replace("insecure", "metrics_public")
     [line] = problems(tmp_path, public)

@@ -62,6 +62,7 @@ def load_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         ("alpha", BETA, "beta"),
     ],
 )
+@pytest.mark.covers("field/one-file")
 def test_node_gets_what_its_own_file_would_say(tmp_path, load_on, host, text, node) -> None:
     assert load_on(host, text, node) == load(tmp_path, BETA)
 

@@ -42,6 +42,7 @@ def reconnect(pair):
     pair.wait_in_sync()
 
 
+@pytest.mark.covers("field/expiring-certificate")
 def test_expiry_is_warned_of_until_a_whole_new_certificate_is_loaded(pair, tmp_path):
     folder = make_certificates(tmp_path / "pki", "alpha", "beta")
     issue(folder, "alpha", days=29)
@@ -170,6 +171,7 @@ def set_up_pair(site, folder):
 
 
 @slow
+@pytest.mark.covers("field/authority-rollover")
 def test_manual_renews_and_changes_the_authority_of_a_pair(site):
     set_up_pair(site, site.folder / "pki")
     old = fingerprints(site)

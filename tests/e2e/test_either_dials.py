@@ -31,6 +31,7 @@ def connections(node):
         pytest.param("alpha", True, marks=slow),
     ],
 )
+@pytest.mark.covers("field/moved-node")
 def test_node_at_a_new_address_replicates_and_forwards(ledger, moved, has_tls):
     with Pair.make((VolumeSpec(options=('export = "any"',)),)) as pair:
         node = getattr(pair, moved)

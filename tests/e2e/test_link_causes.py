@@ -307,6 +307,7 @@ def test_node_names_why_its_peers_machine_is_out_of_reach(networked, address, co
 
 
 @pytest.mark.slow
+@pytest.mark.covers("field/wrong-mtu")
 def test_path_that_drops_large_packets_is_named_and_loses_no_write(networked, ledger):
     pair, machines = networked
     for machine in machines.values():

@@ -70,6 +70,7 @@ def undisturbed(pair, ledger):
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.covers("field/change-while-serving", "drbd/add-disk")
 def test_a_volume_comes_and_goes_while_another_is_written(small_pair, small_ledger):
     pair, alpha, beta, ledger = small_pair, small_pair.alpha, small_pair.beta, r1_ledger()
     file = alpha.folder / "conf.d/r1.toml"
@@ -97,6 +98,7 @@ def test_a_volume_comes_and_goes_while_another_is_written(small_pair, small_ledg
 
 
 @pytest.mark.parametrize("export", ["any", pytest.param("primary", marks=slow)])
+@pytest.mark.covers("field/change-while-serving")
 def test_addresses_limits_and_timeouts_change_under_a_client(small_pair, small_ledger, export):
     pair, alpha, beta = small_pair, small_pair.alpha, small_pair.beta
     for node in pair.nodes:

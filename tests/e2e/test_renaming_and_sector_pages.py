@@ -38,6 +38,7 @@ def follow(page: str, pair: Pair) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.covers("field/renamed-node", "drbd/rename")
 def test_renaming_copies_nothing(small_pair: Pair) -> None:
     pair = small_pair
     pair.start_in_sync(primary=pair.alpha)

@@ -209,6 +209,7 @@ def test_peer_of_the_last_release_is_refused_and_stays_connected(small_pair: Pai
 
 @pytest.mark.covers("drbd/verify-target-becomes-inconsistent")
 @pytest.mark.slow
+@pytest.mark.covers("field/silent-overwrite")
 def test_full_resync_ends_a_verify_and_reports_what_differed(small_pair: Pair) -> None:
     pair, alpha, beta = small_pair, *small_pair.nodes
     start_filled(pair)

@@ -24,6 +24,7 @@ def without_size(pair):
     [(20 * MIB, SMALL_BYTES + 1536), pytest.param((SMALL_BYTES, 20 * MIB), marks=slow)],
     ids=["adopted-is-larger", "adopted-is-smaller"],
 )
+@pytest.mark.covers("field/no-size")
 def test_without_a_size_the_smaller_backing_decides_for_good(small_pair, sizes):
     pair = small_pair
     without_size(pair)

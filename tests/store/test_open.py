@@ -320,6 +320,7 @@ def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> 
 
 
 @pytest.mark.covers("field/fixed-peer-count")
+@pytest.mark.covers("field/fixed-peer-count")
 def test_a_fifth_peer_gets_a_retired_slot_without_its_bits(site: Site) -> None:
     for name in "abcde":
         site.peers = (name,)

@@ -40,6 +40,7 @@ def test_a_command_is_forwarded_and_its_result_is_printed(
     [(None, [], 0), ("r0\n", [], 0), ("\n", [], 7), ("", ["--confirm", "r0"], 0)],
     ids=["script", "confirmed", "declined", "option"],
 )
+@pytest.mark.covers("field/silent-overwrite")
 def test_a_full_resync_of_related_replicas_asks_only_on_a_terminal(
     daemon: FakeDaemon,
     replctl: Operator,

@@ -81,6 +81,7 @@ def test_invalid_renewal_changes_nothing(folder, tls, words):
     assert contents(folder) == before
 
 
+@pytest.mark.covers("field/expired-authority")
 def test_authority_outlives_its_certificates(tmp_path, tls):
     tls("init", tmp_path / "new", "alpha", "--days", 1)
     tls("renew", tmp_path / "new")
@@ -91,6 +92,7 @@ def test_authority_outlives_its_certificates(tmp_path, tls):
     assert until(ending / "alpha.crt") == until(ending / "ca.crt")
 
 
+@pytest.mark.covers("field/expired-authority")
 def test_expired_authority_is_refused_and_can_be_replaced(folder, tls):
     make_authority(folder, days_left=-1)
     before = contents(folder)

@@ -54,6 +54,7 @@ async def greets(port):
     return greeting == b"NBDMAGIC"
 
 
+@pytest.mark.covers("field/half-applied-configuration")
 def test_a_refused_reload_changes_nothing_and_shows_until_one_succeeds(node, monkeypatch):
     monkeypatch.setattr(reading, "PAUSE_S", 0)
     main, limits, old_port = node.config_path, node.folder / "conf.d/limits.toml", node.nbd_port
