@@ -133,10 +133,12 @@ class Volumes:
                 left_s -= await worker.changed(left_s)
 
     def problems(self, names: Sequence[str]) -> Iterator[str]:
-        """Yield a note for each of these volumes that is not open."""
+        """Yield the notes on each of these volumes that is not open."""
         for name in names:
             if (problem := self.workers[name].last_volume()["problem"]) is not None:
-                yield f"{problem['what']} Why: {problem['why']} Next: {problem['next']}"
+                yield problem["what"]
+                yield f"Why   {problem['why']}"
+                yield f"Next  {problem['next']}"
 
     def _make(self, config: Config, name: str) -> Volume:
         settings, emit = config.volumes[name], partial(self._emit, name)

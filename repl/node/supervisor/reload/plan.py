@@ -76,6 +76,14 @@ def pending(
     return found
 
 
+def rename_notes(running: Config, plan: Plan) -> Iterator[str]:
+    """Yield a note for each added volume that has the backing of a removed one."""
+    former = {running.volumes[name].backing: name for name in plan.removed}
+    for name in plan.added:
+        if old := former.get(plan.wanted.volumes[name].backing):
+            yield f"{name} has the backing of {old}, so {old} is renamed and keeps its data."
+
+
 def size_notes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[str]:
     """Yield a note for each volume that is larger than the files say, as after a grow."""
     for name, stored_bytes, wanted_bytes in _sizes(wanted, volumes):

@@ -114,6 +114,9 @@ class Reloader:
             except ReplError as error:
                 self._check_open()
                 if not order.dry_run:
+                    if "config check" in error.next_step:
+                        # Only a reload takes the failure out of the status.
+                        error.next_step = "correct it, then:  replctl config reload"
                     self._failure = error
                     text = f"The reload by {by} failed: {error.what} {error.why}. {_UNCHANGED}"
                     self._emit("RELOAD_FAILED", text, error=error.code, by=by)
@@ -133,7 +136,7 @@ class Reloader:
         for name in plan.removed:
             await self._volumes.check_removal(name, name == order.remove)
         await self._listeners.check(plan.config)
-        notes = [*wanted.notes]
+        notes = [*wanted.notes, *plans.rename_notes(self.config, plan)]
         if len(self.config.volumes) == 1 and len(wanted.volumes) > 1:
             notes.append("With several volumes, an NBD client must name its export.")
         if not dry_run:
