@@ -56,7 +56,8 @@ class Version:
     def check(self) -> None:
         """Raise VersionGone unless all that was read from the backing until now is valid."""
         if self.is_whole and not self._has_its_name():
-            raise VersionGone(errno.ESTALE, "the version was deleted, or is no longer whole")
+            why = "the version was deleted or is no longer whole, or its volume was renamed"
+            raise VersionGone(errno.ESTALE, why)
 
     def saved_ranges(self) -> Iterator[tuple[int, int]]:
         """Yield the ascending ranges (start, end) that the undo file has."""

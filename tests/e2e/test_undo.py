@@ -128,12 +128,37 @@ def test_full_undo_area_is_announced_and_costs_only_the_undo(
     assert version["state"] == "no-room" and version["used_bytes"] <= 2 * MIB + 65536
     path = tmp_path / "partial.img"
     assert refusal(beta, "image", "r0", str(path)) == (5, "UNDO_PARTIAL")
-    ranges = json.loads(beta.ctl_ok("--json", "undo", "image", "r0", str(path), "--partial"))
+    advice = beta.ctl_ok("undo", "list", "r0").rpartition("replctl")[2]
+    ranges = json.loads(beta.ctl_ok("--json", *advice.replace("FILE", str(path)).split()))
     expected = bytearray(SIZE_BYTES)
     for each in ranges["ranges"]:
         part = slice(each["offset"], each["offset"] + each["length"])
         expected[part] = discarded[part]
     assert ranges["ranges"] and path.read_bytes() == expected
+
+
+@pytest.mark.slow
+def test_version_is_whole_after_a_grow_in_the_split_brain_and_a_rename(
+    split: tuple[Pair, bytes],
+) -> None:
+    pair, discarded = split
+    alpha, beta = pair.nodes
+    advice = json.loads(alpha.ctl("--json", "verify", "r0").stdout)["error"]["next"]
+    assert advice.split()[:2] == ["replctl", "splitbrain"]
+    alpha.ctl_ok("volume", "grow", "r0", "+4M")
+    write(alpha, SIZE_BYTES, MIB)
+    wait_for(lambda: "REPLICA_RESIZED" in beta.log_text(), what="beta follows in the split-brain")
+    wait_split(pair)
+    alpha.ctl_ok("splitbrain", "resolve", "r0", "--keep", "alpha", "--confirm", "r0")
+    pair.wait_in_sync()
+    pair.assert_copies_equal()
+    demote(alpha)
+    beta.write_config(beta.config_text().replace("volumes.r0", "volumes.data"))
+    plan = json.loads(beta.ctl_ok("--json", "config", "reload", "--dry-run"))
+    assert any("renamed" in note for note in plan["notes"])
+    beta.ctl_ok("config", "reload")
+    beta.ctl_ok("undo", "image", "data", str(path := beta.folder / "discarded.img"))
+    assert path.read_bytes() == discarded + bytes(4 * MIB)
 
 
 @pytest.mark.slow

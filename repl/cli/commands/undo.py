@@ -93,7 +93,8 @@ def list_(session: Session, volume: str) -> None:
     room = format_size(found["rooms"][node]["free_bytes"])
     lines.append(f"Room    {room} more; undo_size is {format_size(found['bytes_max'])}")
     if found["versions"]:
-        lines.append(f"Next    replctl undo image {volume} FILE")
+        partial = "" if found["versions"][-1]["whole"] else " --partial"
+        lines.append(f"Next    replctl undo image {volume} FILE{partial}")
     session.data("\n".join(lines))
 
 

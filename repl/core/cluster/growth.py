@@ -166,9 +166,11 @@ class Growth:
         sentences = [verdict.reason]
         for peer in volume.peers.values():
             if peer not in command.peers and peer.size_bytes < command.size_bytes:
+                state = "is not connected. Its replica grows when it returns"
+                if peer.phase is Phase.SPLIT_BRAIN:
+                    state = "is in a split-brain with this node. Its replica grows all the same"
                 sentences.append(
-                    f"{peer.name} is not connected. Its replica grows when it returns, "
-                    f"if its backing can hold {command.size_bytes} bytes."
+                    f"{peer.name} {state}, if its backing can hold {command.size_bytes} bytes."
                 )
         self._end(granted(" ".join(filter(None, sentences))) if verdict.ok else verdict)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, Run, RunState
+from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pair import Pair
@@ -48,6 +49,9 @@ def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | N
     if not peer.connected:
         why = f"{peer.name} is not connected"
         return refused("PEER_NOT_IN_SYNC", why, f"replctl status {name}   (it shows why)")
+    if peer.phase is Phase.SPLIT_BRAIN:
+        why = f"this replica and that on {peer.name} are in a split-brain"
+        return refused("PEER_NOT_IN_SYNC", why, f"replctl splitbrain show {name}")
     if not peer.is_established:
         why = f"{peer.name} is connected, but the replicas are not in sync"
         return refused("PEER_NOT_IN_SYNC", why, f"replctl wait {name} --for in-sync")
