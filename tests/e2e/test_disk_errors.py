@@ -48,10 +48,10 @@ def has_failed(volume: Json) -> bool:
 
 
 def restart_healed(node: Node, disk: FailingDisk) -> None:
-    """What the status says to do: mend the disk, restart repld."""
+    """What the status says to do: mend the disk, restart the volume."""
     disk.heal()
-    assert node.stop() == 0
-    node.start()
+    node.ctl_ok("volume", "stop", "r0")
+    node.ctl_ok("volume", "start", "r0")
 
 
 def read_somewhere(node: Node) -> str:
