@@ -264,6 +264,11 @@ def _default_next_step(volume: Volume) -> str:
         # For a disconnected secondary, show what its promotion would need.
         return volume.promotable.next_step
     if volume.is_in_sync and health.describe_differences(volume):
+        if volume.verify is not None and volume.verify.state == "running":
+            run = "repair" if volume.verify.is_repair else "verify"
+            return (
+                f"wait for the {run} to end; see the ranges:  replctl verify {volume.name} --show"
+            )
         return (
             f"see the ranges:  replctl verify {volume.name} --show;  then keep one node's data:  "
             f"replctl verify {volume.name} --repair --from NODE"

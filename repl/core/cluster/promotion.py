@@ -159,10 +159,11 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
 def after_failure(volume: VolumeState) -> str:
     """Return advice for the operator of a replica whose disk failed."""
     name, peers = volume.name, ", ".join(volume.peers)
+    restart = f"replctl volume stop {name} && replctl volume start {name}"
     if not volume.record.alone:
         return (
             "let the peer serve; then remove that cause (repair the disk, free its space, or end "
-            "its other use) and restart repld; a disk that is new: "
+            f"its other use) and run: {restart}; a disk that is new: "
             f"replctl volume adopt {name} --discard"
         )
     why = (
@@ -170,7 +171,7 @@ def after_failure(volume: VolumeState) -> str:
     )
     return (
         f"{why}: save what can be read of the backing, repair the disk (or free its space), "
-        f"restart repld, then: {last_resort(volume)}"
+        f"run: {restart}; then: {last_resort(volume)}"
     )
 
 

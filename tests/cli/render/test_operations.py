@@ -37,6 +37,7 @@ def of_node(**fields: Any) -> dict[str, Any]:
         (of_volume(verify={"run": RUN | {"state": "stopped"}}), 0, ["verify r0 --resume"]),
         (of_volume(verify=DIFFERS | {"differing_bytes": 0}), 0, ["2026-09-2"]),
         (of_volume(verify=DIFFERS), 10, ["8 KiB", "2 ranges", "verify r0 --repair"]),
+        (of_volume(verify=DIFFERS | {"run": RUN | {"kind": "repair"}}), 10, ["for the repair"]),
         (of_volume(growth={"size_bytes": 80 * GIB, "waits_for": "x"}), 0, ["80 GiB", "for x"]),
         (of_volume(growth={"size_bytes": 80 * GIB, "problem": PROBLEM}), 10, SHOWN_PROBLEM),
         (of_volume(undo={"versions": 2, "used_bytes": GIB}), 0, ["1 GiB", "undo list r0"]),
