@@ -761,6 +761,8 @@ def send_zeroes(peer: Peer, kind: Type, offset: int, length: int, flags: int) ->
     """Queue a range of zeroes as frames of the stream; return the last one's number."""
     end = offset + length
     while end - offset > ZERO_BYTES_MAX:
-        peer.send_numbered(kind, offset, ZERO_BYTES_MAX, flags, None)
-        offset += ZERO_BYTES_MAX
+        # A frame that ended inside a block would leave that block allocated.
+        count = ZERO_BYTES_MAX - offset % 4096
+        peer.send_numbered(kind, offset, count, flags, None)
+        offset += count
     return peer.send_numbered(kind, offset, end - offset, flags, None)

@@ -159,7 +159,10 @@ class Writer:
     def _zero(self, job: DiskJob, position: int) -> None:
         """Start the step of a zeroing that begins at `position`."""
         _op, kind, start, length = job
-        count = min(ZERO_STEP_BYTES, start + length - position)
+        count = start + length - position
+        if count > ZERO_STEP_BYTES:
+            # A step that ended inside a block would leave that block allocated.
+            count = ZERO_STEP_BYTES - position % 4096
         zero = self._backing.punch if kind is WriteKind.TRIM else self._backing.zero
         # Zeroing can take minutes, and must not delay syncs or reads.
         background = self._background if length > ZERO_STEP_BYTES else None

@@ -146,12 +146,14 @@ def test_other_errors_fail_the_replica(bench: Bench) -> None:
     assert len(bench.failures) == 1 and not bench.core.done and not bench.writer.starved
 
 
-def test_long_zeroing_leaves_the_turn_and_is_done_at_its_end(bench: Bench) -> None:
-    job = zero(0, 3 * ZERO_STEP_BYTES + 512)
+@pytest.mark.parametrize("start", [0, 512])
+def test_long_zeroing_leaves_the_turn_and_is_done_at_its_end(bench: Bench, start: int) -> None:
+    job = zero(start, 3 * ZERO_STEP_BYTES + 512 - start)
     bench.writer.write([job])
     assert not bench.disk.zeroed and not bench.core.done
     bench.threads.work()
-    assert [length for _, length in bench.disk.zeroed] == [ZERO_STEP_BYTES] * 3 + [512]
+    ends = [offset + length for offset, length in bench.disk.zeroed]
+    assert ends == [ZERO_STEP_BYTES, 2 * ZERO_STEP_BYTES, 3 * ZERO_STEP_BYTES, ends[2] + 512]
     assert bench.core.done == [job[0]]
 
 
