@@ -229,6 +229,8 @@ class Scenario:
     def _drill(self) -> None:
         """Cause one fault in a pair that is ready for it, and require the failover in time."""
         world = self.world
+        # An aim may have struck the arbiter after the other faults had stopped.
+        world.register.heal()
         # The nodes may not have read the last wipe or restore yet.
         self.pause_clients(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
         self.run(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
