@@ -25,6 +25,7 @@ class AutomaticFailover(Failover):
     def _open(self, inherited: Arming | None) -> None:
         self.arbiter = RegisterArbiter(self._volume, self, self.policy.engine, inherited)
         self._vacant_since_s: float | None = None
+        self._waits_since_s = 0.0
         self._promote_at_s = 0.0
 
     def tick(self) -> None:
@@ -59,11 +60,15 @@ class AutomaticFailover(Failover):
             return
         if self._vacant_since_s is None:
             # An operator may have paused failover on the other node a moment ago.
-            self._vacant_since_s = volume.now
+            self._vacant_since_s = self._waits_since_s = volume.now
             arbiter.refresh()
-        if arbiter.checked_s < self._vacant_since_s or arbiter.is_paused:
+        if arbiter.checked_s < self._vacant_since_s:
+            # The chosen node keeps its head start, however long the arbiter is out of reach.
+            self._waits_since_s = max(self._waits_since_s, volume.now - VACANCY_S)
             return
-        if volume.now >= max(self._vacant_since_s + self._turn_s(), self._promote_at_s):
+        if arbiter.is_paused:
+            return
+        if volume.now >= max(self._waits_since_s + self._turn_s(), self._promote_at_s):
             self._promote_at_s = volume.now + VACANCY_S
             self._roles.promote(0, PromoteRequest(by=self.policy.engine))
 
