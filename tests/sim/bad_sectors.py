@@ -116,7 +116,7 @@ class BadSectors:
         for number in range(rounds):
             place = choice.choice(sorted(node.ledger._open) or [0]) * SECTOR_BYTES
             place = min(place, node.data.size_bytes - SECTOR_BYTES)
-            on_both, given_up = number == 2, self.given_up
+            on_both, given_up, earlier = number == 2, self.given_up, self._errors.copy()
             for each in world.nodes.values() if on_both else [node]:
                 self._damage.plant(each, place, Mark.BAD)
             # The core abandons a mend that is too slow, and a simulated disk can be.
@@ -124,7 +124,9 @@ class BadSectors:
             self._heal(world.other(node), self._bad(world.other(node), place, SECTOR_BYTES))
             if self._bad(node, place, SECTOR_BYTES):
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} has not repaired byte {place}")
-            has_reason = on_both or is_slow or node.core.state.sectors.is_exhausted
+            # A long read may have used up its attempts on the sectors of earlier rounds.
+            is_worn = any(n <= ATTEMPTS_MAX < self._errors[op] for op, n in earlier.items())
+            has_reason = on_both or is_slow or is_worn or node.core.state.sectors.is_exhausted
             if self.given_up > given_up and not has_reason:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {place}")
             if on_both and self.given_up == given_up:
