@@ -51,9 +51,7 @@ def test_no_block_is_overwritten_before_it_is_saved(
     assert check(folder.cuts_at_the_end(tmp_path)) == {State.NO_ROOM}
 
 
-def test_version_has_the_unsynced_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_version_has_the_unsynced_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica.make(tmp_path / "site", bytes(len(CONTENT)))
     folder = PowerLossFolder(replica.root)
     with monkeypatch.context() as recording:

@@ -11,7 +11,8 @@ from pathlib import Path
 import click
 
 from repl.cli.output import Session, pass_session
-from repl.cli.report.archive import CONFIG_DEFAULT, WITHHELD, make_report
+from repl.cli.report.archive import WITHHELD, make_report
+from repl.config.constants import CONFIG_DEFAULT
 from repl.errors import PermissionRefused, ReplError
 
 _FILE = click.Path(readable=False, path_type=Path)

@@ -16,7 +16,7 @@ from repl.api.client import Client
 from repl.cli.report import sources
 from repl.cli.report.redaction import REMOVED, Redactor
 from repl.cli.report.sources import Missing
-from repl.config.constants import CONTROL_DEFAULT
+from repl.config.constants import CONFIG_DEFAULT, CONTROL_DEFAULT
 from repl.config.files import files_of
 from repl.config.schema import Table
 from repl.config.settings import NodeSettings
@@ -29,7 +29,6 @@ WITHHELD: Final = (
     "Comments in the configuration.",
     f"Tokens, passwords, the values of unknown keys and the arguments of commands: {REMOVED}",
 )
-CONFIG_DEFAULT: Final = "/etc/repl/repld.toml"
 TOKEN_BYTES_MAX: Final = 4096
 
 
