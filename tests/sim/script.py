@@ -393,7 +393,7 @@ class Script:
         if what == "equal":
             return lambda: world.alpha.data.image == world.beta.data.image
         if what == "handshake":
-            return lambda: self._said(f": {words[1]}:", self._shakes_from)
+            return lambda: self._said(f"({words[1]}):", self._shakes_from)
         if what == "said":
             return lambda: self._said(" ".join(words[1:]), 0)
         if what == "resync":
