@@ -243,7 +243,7 @@ def _only(rows: tuple[Row, ...], keys: str) -> tuple[Row, ...]:
     return tuple(by_key[key] for key in keys.split())
 
 
-QUICK = Suite("quick", headline_rows(), repetitions=1, runtime_s=2, retakes=0, rounds=3)
+QUICK = Suite("quick", headline_rows(), repetitions=1, runtime_s=2, retakes=0, rounds=2)
 STANDARD = Suite(
     "standard",
     (
