@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -20,7 +19,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from bench import accounting, database, fio, machine, resync
-from bench.cells import LINK_DELAY_MS, SIZES, Row, Stage, Suite
+from bench.cells import (
+    LINK_DELAY_MS,
+    SIZES,
+    Row,
+    Stage,
+    Suite,
+)
 from bench.contender import Contender, Place, Served
 from bench.copies import first_difference
 from bench.pages import cannot_hold, held, populate, write_out
@@ -98,7 +103,6 @@ class Runner:
         self._folder = folder
         self._say = say
         self._samples: dict[tuple[str, str], list[Sample]] = {}
-        self._emptying: list[threading.Thread] = []
         self.checks: list[CopyCheck] = []
         self.breakages: list[Breakage] = []
         self.missing = {key: contender.missing() for key, contender in contenders.items()}
@@ -130,18 +134,6 @@ class Runner:
             if rows:
                 with self._noting("everybody", f"stopping, {stage.value}", repetition):
                     self._stage(stage, rows, repetition)
-        self._wait_until_emptied()
-
-    def _empty(self, folder: Path) -> None:
-        """Free the space of a stopped contender while the next stage starts. Its logs stay."""
-        for image in folder.rglob("*.img"):
-            self._emptying.append(threading.Thread(target=os.close, args=[os.open(image, 0)]))
-            image.unlink()
-            self._emptying[-1].start()
-
-    def _wait_until_emptied(self) -> None:
-        while self._emptying:
-            self._emptying.pop().join()
 
     def _stage(self, stage: Stage, rows: Sequence[Row], repetition: int) -> None:
         present = [
@@ -154,7 +146,6 @@ class Runner:
             for key in rotated(present, repetition):
                 with self._noting(key, f"starting, {stage.value}", repetition):
                     up[key] = self.start(stack, key, rows, repetition)
-            self._wait_until_emptied()
             rounds = self._suite.rounds
             for sample in range(repetition * rounds, (repetition + 1) * rounds):
                 for number, row in enumerate(rows):
@@ -173,7 +164,7 @@ class Runner:
         folder.mkdir()
         delay_ms = LINK_DELAY_MS if stage is Stage.DISTANT else 0.0
         place = Place(folder, self._sizes[stage], delay_ms, stage.is_cached)
-        stack.callback(self._empty, folder)
+        stack.callback(_empty, folder)
         served = stack.enter_context(self._contenders[key].serve(place))
         if stage is Stage.DATABASE:
             return stack.enter_context(database.running_on(served, folder))
@@ -362,6 +353,12 @@ def progress_line(suite: Suite, row: Row, key: str, sample: Sample) -> str:
 def alive(served: Served) -> bool:
     """Whether no server process group has died out."""
     return all(process_group_members(group) for group in served.groups)
+
+
+def _empty(folder: Path) -> None:
+    """Give back the space of a contender that is down; its logs stay until the run ends."""
+    for image in folder.rglob("*.img"):
+        image.unlink()
 
 
 def estimate_s(suite: Suite) -> float:
