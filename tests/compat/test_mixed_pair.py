@@ -1,4 +1,4 @@
-"""One node runs the last release and the other today's code, under the ledger."""
+"""One node runs a release and the other today's code, under the ledger and without an arbiter."""
 
 import pytest
 
@@ -7,9 +7,11 @@ from tests.support.daemon import ROOT, VolumeSpec
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
-from tests.support.released import released_tree
+from tests.support.released import RELEASE_0_1, RELEASE_0_2, is_running, released_tree
 
 SIZE_BYTES = 16 << 20
+slow = pytest.mark.slow
+RELEASES = [RELEASE_0_1, pytest.param(RELEASE_0_2, marks=slow)]
 
 
 @pytest.fixture
@@ -31,20 +33,16 @@ def write(node, ledger, seed, meanwhile=lambda: None):
     assert_no_error_reached(client)
 
 
-def runs_the_release(node):
-    with open(f"/proc/{node.worker_pid()}/environ") as file:
-        return f"PYTHONPATH={released_tree()}" in file.read()
-
-
 @pytest.mark.covers("drbd/upgrade")
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize(
     ("old", "failovers"),
-    [("alpha", 1), *(pytest.param(old, 2, marks=pytest.mark.slow) for old in ("alpha", "beta"))],
+    [("alpha", 1), *(pytest.param(old, 2, marks=slow) for old in ("alpha", "beta"))],
 )
-def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old, failovers):
-    getattr(pair, old).root = released_tree()
+def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, old, failovers):
+    getattr(pair, old).root = released_tree(release)
     pair.start_in_sync(primary=pair.alpha)
-    assert [node.name for node in pair.nodes if runs_the_release(node)] == [old]
+    assert [node.name for node in pair.nodes if is_running(node, release)] == [old]
     for seed, (primary, secondary) in enumerate([pair.nodes, pair.nodes[::-1]][:failovers]):
         write(primary, ledger, 10 * seed, meanwhile=secondary.kill)
         secondary.start()
@@ -62,10 +60,11 @@ def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, old, fail
 
 
 @pytest.mark.covers("drbd/upgrade")
-@pytest.mark.parametrize("first", ["beta", pytest.param("alpha", marks=pytest.mark.slow)])
-def test_pair_upgrades_one_node_at_a_time(pair, ledger, first):
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("first", ["beta", pytest.param("alpha", marks=slow)])
+def test_pair_upgrades_one_node_at_a_time(pair, ledger, release, first):
     for node in pair.nodes:
-        node.root = released_tree()
+        node.root = released_tree(release)
     pair.start_in_sync(primary=pair.alpha)
     primary, upgraded_first = pair.alpha, getattr(pair, first)
     write(primary, ledger, 0)
@@ -77,4 +76,4 @@ def test_pair_upgrades_one_node_at_a_time(pair, ledger, first):
         node.root = ROOT
         node.start()
         assert_promises_kept(pair, primary, ledger)
-    assert not any(runs_the_release(node) for node in pair.nodes)
+    assert not any(is_running(node, release) for node in pair.nodes)

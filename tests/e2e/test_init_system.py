@@ -28,7 +28,7 @@ from tests.e2e.systemd_machine import (
 )
 from tests.support import probes
 from tests.support.daemon import ROOT, wait_for
-from tests.support.released import RELEASE, released_tree
+from tests.support.released import RELEASE_0_1, released_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_DEADLINE_S + 3 * DEADLINE_S)]
 
@@ -84,12 +84,12 @@ def add_daemon(guest, name, text):
 
 
 def release_with_units(folder):
-    """Return a source tree of the last release that has its units too."""
+    """Return a source tree of release 0.1 that has its units too."""
     shutil.copytree(released_tree(), folder)
     (folder / "deploy/systemd").mkdir(parents=True, exist_ok=True)
     for name in ("repld.service", "repl-mount@.service", "repl-mounts.target"):
         path = f"deploy/systemd/{name}"
-        shown = subprocess.check_output(["git", "show", f"{RELEASE}:{path}"], cwd=ROOT)
+        shown = subprocess.check_output(["git", "show", f"{RELEASE_0_1}:{path}"], cwd=ROOT)
         (folder / path).write_bytes(shown)
     return folder
 
@@ -429,7 +429,7 @@ def test_mounts_of_the_last_release_are_unmounted_first_after_an_upgrade(guest):
     guest.run("systemctl stop repld")
     guest.install("old")
     try:
-        # The last release cannot read today's metadata, so this node gets new replicas.
+        # Release 0.1 cannot read today's metadata, so this node gets new replicas.
         guest.run("rm /var/lib/repl/alpha/volumes/r2.meta; systemctl start repld")
         guest.run("replctl volume adopt r2")
         for_each(

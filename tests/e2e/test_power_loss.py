@@ -7,9 +7,8 @@ has another id. The metadata keeps what was written and not synced, which is one
 from __future__ import annotations
 
 import contextlib
-import uuid
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -22,31 +21,22 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.libnbd import load
 from tests.support.pair import Pair
+from tests.support.rebooting import RebootingNode
 
-#: Shows another file in the place of the kernel's, to the daemon and its workers alone.
-AS_BOOTED = 'mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"'
 LOAD: dict[str, Any] = {"region": range(2048), "zero_every": 17}
 
 
 @dataclass
-class Machine(Node):
+class Machine(RebootingNode):
     """A node whose machine can lose its power."""
 
     disk: FailingDisk | None = None
-    boot_id: str = field(default_factory=lambda: str(uuid.uuid4()))
-
-    def repld_command(self) -> list[str]:
-        shown = self.folder / "boot_id"
-        shown.write_text(self.boot_id)
-        enter = ["unshare", "--mount", "sh", "-c", AS_BOOTED, "sh", str(shown)]
-        return [*enter, *super().repld_command()]
 
     def lose_power(self) -> None:
         """Nothing runs any more, and what was not synced is gone."""
         assert self.disk is not None
-        self.kill()
+        self.kill_machine()
         self.disk.lose_power()
-        self.boot_id = str(uuid.uuid4())
 
 
 Powered = tuple[Pair, Machine, Machine]

@@ -96,7 +96,7 @@ def make_authority(folder: Path, *, days_left: int) -> Path:
 
 
 def make_released_certificates(folder: Path, *nodes: str) -> Path:
-    """Run `tls init` of the last release."""
+    """Run `tls init` of release 0.1."""
     command = [sys.executable, "-m", "repl.cli.main", "tls", "init", str(folder), *nodes]
     subprocess.run(command, cwd=released_tree(), check=True, capture_output=True)
     return folder

@@ -11,7 +11,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.support.daemon import PORTS, ROOT
+from tests.support.daemon import PORTS, ROOT, wait_for
+from tests.support.pair import is_in_sync
 
 ETCD = ROOT / ".cache/etcd/etcd"
 
@@ -81,3 +82,26 @@ class Voters:
         for number in range(3):
             shutil.rmtree(self.folder / f"v{number}", ignore_errors=True)
         self.start()
+
+
+def wait_ready(pair):
+    """Wait until the pair is in sync and a failover would work; return the node that serves."""
+
+    def primary():
+        volumes = [node.volume() for node in pair.nodes]
+        for volume in volumes:
+            assert not volume["problem"], volume["problem"]
+            assert is_in_sync(volume), volume["peers"]
+            assert not volume["failover"]["blockers"], volume["failover"]["blockers"]
+        return next((n for n, v in zip(pair.nodes, volumes, strict=True) if v["serving"]), None)
+
+    return wait_for(primary, what="a failover would work")
+
+
+def pause_failover(node):
+    node.ctl_ok("failover", "pause", "r0")
+
+
+def resume_failover(node):
+    """Resume it as soon as the node can use etcd, which takes a moment after a restart."""
+    wait_for(lambda: node.ctl_ok("failover", "resume", "r0") is not None, what="failover resumes")
