@@ -48,6 +48,10 @@ EVENTS: dict[str, tuple[str, str]] = {
         WARNING,
         "A backing device's identity could not be verified at this start.",
     ),
+    "BACKING_DOUBTED": (
+        WARNING,
+        "A backing may lack data that this node wrote, so all of it is compared with the peer.",
+    ),
     "BACKING_DRBD": (WARNING, "A backing still carries DRBD's metadata."),
     "BACKING_LARGER": (WARNING, "An adopted backing extends beyond the end of the volume."),
     "SIZE_DIFFERS": (WARNING, "The configured size is not the stored one, which is used."),

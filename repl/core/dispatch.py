@@ -58,7 +58,7 @@ _WRITE: Final = Type.WRITE
 def _route(parts: Parts, session: Session, frame: Frame) -> None:
     kind, seq, offset, length, generation, flags, payload = frame
     if kind is Type.ACK:
-        parts.writes.on_ack(session.peer, seq, offset)
+        parts.writes.on_ack(session.peer, seq, offset, length)
     elif kind in _STREAM:
         if kind in _STREAM_OBJECTS:
             payload = decode_body(kind, payload)  # type: ignore[arg-type]
@@ -76,6 +76,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
     elif kind in _VERIFY:
         parts.verification.on_frame(frame)
+    elif kind is Type.PINNED:
+        session.on_pinned(seq, offset)
     elif kind is Type.RESIZED:
         session.on_peer_resized(offset)
     elif kind in _BARE:

@@ -21,6 +21,7 @@ from repl.core.failover.readiness import Readiness
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
+from repl.core.replication.pinning import Pinning
 from repl.core.replication.writes import ClientWrites
 from repl.core.state import events
 from repl.core.state.volume_state import Peer, VolumeState
@@ -51,6 +52,7 @@ class Parts:
             )
             for name, peer in state.peers.items()
         }
+        self.pinning = Pinning(state, self.writes, lambda peer: self.sessions[peer.name].receiver)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.
         self.failover: Failover | None = None

@@ -41,6 +41,7 @@ class Timers:
             parts.failover.tick()
             parts.readiness.tick()
         parts.checkpoints.tick()
+        parts.pinning.tick()
         parts.verification.tick()
 
     def _tick_peer(self, session: Session) -> None:

@@ -30,6 +30,7 @@ from repl.core.model.failover import (
 )
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
+from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ThrottleSettings
@@ -75,6 +76,7 @@ class Volume:
         failover: FailoverPolicy | None = None,
         arming: Arming | None = None,
         wide_intents: bool = True,
+        trust: Trust = Trust.PROVEN,
     ) -> None:
         policy = failover or FailoverPolicy()
         uses_lease = bool(policy.arbiter_id) or isinstance(provider, AskOperator)
@@ -97,7 +99,7 @@ class Volume:
         self._timers = Timers(self.parts)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
-        self._failed_reads = FailedReads(self.state, self.parts.verification, self.client_read)
+        self._failed_reads = FailedReads(self.state, self.parts.verification)
         self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
         self.name = name
         self.node = node
@@ -111,16 +113,25 @@ class Volume:
         self.verification = self.parts.verification
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
-        self._open(boot_id)
+        self._open(boot_id, trust)
 
-    def _open(self, boot_id: str) -> None:
+    def _open(self, boot_id: str, trust: Trust) -> None:
         state = self.state
         state.record = state.record.open(boot_id, state.peers)
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers.values():
             if not peer.is_member and state.record.lineage:
-                state.intents.mark_suspects_in(state.maps.dirty[peer.name])
+                peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
+            elif peer.is_member and trust in (Trust.DATED, Trust.UNPROVEN):
+                # These blocks are compared whichever node is the source, and whatever it knows.
+                state.intents.mark_suspects_in(state.maps.remaining)
+                if trust is Trust.UNPROVEN:
+                    state.maps.remaining.mark_all()
+        if trust is Trust.REFUTED:
+            is_only = state.record.alone and not state.record.inconsistent
+            assert not is_only, "the only replica is the operator's to judge"
+            state.record = state.record.invalidate().become_secondary()
         state.commits.request(self._opened, with_maps=True)
 
     def _opened(self) -> None:
@@ -175,6 +186,8 @@ class Volume:
             box.apply, box.disk, box.copies, box.replies, box.reads = [], [], [], [], []
         else:
             box.sync = state.syncs.take()
+            if box.sync:
+                self.parts.pinning.on_sync_begins()
             invariants.replies_may_leave(box, state.commits.stored)
         if not box.empty:
             state.outbox = Outbox()
@@ -268,9 +281,9 @@ class Volume:
             self._timers.on_synced()
             self.state.syncs.done(number)
 
-    def metadata_done(self, number: int) -> None:
-        """Record that commit `number` is durable."""
-        self.state.commits.done(number)
+    def metadata_done(self, number: int, pins: PinTable | None = None) -> None:
+        """Record that commit `number` is durable. `pins` are those that the store holds now."""
+        self.state.commits.done(number, pins)
 
     def growth_done(self, number: int, verdict: Verdict) -> None:
         """Report the end of the `GrowthJob` with this number."""
@@ -306,7 +319,22 @@ class Volume:
 
         If the result is False, the caller must call `disk_failed` and `forget` instead.
         """
-        return self._failed_reads.on_error(op, offset, length)
+        return self.state.is_primary and self._failed_reads.on_error(
+            op, offset, length, lambda: self.client_read(op)
+        )
+
+    def mend_chunk(self, peer: str, number: int) -> bool:
+        """Report that a `CopyJob` has met a bad sector. The resync then reads that range again.
+
+        If the result is False, the caller must call `disk_failed` instead.
+        """
+        session = self._sessions[peer]
+        failed = None if session.source is None else session.source.chunk_failed(number)
+        if failed is None:
+            return True
+        offset, length, retry = failed
+        read = (session.peer.connection_number, offset)
+        return self._failed_reads.on_error(read, offset, length, retry)
 
     def may_rewrite(self, offset: int, length: int) -> bool:
         """Report a bad sector under a DIGEST. Return whether the range may count as different.
@@ -557,7 +585,9 @@ class Volume:
         if then is not None:
             # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
             resume = state.record.is_primary or state.resume_pending
-            state.record = state.record.close(resume=resume)
+            # A connection's logs become dirty bits only when it ends.
+            exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
+            state.record = state.record.close(resume=resume, exact_peers=exact)
             state.commits.request(then, with_maps=True)
 
     # Queries. They have no side effects, and their results must not be modified.

@@ -88,6 +88,7 @@ class Type(enum.IntEnum):
     VERIFY_ASK = 36
     VERIFY_ANSWER = 37
     VERIFY_CANCEL = 38
+    PINNED = 39
 
 
 #: Frames that carry a sequence number, which an ACK acknowledges.
@@ -133,6 +134,7 @@ _BARE_TYPES = frozenset(
         Type.DISCARDED,
         Type.RESIZED,
         Type.VERIFY_CANCEL,
+        Type.PINNED,
     }
 )
 

@@ -27,6 +27,7 @@ from repl.config.backing_content import read_content
 from repl.core.cluster.peer_names import configure_peers
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
 from repl.errors import ReplError
 from repl.store import errors
@@ -43,6 +44,11 @@ from repl.undo.file import folder_of
 
 RandomId = Callable[[], int]
 
+_CAUSES = (
+    "it is another disk, another program wrote to it, or only one of the backing and state_dir was "
+    "restored from a backup"
+)
+
 
 @dataclass(slots=True)
 class Store:
@@ -57,6 +63,8 @@ class Store:
     reports: list[str]
     #: Risks that the operator should know of, as (event code, sentence).
     warnings: list[tuple[str, str]]
+    #: What the samples and pins have shown of the backing. The core must be told.
+    trust: Trust
     _sampler: Sampler = field(repr=False)
     _file: metafile.DiskMetadataFile = field(repr=False)
     #: The metadata file for the size that `prepare_metadata` was last called with.
@@ -72,17 +80,19 @@ class Store:
         """The metadata file's path."""
         return self._file.path
 
-    def commit(self, commit: Commit, idle: bool = False) -> None:
+    def commit(self, commit: Commit, idle: bool = False) -> PinTable:
         """Make a commit durable, together with the samples of the backing that it needs. Blocks.
 
         Commits come one at a time and in order. `idle` promises that no write to the backing is
-        in flight or waiting. Raises OSError, or ReplError if the record does not fit.
+        in flight or waiting. Returns the stored pins. Raises OSError, or ReplError if the record
+        does not fit.
         """
         if commit.record and commit.record.size_bytes != self.metadata.record.size_bytes:
             self._commit_new_size(commit, commit.record, idle)
-            return
-        samples = self._sampler.samples_for(commit, idle=idle)
-        self.metadata.carry_out(self.metadata.prepare(commit, samples))
+        else:
+            samples = self._sampler.samples_for(commit, idle=idle)
+            self.metadata.carry_out(self.metadata.prepare(commit, samples))
+        return self._sampler.pins.table
 
     def exempt_from_samples(self, spans: list[tuple[int, int]]) -> None:
         """Let these ranges (offset, length) change without an intent, after the next commit."""
@@ -374,12 +384,22 @@ def _open_with(
         # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request) + size_warnings
-    sampler = _check_content(request, loaded, backing, found, warnings)
+    sampler, trust = _check_content(request, loaded, backing, found, warnings)
     record = configure_peers(loaded.record, loaded.maps, request.peer_names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
+    trusted = trusted and trust is not Trust.REFUTED
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)
     return Store(
-        record, loaded.maps, loaded.metadata, backing, area, loaded.reports, warnings, sampler, file
+        record,
+        loaded.maps,
+        loaded.metadata,
+        backing,
+        area,
+        loaded.reports,
+        warnings,
+        trust,
+        sampler,
+        file,
     )
 
 
@@ -420,8 +440,8 @@ def _check_content(
     backing: Backing,
     found: Stamp,
     warnings: list[tuple[str, str]],
-) -> Sampler:
-    """Check the backing against its samples and return its sampler. Raises Refused on a mismatch.
+) -> tuple[Sampler, Trust]:
+    """Check the backing against its samples and pins. Raises Refused if it must not be opened.
 
     The rules are in docs/internals/metadata-format.md, "Samples".
     """
@@ -432,35 +452,52 @@ def _check_content(
     samples = replace(stored, attachment=attachment)
     sampler = Sampler(backing, samples, record, loaded.maps.intents, spread=not identified)
     result = sampler.compare()
+    is_marked = loaded.maps.intents.count > 0 and not stored.sealed
+    trust, why = sampler.pins.check(is_marked=is_marked, has_other_proof=result.proven)
+    is_doubted = trust in (Trust.UNPROVEN, Trust.REFUTED)
+    is_proven = result.proven or not is_marked or (sampler.pins.has_data and not is_doubted)
+    if result.went_blank and not (is_proven or result.recognised or stored.exhausted):
+        trust, why = Trust.REFUTED, "it is blank where this node had sampled data"
+    can_be_target = record.inconsistent or not (record.fresh or record.alone)
+    has_source = bool(request.peer_names) and can_be_target
+    mostly_equal = result.recognised and result.equal > len(result.changed)
+    is_same_disk = identified or mostly_equal
     reason = ""
-    if result.changed:
-        mostly_equal = result.recognised and result.equal > len(result.changed)
-        if record.everything_suspect and (identified or mostly_equal):
-            # This is the right disk, and the pending full comparison will repair the differences.
-            sampler.forget()
-        else:
-            reason = (
-                f"{len(result.changed)} of {len(stored.pieces)} sampled pieces differ from what "
-                f"this node stored, the first at byte {min(result.changed)}: it is another disk, "
-                "another program wrote to it, or only one of the backing and state_dir was "
-                "restored from a backup"
-            )
-    elif anonymous_device and not result.recognised:
-        crashed_in_writes = loaded.maps.intents.count > 0 and not stored.sealed
-        if crashed_in_writes and stored.attachment not in ("", attachment):
+    if record.everything_suspect and is_same_disk and (result.changed or trust is not Trust.PROVEN):
+        # The pending full comparison will repair the differences.
+        sampler.forget()
+        trust = Trust.PROVEN
+    elif result.changed:
+        reason = (
+            f"{len(result.changed)} of {len(stored.pieces)} sampled pieces differ from what "
+            f"this node stored, the first at byte {min(result.changed)}: {_CAUSES}"
+        )
+    elif trust is Trust.REFUTED and not (has_source and is_same_disk):
+        reason = f"{why}: {_CAUSES}"
+    elif anonymous_device and not (is_proven or result.recognised):
+        if stored.attachment not in ("", attachment):
             reason = (
                 "the device has no serial number, no sampled data identifies it after the crash, "
                 f"and it is attached elsewhere ({attachment}, not {stored.attachment})"
             )
-        elif not stored.attachment and not record.fresh:
-            text = (
-                f"{path} has no serial number, and the metadata has no samples of it yet: "
-                "this start cannot check that it is the right disk"
-            )
-            warnings.append(("BACKING_UNVERIFIED", text))
+        elif trust is Trust.UNPROVEN and not has_source:
+            reason = f"the device has no serial number, no peer can confirm it, and {why}"
+        elif trust is Trust.UNPROVEN:
+            trust = Trust.REFUTED  # it may be any disk
     if reason:
         raise errors.foreign_backing(request.name, path, request.metadata_path, reason)
-    return sampler
+    if trust is Trust.REFUTED:
+        sampler.forget()
+    if trust in (Trust.UNPROVEN, Trust.REFUTED) and has_source:
+        text = f"{path} is compared with the peer in full, because {why}"
+        warnings.append(("BACKING_DOUBTED", text))
+    elif anonymous_device and not (result.recognised or stored.attachment or record.fresh):
+        text = (
+            f"{path} has no serial number, and the metadata has no samples of it yet: "
+            "this start cannot check that it is the right disk"
+        )
+        warnings.append(("BACKING_UNVERIFIED", text))
+    return sampler, trust
 
 
 def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.ExitStack) -> Backing:

@@ -5,7 +5,8 @@ virtual disks have no serial number. docs/internals/metadata-format.md, "Samples
 and explains why a crash cannot make the right disk fail the check.
 
 Invariant: a stored sample outside the stored write intents matches the durable content of its
-piece. A sample under an intent may be out of date, unless the record is `sealed`.
+piece. A sample under an intent may be out of date, unless the record is `sealed`. The pins
+are the evidence that is left then (`repl/store/pins.py`).
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from crc32c import crc32c
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName
+from repl.core.model.pins import PIN_BYTES, ROUND_PINS
 from repl.core.model.record import VolumeRecord, extent_shift_for
 from repl.store.backing import Backing
 from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
+from repl.store.pins import PinnedBlocks
 
 #: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
 #: volume is sampled too.
@@ -44,6 +47,10 @@ class Comparison:
     equal: int
     #: Whether a piece that is not all zeroes matched, which shows that this is the right disk.
     recognised: bool
+    #: Whether such a piece is binding too.
+    proven: bool
+    #: Whether a piece that had data under an intent is all zeroes now.
+    went_blank: bool
 
 
 class Sampler:
@@ -71,25 +78,33 @@ class Sampler:
         #: Offsets of written pieces that have no current sample, oldest first.
         self._pending: dict[int, None] = {}
         self._started = False
+        self.pins = PinnedBlocks(self._read_block, stored)
         #: The ranges (offset, length) that a repair changes without an intent. Any thread may
         #: replace the list. From the next commit on, no sample lies in them.
         self.exempt: list[tuple[int, int]] = []
 
     def compare(self) -> Comparison:
         """Read the sampled pieces and compare them. Call it before the first commit."""
-        changed, equal, recognised = [], 0, False
+        changed, equal, recognised, proven, went_blank = [], 0, False, False, False
         for offset, stored in self._checksums.items():
-            found = self._read(offset)
+            found, is_binding = (
+                self._read(offset),
+                self._stored.sealed or not self._is_marked(offset),
+            )
             if found == stored:
                 equal += 1
-                recognised = recognised or not self._is_blank(offset, found)
-            elif found is not None and (self._stored.sealed or not self._is_marked(offset)):
+                if not self._is_blank(offset, found):
+                    recognised, proven = True, proven or is_binding
+            elif found is not None and is_binding:
                 changed.append(offset)
-        return Comparison(tuple(changed), equal, recognised)
+            elif found is not None:
+                went_blank = went_blank or self._is_blank(offset, found)
+        return Comparison(tuple(changed), equal, recognised, proven, went_blank)
 
     def forget(self) -> None:
         """Drop all samples; the next commit takes new ones."""
         self._checksums.clear()
+        self.pins.forget()
 
     def on_resized(self) -> None:
         """Take the backing's new size. Call it just before the commit that stores that size."""
@@ -109,9 +124,13 @@ class Sampler:
         before, self._record = self._record, commit.record or self._record
         exempt = self.exempt  # before any read, because the repair may end during this call
         self._note_writes()
+        adopted = before.fresh and not self._record.fresh
+        if commit.pins is not None or adopted:
+            self.pins.take(self.pins.table if commit.pins is None else commit.pins, anew=adopted)
+        if not adopted:
+            self._seed_pins()  # before this commit's intents, which may cover every sample
         previous = self._apply_intents(commit)
         seal = idle and self._record.clean and self._flush()
-        adopted = before.fresh and not self._record.fresh
         due: list[int] = []
         if previous is not None or seal:
             was_marked = previous or self._intents
@@ -131,8 +150,8 @@ class Sampler:
             if missing and (before.known_zeroes or not before.fresh or self._flush()):
                 due += missing
         self._take(offset for offset in due if seal or not self._is_marked(offset))
-        if self._spread and self._pending:
-            self._take_early_evidence()
+        self._seed_pins()
+        self.pins.drop([*exempt, (self._backing.size_bytes, 1 << 62)])
         for offset, length in exempt:
             for piece in range(offset - offset % PIECE_BYTES, offset + length, PIECE_BYTES):
                 if self._checksums.pop(piece, None) is not None:
@@ -140,6 +159,7 @@ class Sampler:
         if due or self._stored.sealed != seal or len(self._checksums) != len(self._stored.pieces):
             pieces = tuple(Sample(*item) for item in self._checksums.items())
             self._stored = replace(self._stored, pieces=pieces, sealed=seal)
+        self._stored = self.pins.into(self._stored)
         return self._stored
 
     def _note_writes(self) -> None:
@@ -194,19 +214,26 @@ class Sampler:
         for offset in set(older) - set(data[-RECENT_PIECES:]):
             del self._checksums[offset]
 
-    def _take_early_evidence(self) -> None:
-        """If all samples are zeroes, sample one piece that is still being written.
+    def _seed_pins(self) -> None:
+        """If no block with data is pinned, pin some from the pieces outside the write intents.
 
-        The piece is under a write intent, so a mismatch never causes a refusal. A match still
-        identifies the disk.
+        A write to those waits for the commit, and the core learns of the pins when that ends. This
+        gives evidence to an adopted image, and to a volume from a version without pins.
         """
-        if all(self._is_blank(*item) for item in self._checksums.items()):
-            offset = next(reversed(self._pending))
-            checksum = self._read(offset) if self._is_marked(offset) else None
-            if checksum is not None and not self._is_blank(offset, checksum):
-                self._checksums[offset] = checksum
-                pieces = tuple(Sample(*item) for item in self._checksums.items())
-                self._stored = replace(self._stored, pieces=pieces)
+        if self.pins.has_data:
+            return
+        usable = [
+            offset
+            for offset, checksum in self._checksums.items()
+            if not (self._is_blank(offset, checksum) or self._is_marked(offset))
+        ]
+        for piece in usable[-ROUND_PINS:]:
+            # The first block of a header is the likeliest to be rewritten.
+            for offset in reversed(range(piece, piece + self._length(piece), PIN_BYTES)):
+                block = self._read_block(offset)
+                if block is not None and any(block):
+                    self.pins.add(offset, crc32c(block))
+                    break
 
     def _flush(self) -> bool:
         """Sync the backing and return whether that succeeded.
@@ -225,6 +252,16 @@ class Sampler:
         except OSError:
             return None  # a bad sector says nothing about which disk this is
         return crc32c(piece)
+
+    def _read_block(self, offset: int) -> bytes | None:
+        if offset >= self._backing.size_bytes:
+            return None
+        block = bytearray(min(PIN_BYTES, self._backing.size_bytes - offset))
+        try:
+            self._backing.preadv([block], offset)
+        except OSError:
+            return None
+        return bytes(block).ljust(PIN_BYTES, b"\0")
 
     def _length(self, offset: int) -> int:
         return min(PIECE_BYTES, self._backing.size_bytes - offset)

@@ -98,6 +98,8 @@ class Node:
         self.notes: list[str] = []
         self.told: list[Note] = []
         self.drops: list[str] = []
+        #: The causes of the undo versions that it was told to keep.
+        self.versions: list[object] = []
         #: Sentences of PeerErrors that this node raised.
         self.broken: list[str] = []
         #: Everything that left the core, in order: ("commit", n), ("sync", n), ("reply", op)…
@@ -245,6 +247,7 @@ class Node:
         return moved
 
     def _carry_out(self, box: Outbox) -> None:
+        self.versions += [box.keep] if box.keep else []
         if box.commit is not None:
             assert self.commit is None, "one commit at a time"
             self.commit = box.commit

@@ -13,6 +13,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from repl.core.model.outbox import CopyJob
 from repl.core.state.sectors import ERRORS_MAX
 from repl.core.verify.failed_reads import ATTEMPTS_MAX
 from tests.sim.client import Client
@@ -48,6 +49,8 @@ class BadSectors:
         self._errors: Counter[Op] = Counter()
         #: How often the core has refused a mend, so that the engine would fail the replica.
         self.given_up = 0
+        #: The target of a resync has every flushed write, so its source must not be given up.
+        self.must_mend = False
         scenario.world.on_start.append(self._on_start)
 
     def _bad(self, node: Node, offset: int, length: int) -> list[int]:
@@ -75,6 +78,19 @@ class BadSectors:
                 raise OSError(errno.EIO, "a bad sector")
             preadv(buffers, offset)
 
+        def is_chunk_readable(job: CopyJob) -> bool:
+            number, offset, length, _digest, peer = job
+            if not (bad := self._bad(node, offset, length)):
+                return True
+            node.say(f"a resync cannot read byte {bad[0]}")
+            if node.core.mend_chunk(peer, number):
+                return False
+            if self.must_mend and not node.core.state.sectors.is_exhausted:
+                raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {bad[0]}")
+            self._heal(node, bad)
+            node.core.drop_peer(peer, "the sector has recovered, and the resync begins anew")
+            return False
+
         def rewritten(offset: int, length: int) -> None:
             self._heal(node, self._bad(node, offset, length))
 
@@ -83,14 +99,15 @@ class BadSectors:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica: {reason}")
             node.disk_failed(reason)
 
-        node.work._applier._failed = failed
+        node.work._applier._failed, node.work.is_chunk_readable = failed, is_chunk_readable
         port._read, backing.preadv, backing.read_back_at_sync = client_read, digest_read, rewritten
 
     # covers: drbd/io-errors
     def _mend(self, node: Node, op: Op) -> bool:
         core, peer = node.core, node.core.state.peers[node.peer]
         self._errors[op] += 1
-        may = core.serving and peer.is_established and peer.is_member
+        has_peer = (peer.is_established and peer.is_member) or peer.source is not None
+        may = core.serving and has_peer
         may = may and not core.state.sectors.is_exhausted
         must = may and self._errors[op] == 1
         is_mended = core.mend_read(op, op.offset, op.length)

@@ -24,6 +24,7 @@ from repl.core.wire import PeerError
 from repl.errors import ReplError
 from repl.store.metadata.commit import Metadata
 from tests.sim.disk import SECTOR_BYTES, Loss
+from tests.sim.disk_work import judge_backing
 from tests.sim.meeting import Meeting
 from tests.sim.node import TEAR, VOLUME, Node
 from tests.sim.violation import Rule, Violation
@@ -65,15 +66,19 @@ class _Side:
         return self.volume.parts.sessions[self.node.peer]._build_hello()
 
     def read(self, offset: int, length: int) -> bytearray:
-        found = self.node.data.image[offset : offset + length]
-        for place in range(offset, offset + length, SECTOR_BYTES):
-            sector = self.lost.get(place)
-            if sector is not None:
-                found[place - offset : place - offset + SECTOR_BYTES] = sector
-        return found
+        return _read(self.node, self.lost, offset, length)
 
     def sector(self, place: int) -> bytes | bytearray:
         return self.lost.get(place) or self.node.data.image[place : place + SECTOR_BYTES]
+
+
+def _read(node: Node, lost: dict[int, bytes], offset: int, length: int) -> bytearray:
+    found = node.data.image[offset : offset + length]
+    for place in range(offset, offset + length, SECTOR_BYTES):
+        sector = lost.get(place)
+        if sector is not None:
+            found[place - offset : place - offset + SECTOR_BYTES] = sector
+    return found
 
 
 class Cover:
@@ -121,6 +126,8 @@ class Cover:
 
     def ask(self, choice: random.Random | None = None) -> None:
         """If both died now: does the next meeting make them one?"""
+        if any(node.is_tampered for node in self._world.nodes.values()):
+            return  # only the other node's memory may know what that backing lacks
         self.asked += 1
         choice = choice or self._choice
         cut = choice.choice(_CUTS)
@@ -161,7 +168,8 @@ class Cover:
             blocks.merge(maps.dirty[source.node.name])
             blocks.merge(source.volume.maps.dirty[target.node.name])
             for side in (source, target):
-                side.volume.state.intents.mark_suspects_in(blocks)
+                if not (source.hello.is_exact or target.hello.is_exact):
+                    side.volume.state.intents.mark_suspects_in(blocks)
                 for write in side.volume.parts.writes._applying.values():
                     # It waits for room here, and will be carried out or become a suspect.
                     blocks.mark(write.offset, write.length)
@@ -192,7 +200,9 @@ class Cover:
             text = f"{node.name}, if it crashed now: {error.lines()}"
             raise Violation(Rule.METADATA, text) from error
         boot = node.boot_number + loses_power
-        return _Side(node, node.open(loaded, boot, lambda: self._ids.getrandbits(62) + 1), lost)
+        trust = judge_backing(node, loaded, lambda at, length: _read(node, lost, at, length))
+        volume = node.open(loaded, boot, lambda: self._ids.getrandbits(62) + 1, trust)
+        return _Side(node, volume, lost)
 
     # What must be so.
 

@@ -13,14 +13,16 @@ from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import Done, IoThreads
 from repl.core.model.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
+from repl.core.model.pins import PIN_BYTES, Trust
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from repl.store.backing import Backing
-from repl.store.metadata.commit import Metadata
-from repl.store.metadata.format import Layout
+from repl.store.metadata.commit import Loaded, Metadata
+from repl.store.metadata.format import Layout, Samples
+from repl.store.pins import PinnedBlocks
 from tests.sim import growth_work
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES, Operation, SectorDisk, SyncMark
@@ -37,6 +39,32 @@ _ZEROES = bytes(SECTOR_BYTES)
 def metadata_disk(size_bytes: int) -> SectorDisk:
     """Return an empty metadata file for a volume of this size."""
     return SectorDisk(-(-Layout.for_volume(size_bytes).file_bytes // SECTOR_BYTES) * SECTOR_BYTES)
+
+
+Read = Callable[[int, int], bytes | bytearray]
+
+
+def _pinned_blocks(read: Read, metadata: Metadata) -> PinnedBlocks:
+    def read_block(offset: int) -> bytes | None:
+        try:
+            length = min(PIN_BYTES, metadata.record.size_bytes - offset)
+            return bytes(read(offset, length)).ljust(PIN_BYTES, b"\0")
+        except OSError:
+            return None
+
+    return PinnedBlocks(read_block, metadata.samples)
+
+
+def judge_backing(node: Node, loaded: Loaded, read: Read) -> Trust:
+    """Check a backing against its pins, as a start does. Only a tampered one may fail."""
+    pins, is_marked = _pinned_blocks(read, loaded.metadata), loaded.maps.intents.count > 0
+    trust, why = pins.check(is_marked=is_marked, has_other_proof=False)
+    if trust is Trust.REFUTED and not node.evened_out.isdisjoint(pins.table):
+        return Trust.DATED
+    if trust is Trust.REFUTED and not node.is_tampered:
+        raise Violation(Rule.IDENTITY, f"the right backing of {node.name} is refuted: {why}")
+    # The real store seals its samples at a clean close.
+    return Trust.PROVEN if loaded.record.clean and trust is not Trust.REFUTED else trust
 
 
 class _Recorder:
@@ -148,9 +176,12 @@ class _Threads:
 class DiskWork:
     """One process's work on its two disks; dies with the process."""
 
-    def __init__(self, node: Node, volume: Volume, metadata: Metadata) -> None:
+    def __init__(self, node: Node, volume: Volume, metadata: Metadata, trust: Trust) -> None:
         self._node = node
         self._metadata = metadata
+        self._pins = _pinned_blocks(lambda at, n: node.data.pread(at, n), metadata)
+        if trust is Trust.REFUTED:
+            self._pins.forget()
         self._backing = _Backing(node)
         backing = cast(Backing, self._backing)
         direct = node.world.dice.disks.random() < 0.5
@@ -187,7 +218,7 @@ class DiskWork:
             self._commit_new_size(commit, commit.record)
             return
         self._check_cleared_intents(commit)
-        prepared = self._metadata.prepare(commit)
+        prepared = self._metadata.prepare(commit, self._samples(commit))
         recorder = _Recorder()
         file, self._metadata._file = self._metadata._file, recorder
         self._metadata.carry_out(prepared)
@@ -204,6 +235,11 @@ class DiskWork:
         self._bounded, self._doublings = bounded, core.state.intents.doublings
         self._commit_step(commit, recorder.steps, 0)
 
+    def _samples(self, commit: Commit) -> Samples:
+        if commit.pins is not None:
+            self._pins.take(commit.pins)
+        return self._pins.into(self._metadata.samples)
+
     def _record_begins(self, record: VolumeRecord) -> None:
         self._node.world.lines.mark_begins(self._node, record)
         if record.everything_suspect and not self._node.core.failed:
@@ -213,7 +249,9 @@ class DiskWork:
         """Write a new metadata file, which takes the old one's name a little later."""
         node, intents = self._node, self._node.core.maps.intents
         successor = metadata_disk(record.size_bytes)
-        self._metadata.carry_out_in(successor, self._metadata.prepare(commit))
+        self._metadata.carry_out_in(
+            successor, self._metadata.prepare(commit, self._samples(commit))
+        )
         self._record_begins(record)
         self._bounded = False
         self._intent_pages = {
@@ -291,6 +329,7 @@ class DiskWork:
         node.laws.commit_done(commit)
         after = node.laws.record
         node.world.lines.stored(node, before, after)
+        node.world.exactness.on_stored(node)
         if after.lineage and (not before.lineage or before.generation != after.generation):
             generation = after.generation
             if generation.id in {entry.id for entry in before.lineage}:
@@ -308,7 +347,7 @@ class DiskWork:
                 f"{' answered' if generation.answered else ''}",
             )
         node.note(Event.METADATA_DONE)
-        node.core.metadata_done(commit.number)
+        node.core.metadata_done(commit.number, self._pins.table)
 
     # The backing.
 
@@ -371,6 +410,8 @@ class DiskWork:
                 except OSError as error:
                     node.disk_failed(f"read for a resync: {error}")
                     return
+                if not self.is_chunk_readable(job):
+                    return
                 if digest:
                     digests = digests_of(bytearray(data), 1 << node.core.maps.remaining.block_shift)
                 else:
@@ -386,6 +427,10 @@ class DiskWork:
             node.later(0.0, lambda: self._forget_chunk(number))
 
         node.later(node.world.disk_delay_s(node), read)
+
+    def is_chunk_readable(self, job: CopyJob) -> bool:
+        """Seeds with bad sectors replace this, and report the error to the core themselves."""
+        return True
 
     def _forget_chunk(self, number: int) -> None:
         self.ready.pop(number, None)

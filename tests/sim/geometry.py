@@ -14,8 +14,8 @@ from types import ModuleType
 
 from repl.core import timers, wire
 from repl.core.cluster import connect
-from repl.core.model import intents, record
-from repl.core.replication import checkpoint, receiver, writes
+from repl.core.model import intents, record, write_log
+from repl.core.replication import checkpoint, pinning, receiver, writes
 from repl.core.resync import recovery, source
 from repl.core.state import durability
 from repl.link import connection
@@ -46,7 +46,7 @@ class Geometry:
     #: Commits for scattered writes after which the regions of the intents double.
     scatter_commits: int = 8
     long_recovery_bytes: int = 512 << 10
-    #: How many writes a secondary remembers. The primary reports its syncs four times as often.
+    #: How many writes a log keeps one by one. The primary reports four times as often.
     remembered_writes: int = 64
     frame_bytes: int = 256 << 10
     receive_buffer_bytes: int = 2 * MIB
@@ -120,8 +120,9 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (intents, "DOUBLINGS_MAX", 4),
         (checkpoint, "CHECKPOINT_INTERVAL_S", geometry.checkpoint_interval_s),
         (checkpoint, "WIDE_CHECKPOINT_ONE_IN", 3),
-        (checkpoint, "REPORT_FRAMES", geometry.remembered_writes // 4),
-        (receiver, "REMEMBERED_WRITES_MAX", geometry.remembered_writes),
+        (pinning, "ROUND_INTERVAL_S", geometry.checkpoint_interval_s),
+        (pinning, "ROUND_WRITES", geometry.remembered_writes // 4),
+        (write_log, "ENTRIES_MAX", geometry.remembered_writes),
         (recovery, "LONG_RECOVERY_BYTES", geometry.long_recovery_bytes),
         *((module, "PAYLOAD_BYTES_MAX", geometry.frame_bytes) for module in _FRAME_LIMITED),
         (connection, "_FRAME_BYTES_MAX", frame_max),

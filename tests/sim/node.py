@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, cast
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import Arming, ClusterRequest, FailoverPolicy, RegisterRequest
 from repl.core.model.outbox import Outbox
+from repl.core.model.pins import Trust
 from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
@@ -25,10 +26,10 @@ from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import DataDisk, Loss, SectorDisk
-from tests.sim.disk_work import DiskWork, metadata_disk
+from tests.sim.disk_work import DiskWork, judge_backing, metadata_disk
 from tests.sim.forwarding.port import GatewayPort
 from tests.sim.laws import Laws
-from tests.sim.ledger import Ledger, Op
+from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.network import Socket
 from tests.sim.peer_port import PeerPort
 from tests.sim.violation import Rule, Violation
@@ -97,6 +98,12 @@ class Node:
         self.dies_after_failure = 0
         #: A sync failed, and the process died before it had stored that its copy failed.
         self.hidden_failure = False
+        #: Its backing was blanked or put back to an older state, and has not been in sync since.
+        self.is_tampered = False
+        #: The blocks that `Damage` has changed behind the core's back, perhaps under a pin.
+        self.evened_out: set[int] = set()
+        #: It has begun an undo version since the replicas were last in sync.
+        self.keeps_version = False
         #: It lost power, and was not started since.
         self.without_cache = False
         self.stopping = False
@@ -162,7 +169,9 @@ class Node:
         """The stored record."""
         return self.stored().record
 
-    def open(self, loaded: Loaded, boot_number: int, random_id: Callable[[], int]) -> Volume:
+    def open(
+        self, loaded: Loaded, boot_number: int, random_id: Callable[[], int], trust: Trust
+    ) -> Volume:
         """Make the core of a process that starts with this metadata."""
         world = self.world
         return Volume(
@@ -179,6 +188,7 @@ class Node:
             discarded_id=self.discarded_id,
             failover=self.policy,
             arming=self._arming,
+            trust=trust,
         )
 
     def start(self, gateway_port: GatewayPort | None = None) -> bool:
@@ -193,6 +203,9 @@ class Node:
             raise Violation(Rule.METADATA, f"{self.name}: {error.lines()}") from error
         for report in loaded.reports:
             self.say(f"metadata: {report}")
+        trust = judge_backing(self, loaded, self.data.pread)
+        if trust is not Trust.PROVEN:
+            self.say(f"its backing is {trust.value}")
         self._notice_what_was_stored(loaded.record)
         if not self._has_daemon:
             self._has_daemon, self.policy = True, self.configured
@@ -210,14 +223,15 @@ class Node:
         self._seen = _NOTHING_SEEN
         self.port = PeerPort(self)
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
-        self.volume = self.open(loaded, self.boot_number, self.world.random_id)
+        self.world.exactness.on_started(self, has_crashed=not loaded.record.clean, trust=trust)
+        self.volume = self.open(loaded, self.boot_number, self.world.random_id, trust)
         if gateway_port is not None:
             self.client_port = gateway_port
             gateway_port.on_reopened()
         else:
             self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
-        self.work = DiskWork(self, self.volume, loaded.metadata)
+        self.work = DiskWork(self, self.volume, loaded.metadata, trust)
         for listener in self.world.on_start:
             listener(self)
         self.turn(lambda: None)
@@ -448,7 +462,7 @@ class Node:
                     self.ledger.durable_everywhere(self._working_since)
                     world.check_durable(self, world.other(self))
                 self.ledger.behind -= {self.name, self.peer}
-                self.hidden_failure = False
+                self.hidden_failure = self.keeps_version = False
                 world.fencing.on_established(self)
             elif session.phase is Phase.DOWN:
                 self.contact_lost_step = world.clock.step
@@ -472,6 +486,7 @@ class Node:
                 self.world.register.request(self, message)
         if box.verify is not None:
             self.world.on_verify_jobs(self, box.verify)
+        self.keeps_version |= box.keep is not None
         if box.commit is not None:
             self.effect()
             self.work.commit(box.commit)
@@ -487,6 +502,8 @@ class Node:
             self.client_port.before_writes([cast(Op, job[0]) for job in box.disk])
             self.work.write(box.disk)
         if box.apply:
+            for look in self.world.on_apply:
+                look(self, box.apply)
             self.work.apply(box.apply)
         for copy in box.copies:
             self.work.copy(copy)
@@ -540,6 +557,8 @@ class Node:
 
     def submit(self, op: Op) -> None:
         """A request of a client that is attached here."""
+        if op.kind in WRITES:
+            self.world.exactness.on_requested(op.offset, op.length)
         self.client_port.submit(op)
 
     def client_gone(self) -> None:

@@ -80,6 +80,8 @@ class Plan:
     verifies: bool = False
     #: Clients and resyncs meet the unreadable sectors of that damage.
     bad_sectors: bool = False
+    #: The run ends with the drills of `sick_disks.py`.
+    sick_disks: bool = False
 
     @property
     def has_engine(self) -> bool:

@@ -10,7 +10,7 @@ from functools import partial
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, growth, orders, unmounted
+from tests.sim import actions, failover, growth, orders, sick_disks, unmounted
 from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -111,21 +111,23 @@ class Scenario:
                 if number >= self.plan.rounds_wanted and self._counts:
                     break
                 self._faults(steps)
-                self._calm()
+                self.calm()
+            if self.plan.sick_disks:
+                sick_disks.Drill(self).run()
             if self.plan.bad_sectors:
                 self.bad_sectors.drill()
-                self._calm()
+                self.calm()
             if self.plan.verifies:
                 verifying.drill(self)
-                self._calm()
+                self.calm()
             if self.plan.geometry.first_bytes:
                 growth.drill(self)
-                self._calm()
+                self.calm()
             if self.plan.drill:
                 self._drill()
             if self.plan.load.rides:
                 forwarding.drill(self)
-                self._calm()
+                self.calm()
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -210,7 +212,8 @@ class Scenario:
                 self.heal()
             self._cover.check_apart()
 
-    def _calm(self) -> None:
+    def calm(self) -> None:
+        """End all faults, wait until the pair is well, and compare the replicas."""
         world = self.world
         world.say("world", "the faults stop")
         self.heal()
@@ -241,7 +244,7 @@ class Scenario:
         failover.DRILLS[self.plan.drill](self, primary, world.other(primary))
         for name in world.nodes:
             world.network.release(name)
-        self._calm()
+        self.calm()
 
     def _wait_until_well(self) -> None:
         """What was aimed may still strike; the time counts from the last fault."""
@@ -416,7 +419,9 @@ def plan_of(seed: int) -> Plan:
         plan = growth.with_growth(plan)
     if forwarding.has_forwarding(seed):
         plan = forwarding.with_forwarding(plan)
-    return with_bad_sectors(verifying.with_verify(plan)) if verifying.has_verify(seed) else plan
+    if verifying.has_verify(seed):
+        plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
+    return plan
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:

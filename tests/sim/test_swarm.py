@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim import failover
+from tests.sim import failover, sick_disks
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.swarm import Totals, run_batch
@@ -78,6 +78,12 @@ def test_no_fixed_seed_with_forwarding_breaks_a_promise(first: int) -> None:
 @pytest.mark.parametrize("first", FORWARDING_SEEDS)
 def test_no_seed_of_the_large_set_with_forwarding_breaks_a_promise(first: int) -> None:
     assert _run(first, 40).counted >= 30
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("count", [1, pytest.param(40, marks=pytest.mark.slow)])
+def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
+    assert _run(sick_disks.FIRST_SEED + 100, count).acked_writes >= ACKED_WRITES_MIN
 
 
 def test_a_seed_replays_exactly() -> None:

@@ -90,9 +90,20 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "peer protocol: the target's answer to START",
     ),
     (
-        (Type.WRITE, Type.ZERO, Type.SYNC, Type.GENERATION, Type.CLEAR_INTENTS),
+        (Type.WRITE, Type.ZERO, Type.SYNC, Type.GENERATION),
         _RECEIVERS,
         "peer protocol: the ordered stream goes to a secondary that is a target or established",
+    ),
+    (
+        (Type.CLEAR_INTENTS,),
+        _RECEIVERS | _rows(_PRIMARY, Phase.ESTABLISHED),
+        "the same, but a former primary's last one can arrive after this node's promotion",
+    ),
+    (
+        (Type.PINNED,),
+        _both(Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING, Phase.ESTABLISHED)
+        | _rows(_SECONDARY, Phase.TARGET_STARTING, Phase.TARGET),
+        "peer protocol: a node reports only after an agreed handshake",
     ),
     (
         (Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST, Type.SETTLED),
@@ -147,8 +158,8 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
     ),
     (
         _VERIFY_FRAMES,
-        _both(Phase.ESTABLISHED),
-        "peer protocol: only replicas that are in sync are compared",
+        _both(Phase.ESTABLISHED, Phase.SOURCE, Phase.JOINING) | _TARGET,
+        "peer protocol: replicas are compared in sync, and for a read repair during a resync",
     ),
     (
         (Event.COMPARE,),
@@ -249,12 +260,17 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
     (
         _rows(_PRIMARY, Phase.ESTABLISHED),
         (Type.CLEAR_INTENTS,),
-        "the last report of a former primary, which arrives after this node's promotion",
+        "the last checkpoint of a former primary, which arrives after this node's promotion",
     ),
     (
-        _TARGET,
+        _both(Phase.SOURCE, Phase.JOINING) | _TARGET,
         _VERIFY_FRAMES,
-        "the source of a crash-recovery resync is in sync before its target has stored the end",
+        "a read repair during a resync, or a source that is in sync before its target",
+    ),
+    (
+        _both(Phase.SOURCE_STARTING) | _rows(_SECONDARY, Phase.TARGET_STARTING, Phase.JOINING),
+        (Type.PINNED,),
+        "a round of pinning that ends in the moment in which a resync starts or ends",
     ),
     (
         _rows(_PRIMARY, Phase.ESTABLISHED),

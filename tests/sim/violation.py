@@ -63,6 +63,12 @@ class Rule(enum.Enum):
     REPAIR = "repair"
     #: A bad sector costs a replica that could be mended, or a dying replica is kept.
     BAD_SECTOR = "bad-sector"
+    #: While only one node has crashed, a resync flows from that node, or touches a cold block.
+    EXACT = "exact-recovery"
+    #: The right backing fails the check at a start, or a wrong one is served or counts as in sync.
+    IDENTITY = "backing-identity"
+    #: A resync overwrites a difference that a verify has listed, and keeps no undo version.
+    LISTED = "listed-difference"
 
 
 class Violation(AssertionError):

@@ -13,6 +13,7 @@ from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model import lineage
 from repl.core.model.lineage import Origin
+from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
@@ -22,6 +23,7 @@ from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
 from tests.sim.dice import Dice
 from tests.sim.disk import Loss
+from tests.sim.exactness import Exactness
 from tests.sim.fencing import Fencing
 from tests.sim.forwarding.history import History
 from tests.sim.forwarding.link import Dialer
@@ -62,6 +64,7 @@ class World:
         self.register = Register(self, self.dice.arbiter)
         self.pacemaker = Pacemaker(self, self.dice.arbiter)
         self.fencing = Fencing(self)
+        self.exactness = Exactness(self)
         self.history = History()
         #: Set once a node has `export = "any"`.
         self.dialer: Dialer | None = None
@@ -93,6 +96,8 @@ class World:
         self.on_message: list[Callable[[Node, object], None]] = []
         #: Called with a node whose process is about to take its first turn.
         self.on_start: list[Callable[[Node], None]] = []
+        #: Called with a node, and the frames that it is about to apply.
+        self.on_apply: list[Callable[[Node, list[ApplyJob]], None]] = [self.exactness.check]
         #: Carries out a node's `Outbox.verify`. Only seeds that verify have such jobs.
         self.on_verify_jobs: Callable[[Node, list[VerifyJob]], None]
         #: A node was frozen, and nothing comes between it and its peer until they have met again.
@@ -288,6 +293,8 @@ class World:
 
     def seen(self, node: Node) -> None:
         """A node's role or phase changed."""
+        if self.established():
+            self.exactness.on_in_sync()
         for listener in list(self.on_seen):
             listener(node)
         for look in self.on_change:

@@ -6,10 +6,12 @@ import os
 import random
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.pins import Pins, Trust
 from repl.errors import Refused
 from repl.store import open as opening
 from repl.store.backing import Backing
@@ -25,23 +27,38 @@ SIZE_BYTES = 16 * MIB
 class Replica:
     """Uses a store as the core does: an intent before each write, a sync before it is cleared."""
 
-    def __init__(self, folder, path):
-        self.arguments = (str(folder), "r0", SIZE_BYTES, str(path), (), lambda: 1)
+    def __init__(self, folder, path, peers=()):
+        self.arguments = (str(folder), "r0", SIZE_BYTES, str(path), peers, lambda: 1)
+        self.pins = Pins()
         self.store = adopt_store(*self.arguments, discard=False)
         self.numbers = itertools.count(1)
         self.commit(clean=False)
-        self.commit(lineage=(GENERATION,))
+        self.commit(lineage=(replace(GENERATION, members=(1, 2) if peers else (1,)),))
 
     def commit(self, *, idle=False, **changes):
         intents = self.store.maps.intents
         pages = [MapPage(MapName.INTENTS, "", n, intents.page(n)) for n in intents.take_changed()]
         record = replace(self.store.metadata.record, **changes) if changes else None
-        self.store.commit(Commit(next(self.numbers), record, pages), idle)
+        commit = Commit(next(self.numbers), record, pages, pins=self.pins.on_commit_begins())
+        self.pins.on_commit_done(self.store.commit(commit, idle))
 
     def write(self, offset, data):
         if self.store.maps.intents.mark(offset, len(data)):
             self.commit()
+        while not self.pins.admits(offset, len(data), not any(data)):
+            self.commit()
         self.store.backing.pwrite(data, offset)
+        self.pins.note(offset)
+
+    def pin(self):
+        self.pins.begin_round(lambda _start, _end: False)
+        self.store.backing.sync()
+        self.pins.end_round()
+        self.commit()
+
+    def mark_everything(self):
+        self.store.maps.intents.mark_all()
+        self.commit()
 
     def rest(self, offset=0, length=SIZE_BYTES):
         self.store.backing.sync()
@@ -54,7 +71,7 @@ class Replica:
         self.store.close()
 
     def start(self):
-        self.store = open_store(*self.arguments)
+        self.store, self.pins = open_store(*self.arguments), Pins()
         self.commit(clean=False)
 
     def assert_refused(self):
@@ -136,7 +153,7 @@ def test_a_device_that_moved_during_a_crash_is_recognised_by_data_under_an_inten
         link.symlink_to(device)
         replica = Replica(tmp_path, link)
         one_block(replica)
-        replica.write(9 * MIB, b"y" * 4096)
+        replica.pin()
         replica.end(clean=False)
     (tmp_path / "moved").write_bytes(right.read_bytes())
     with loop_device_on(tmp_path / "moved") as device:
@@ -173,7 +190,10 @@ def test_no_power_loss_makes_the_right_disk_fail(tmp_path, monkeypatch, seed):
     unsynced = []
     for _ in range(150):
         step, offset = choice.random(), choice.randrange(SIZE_BYTES >> 18) << 18
-        if step < 0.6:
+        if step < 0.1:
+            replica.pin()
+            unsynced.clear()
+        elif step < 0.6:
             old = bytearray(4096)
             replica.store.backing.preadv([old], offset)
             unsynced.append((offset, old))
@@ -189,6 +209,61 @@ def test_no_power_loss_makes_the_right_disk_fail(tmp_path, monkeypatch, seed):
             unsynced.clear()
             replica.start()
     replica.end(clean=True)
+
+
+def pinned_twice(replica):
+    """Return the image from between two rounds of pinning."""
+    replica.write(3 * MIB, b"a" * 4096)
+    replica.pin()
+    older = Path(replica.store.backing.path).read_bytes()
+    replica.write(7 * MIB, b"b" * 4096)
+    replica.pin()
+    return older
+
+
+def newest_pin_rewritten(replica):
+    older = pinned_twice(replica)
+    replica.write(7 * MIB, b"c" * 4096)
+    return older
+
+
+def all_pins_rewritten(replica):
+    older = newest_pin_rewritten(replica)
+    replica.write(3 * MIB, b"d" * 4096)
+    return older
+
+
+def only_sampled(replica):
+    """No round has run, as after an adoption or an upgrade."""
+    one_block_at_rest(replica)
+    return bytes(SIZE_BYTES)
+
+
+@pytest.mark.parametrize("peers", [(), ("beta",)], ids=["alone", "with-a-member"])
+@pytest.mark.parametrize(
+    ("use", "right", "older"),
+    [
+        (pinned_twice, Trust.PROVEN, Trust.REFUTED),
+        (only_sampled, Trust.PROVEN, Trust.REFUTED),
+        (newest_pin_rewritten, Trust.DATED, Trust.DATED),
+        (all_pins_rewritten, Trust.UNPROVEN, Trust.UNPROVEN),
+    ],
+)
+@pytest.mark.parametrize("found", ["right", "older", "blank"])
+def test_a_crash_with_everything_marked_leaves_evidence(tmp_path, found, use, right, older, peers):
+    image = blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image, peers)
+    before = use(replica)
+    replica.mark_everything()
+    replica.end(clean=False)
+    if found != "right":
+        overwrite(image, 0, before if found == "older" else bytes(SIZE_BYTES))
+    expected = {"right": right, "older": older, "blank": Trust.REFUTED}[found]
+    if expected is Trust.REFUTED and not peers:
+        replica.assert_refused()
+    else:
+        with contextlib.closing(open_store(*replica.arguments)) as store:
+            assert store.trust is expected
 
 
 def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):

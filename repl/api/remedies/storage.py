@@ -20,6 +20,8 @@ REMEDIES = {
     "host does not write to it.",
     "BACKING_UNVERIFIED": "Make sure that `backing` leads to the right disk. Prefer a path in "
     "`/dev/disk/by-id`.",
+    "BACKING_DOUBTED": "Keep the peer running until the nodes are in sync. If the backing was not "
+    "restored or replaced, check its disk.",
     "BACKING_DRBD": "After the adoption, and before the first write, erase DRBD's signature with "
     "the `wipefs` command in the text.",
     "BACKING_LARGER": "If the rest of the backing holds data, do not grow the volume, because a "

@@ -68,7 +68,8 @@ class Session:
         self._decided = False
         self._decision_sent = False
         self._their_decision: tuple[str, int] | None = None
-        self._their_terms: recovery.Terms | None = None
+        #: What the peer would add to a resync as its target; None if it allows no long recovery.
+        self._their_bytes: int | None = None
         self.receiver = Receiver(self.peer)
         self.target = Target(self.peer, self.receiver)
         self.token_renewal = TokenRenewal(self.peer, self.receiver)
@@ -129,14 +130,14 @@ class Session:
             identity.mark_superseded(volume)
         returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
         peer.move(Phase.DOWN)
-        self._writes.lost(peer.name)
+        self._writes.lost(peer)
         if returns:
             peer.down_since_s = volume.now
         # Discard the frames that the data path has not been given yet. They were not acknowledged.
         volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
         peer.keep_outstanding()
         identity.on_disconnected(peer)
-        self.receiver.ended(was_in_sync=was is Phase.ESTABLISHED)
+        self.receiver.ended()
         if self.source is not None:
             self.source.ended()
         if self.split is not None:
@@ -160,6 +161,8 @@ class Session:
         self.source = None
         peer.source = None
         peer.confirmed = True
+        peer.set_exact(peer.keeps_log)
+        peer.missed = None
         identity.on_in_sync(peer)
         self._writes.release_waiting(peer)
         volume.end_agreement(peer)
@@ -180,6 +183,14 @@ class Session:
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)
             self._volume.outbox.add_message(Notice(self.peer.name, text))
         self._volume.outbox.changed = True
+
+    def on_pinned(self, sent_seq: int, received_seq: int) -> None:
+        """Handle PINNED: the peer has evidence of the writes that it has sent and received."""
+        peer = self.peer
+        if not peer.keeps_log or received_seq > peer.sent_seq:
+            raise PeerError("PINNED: not expected now, or it names a frame that was not sent")
+        self.receiver.on_pinned(sent_seq)
+        peer.on_pinned(received_seq)
 
     def on_goodbye(self, fields: Fields) -> None:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""
@@ -208,6 +219,7 @@ class Session:
             lease_s=volume.lease_s,
             forwards=volume.forwards,
             verifies=volume.verifies,
+            is_exact=self.peer.is_exact,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:
@@ -332,7 +344,7 @@ class Session:
         if self.peer.phase is not Phase.HANDSHAKE or self._their_decision is not None:
             raise PeerError("DECISION: not expected now")
         self._their_decision = fields.text("action"), fields.number("token")
-        self._their_terms = recovery.terms_from(fields)
+        self._their_bytes = recovery.terms_from(self.peer, fields)
         self._try_act()
 
     def _try_act(self) -> None:
@@ -367,7 +379,7 @@ class Session:
             self._take_terms()
             form = recovery.Form.ORDINARY
             if action is Action.SETTLE_SOURCE:
-                form = recovery.choose(peer, self._their_terms)
+                form = recovery.choose(peer, self._their_bytes)
             self.source = Source(peer, action, self._writes, form)
             peer.source = self.source
             self.source.start()
@@ -384,13 +396,17 @@ class Session:
             self._process_pause.on_handshake_done(peer)
 
     def _take_terms(self) -> None:
-        """Take the peer's arbiter and lease from its hello, now that the handshake is agreed."""
+        """Take the peer's abilities and settings, now that the handshake is agreed."""
         peer, volume, theirs = self.peer, self._volume, self.peer.their_hello
         assert theirs is not None
         peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
         peer.lease_s = theirs.lease_ms / 1000
         peer.will_resume = False
-        volume.intents.may_widen = volume.wide_intents and self._their_terms is not None
+        peer.allows_wide = self._their_bytes is not None
+        volume.limit_width()
+        peer.keeps_log = theirs.is_exact is not None
+        if not peer.keeps_log:
+            peer.set_exact(False)
         volume.hooks.on_handshake_agreed(peer)
 
 

@@ -246,6 +246,7 @@ class Generations:
             volume.intents.clear_suspects()
             volume.record = volume.record.confirm_join()
             volume.commits.empty(MapName.DIRTY, peer.name)
+            volume.commits.empty(MapName.REMAINING)
             self._writes.on_recovery_ended(peer)
             peer.rejoin_backoff.joined(volume.now)
             volume.hooks.on_peer_in_sync(peer)
@@ -306,9 +307,9 @@ class Generations:
         me = volume.record.node_id
         for peer in volume.peers.values():
             if peer not in staying and peer.phase is not Phase.SOURCE:
-                # Add our uncleared write intents to the dirty bitmap of a peer that is left out.
-                # The same commit stores both the bitmap and the generation.
-                volume.intents.mark_all_in(volume.maps.dirty[peer.name])
+                # After a crash, only the intents tell what a peer that is left out may lack. The
+                # same commit stores both the bitmap and the generation.
+                peer.mark_intents_in(volume.maps.dirty[peer.name], hot=True)
             if peer not in staying:
                 # Acknowledgements wait for a local sync only to protect a member.
                 self._writes.on_recovery_ended(peer)
@@ -333,8 +334,9 @@ class Generations:
         volume = self._volume
         volume.record = volume.record.accept_data_loss()
         volume.commits.empty(MapName.REMAINING)
-        for name in volume.peers:
-            volume.set_base(name, 0)
+        for peer in volume.peers.values():
+            volume.set_base(peer.name, 0)
+            peer.set_exact(False)
 
     def _promote_stored(self, staying: list[Peer], then: Step) -> None:
         volume = self._volume

@@ -225,7 +225,8 @@ class Roles:
 
         An established peer must agree first, since it may have been promoted meanwhile. If this
         node is alone in its in-sync set and is the peer's resync source, it resumes at once. It
-        does not wait for a long resync of an inconsistent member, but is promoted without it.
+        does not wait for a long resync of an inconsistent member, but is promoted without it. If it
+        was that member itself, it has given up its stored role, and is promoted anew.
         """
         if (
             not self._volume.resume_pending
@@ -233,7 +234,10 @@ class Roles:
             or self._volume.is_primary
         ):
             return
-        if peer.phase is Phase.ESTABLISHED:
+        if peer.phase is Phase.ESTABLISHED and not self._volume.record.is_primary:
+            if judge(self._volume, _RESUMING).verdict.ok:
+                self.promote(0, _RESUMING)
+        elif peer.phase is Phase.ESTABLISHED:
             self._granted = self._resumed
             self._ask(peer, resume=True)
         elif peer.phase is Phase.SOURCE and self._volume.record.alone:
@@ -528,7 +532,7 @@ def _origin(request: PromoteRequest) -> Origin:
 def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) -> None:
     """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
     if request is _RESUMING:
-        volume.emit("RESUMED", "resuming as primary after a restart, while the peer is resynced")
+        volume.emit("RESUMED", "resuming as primary after a restart, in a new generation")
         return
     fields: dict[str, Any] = {
         "evidence": evidence,

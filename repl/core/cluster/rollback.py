@@ -44,7 +44,7 @@ def roll_back(peer: Peer) -> None:
     known = mine.peer(peer.name)
     remaining = volume.maps.remaining
     remaining.merge(volume.maps.dirty[peer.name])
-    volume.intents.mark_all_in(remaining)
+    peer.mark_intents_in(remaining, hot=True)
     if not lineage.within(mine.lineage, ancestor.id, known.base_from, known.base_to):
         remaining.mark_all()
     index = [entry.id for entry in mine.lineage].index(ancestor.id)

@@ -50,6 +50,9 @@ class ManagedFailover(Failover):
         return self.policy.lease_s * LEASES_BEFORE_TAKEOVER
 
     def tick(self) -> None:
+        if self._volume.record.inconsistent:
+            # While this node counts as promoted, Pacemaker would not promote the resync's source.
+            self._volume.cancel_resume()
         super().tick()
         volume = self._volume
         for peer in volume.peers.values():

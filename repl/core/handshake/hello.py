@@ -67,6 +67,9 @@ class Hello:
     size_is_open: bool = False
     #: Whether the sender knows the frames of a verify.
     verifies: bool = False
+    #: Whether the sender knows every block in which the replicas can differ (`Peer.is_exact`). None
+    #: if its version sends no receipts and keeps no log of writes.
+    is_exact: bool | None = None
 
     @property
     def fresh(self) -> bool:
@@ -88,6 +91,7 @@ def build(
     lease_s: float = 0.0,
     forwards: bool = False,
     verifies: bool = False,
+    is_exact: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -119,6 +123,7 @@ def build(
         can_grow=True,
         size_is_open=record.size_is_open,
         verifies=verifies,
+        is_exact=is_exact,
     )
 
 
@@ -207,6 +212,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["size_is_open"] = True
     if hello.verifies:
         body["verifies"] = True
+    if hello.is_exact is not None:
+        body["exact"] = hello.is_exact
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -241,6 +248,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         can_grow=fields.has("can_grow") and fields.flag("can_grow"),
         size_is_open=fields.has("size_is_open") and fields.flag("size_is_open"),
         verifies=fields.has("verifies") and fields.flag("verifies"),
+        is_exact=fields.flag("exact") if fields.has("exact") else None,
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

@@ -61,8 +61,7 @@ class Intents:
         #: The number of regions cleared in memory whose commit is still running. They still use
         #: slots.
         self.clearing = 0
-        #: False if a node's settings forbid it. Also beside a peer of an older version, which would
-        #: compare wide regions before it lets this node serve.
+        #: Whether regions may be wider than an extent; see `VolumeState.limit_width`.
         self.may_widen = True
         #: The next commit marks a region for a write that continues no stream.
         self._scatters = False
@@ -210,6 +209,22 @@ class Intents:
             for half in (2 * region, 2 * region + 1)
             if half << self.doublings < self.bitmap.bits
         }
+
+    def reset_width(self, in_flight: list[tuple[int, int, int]]) -> None:
+        """Return to single extents at once, unless the writes in flight prevent that for now.
+
+        The hot regions become suspect, and only the extents of these writes (number, offset,
+        length) stay hot. No bit changes. The caller must sync before it clears the suspects.
+        """
+        shift = self.bitmap.block_shift
+        extents = sum(((at + n - 1) >> shift) - (at >> shift) + 1 for _, at, n in in_flight)
+        if self.coming or self.clearing or extents > self.limit:
+            return
+        self.connection_ended()
+        self._set_doublings(0)
+        for number, offset, length in sorted(in_flight):
+            is_marked = self.touch(offset, length, number)
+            assert is_marked, "a write in flight has lost its intent"
 
     def age(self) -> None:
         """Discount older commits, and return to single extents if nothing is hot."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from repl.core.model.failover import FailoverMessage
 from repl.core.model.growth import GrowthJob
+from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
@@ -56,7 +57,7 @@ class Commit:
     """One metadata transaction, in three steps that become durable in order.
 
     1. The `pages` of the dirty bitmaps and the resync bitmap.
-    2. The superblock, if `record` is given, with a new epoch for every bitmap in `emptied`.
+    2. The superblock, if `record` or `pins` is given, with a new epoch for each `emptied` bitmap.
     3. The `pages` of the intent bitmap.
 
     A step with nothing to write is skipped, so a commit that only sets intents costs one sync.
@@ -67,6 +68,8 @@ class Commit:
     pages: list[MapPage] = field(default_factory=list)
     #: (bitmap, peer) for each bitmap whose earlier pages must read as zero after this commit.
     emptied: list[tuple[MapName, str]] = field(default_factory=list)
+    #: The blocks that are pinned after this commit; None if they stay as they are.
+    pins: PinTable | None = None
 
 
 #: (op, kind, offset, length): a client's write or zeroing for the local disk. The engine reports

@@ -43,6 +43,8 @@ class PeerRecord:
     #: The node id of the peer under its former name, whose dirty bitmap and base this record has
     #: taken over. 0 once a handshake has shown who has this name.
     heir_of: int = 0
+    #: `Peer.is_exact` at the last clean close. It is false while the volume is open.
+    is_exact: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +140,7 @@ class VolumeRecord:
         rebooted = not boot_id or (not self.fresh and self.boot_id != boot_id)
         peers = tuple(
             known if known.name in configured_peers else replace(known, base_from=0, base_to=0)
-            for known in self.peers
+            for known in (replace(each, is_exact=False) for each in self.peers)
         )
         return replace(
             self,
@@ -149,9 +151,10 @@ class VolumeRecord:
             peers=peers,
         )
 
-    def close(self, *, resume: bool) -> VolumeRecord:
+    def close(self, *, resume: bool, exact_peers: Container[str] = ()) -> VolumeRecord:
         """Mark a clean close. With `resume`, the next start asks for the primary role again."""
-        return replace(self, clean=True, is_primary=resume)
+        peers = tuple(replace(known, is_exact=known.name in exact_peers) for known in self.peers)
+        return replace(self, clean=True, is_primary=resume and not self.inconsistent, peers=peers)
 
     def with_peer(self, known: PeerRecord) -> VolumeRecord:
         """Replace the record of one peer."""

@@ -9,11 +9,13 @@ from repl.core.wire import Fields
 
 
 class Cause(enum.Enum):
-    """The operator's command that overwrites a replica. The values are stored in undo files."""
+    """The command or event that overwrites a replica. The values are stored in undo files."""
 
     SPLIT_BRAIN = "split-brain"
     REPAIR = "repair"
     FULL_RESYNC = "full-resync"
+    #: An automatic resync must copy a block that a verify has listed.
+    RESYNC = "resync"
 
 
 @dataclass(frozen=True, slots=True)

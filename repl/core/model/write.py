@@ -13,15 +13,22 @@ class Write:
     acknowledged (see `ClientWrites.lost`). `syncs_early` means that both nodes start to sync as
     soon as they have applied it, because a flush is certain or likely to follow.
 
+    `holds` counts the members that must learn of a launched write before it may go to the local
+    disk (the receipt rule). `is_issued` means that it has gone there. No frame up to `after_seq`
+    belongs to it.
+
     `changes` is None unless the write is a trim of a range with holes. It then lists the parts
     (offset, length) that hold data. Intents must cover `intent_bytes` from `intent_offset`.
     """
 
     __slots__ = (
+        "after_seq",
         "changes",
         "fua",
+        "holds",
         "intent_bytes",
         "intent_offset",
+        "is_issued",
         "kind",
         "launched",
         "length",
@@ -43,6 +50,9 @@ class Write:
         self.number = 0
         self.waiting = 0
         self.launched = False
+        self.holds = 0
+        self.is_issued = False
+        self.after_seq = 0
         self.needs_local_sync = False
         self.changes: list[tuple[int, int]] | None = None
         self.intent_offset = offset

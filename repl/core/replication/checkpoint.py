@@ -18,9 +18,6 @@ CHECKPOINT_INTERVAL_S = 2.0
 #: While regions are wider than an extent, only one in this many checkpoints runs. Scattered writes
 #: take longer to return to a region.
 WIDE_CHECKPOINT_ONE_IN = 15
-#: With wide regions, the primary also syncs after this many frames, and reports that to its peer.
-#: That limits what the peer must return to it after a crash.
-REPORT_FRAMES = 8192
 
 
 class Checkpoints:
@@ -37,9 +34,6 @@ class Checkpoints:
         #: been written since is idle.
         self._idle_number = 0
         self._skipped = 0
-        #: The reports that wait for a sync, and the last write that this sync must cover.
-        self._reports: list[Callable[[], None]] = []
-        self._report_number: int | None = None
 
     def tick(self) -> None:
         """Free intent slots if they run short, and start a checkpoint if one is due."""
@@ -48,40 +42,16 @@ class Checkpoints:
             self._pass_hung_targets(self._slots_barrier)
         if volume.intents.crowded:
             self.free_slots()
-        is_due = volume.now >= self._checkpoint_at_s
-        self._report_durable(1 if is_due else REPORT_FRAMES)
-        if not is_due:
+        volume.limit_width()
+        if volume.now < self._checkpoint_at_s:
             return
         self._checkpoint_at_s = volume.now + CHECKPOINT_INTERVAL_S
         volume.intents.age()
-        self._skipped = (
-            (self._skipped + 1) % WIDE_CHECKPOINT_ONE_IN if volume.intents.doublings else 0
-        )
+        is_wide = volume.intents.doublings and volume.intents.may_widen
+        self._skipped = (self._skipped + 1) % WIDE_CHECKPOINT_ONE_IN if is_wide else 0
         if not self._skipped:
             volume.intents.narrow()
             self._checkpoint()
-
-    def _report_durable(self, frames: int) -> None:
-        """With wide regions, sync and tell each peer that has had `frames` frames since a report.
-
-        The peer then knows exactly which writes this node would lose in a crash.
-        """
-        volume = self._volume
-        if not self._reports and volume.intents.doublings and volume.is_primary:
-            self._reports = [
-                peer.begin_durable_report()
-                for peer in volume.established_members()
-                if peer.sent_seq - peer.reported_seq >= frames
-            ]
-            self._report_number = self._writes.number if self._reports else None
-        if self._report_number is not None and self._writes.written_number >= self._report_number:
-            self._report_number = None
-            volume.syncs.request(self._send_reports)
-
-    def _send_reports(self) -> None:
-        reports, self._reports = self._reports, []
-        for report in reports:
-            report()
 
     def abort(self) -> None:
         """Abandon the current checkpoint, whose barrier will never complete, so another can run."""
@@ -103,6 +73,11 @@ class Checkpoints:
             return
         if not self._no_resync_runs():
             return
+        if intents.doublings and not intents.may_widen:
+            writes = self._writes.in_flight.values()
+            intents.reset_width(
+                [(w.number, w.intent_offset, w.intent_bytes) for w in writes if w.intent_bytes]
+            )
         number, self._idle_number = self._idle_number, self._writes.written_number
         clear_on_peers = [peer.begin_checkpoint() for peer in volume.members()]
         if not (intents.suspect.count or intents.any_ended(number)):
@@ -136,7 +111,7 @@ class Checkpoints:
         outside = [peer for peer in volume.peers.values() if not peer.is_member]
         for peer in outside:
             # Dirty bits take over from the intents. The commit stores them before it clears any.
-            volume.intents.mark_suspects_in(volume.maps.dirty[peer.name])
+            peer.mark_intents_in(volume.maps.dirty[peer.name], hot=False)
         volume.intents.clear_suspects()
         cleared = volume.intents.clear_up_to(number)
         for clear in clear_on_peers:
@@ -153,6 +128,11 @@ class Checkpoints:
             if self._volume.intents.clear_up_to(self._writes.number):
                 for peer in self._volume.peers.values():
                     peer.send_clear_intents(peer.sent_seq)
+            for peer in self._volume.peers.values():
+                # Both nodes sample the last writes when they clear these intents.
+                if peer.keeps_log:
+                    peer.on_pinned(peer.sent_seq)
+                    peer.begin_report(peer.sent_seq, 0)()
 
     # Freeing intent slots.
 

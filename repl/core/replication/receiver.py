@@ -1,8 +1,11 @@
 """The incoming replication stream: apply a peer's frames, acknowledge them and sync them.
 
 Frames are processed strictly in arrival order. Some frames need a metadata commit first: a write to
-an extent without a write intent, a new generation, or the start of a resync. Such a frame holds
-back all later ones until the commit is durable.
+an extent without a write intent or to a pinned block, a new generation, or the start of a resync.
+Such a frame holds back all later ones until the commit is durable.
+
+The receiver logs each client write before it sends the receipt, and until the primary reports it
+as durable and pinned. When the connection ends, the log becomes dirty bits for the primary.
 
 The data of a resync arrives in the same stream. The frames that start and end a resync, announce a
 generation or concern the roles go up through `Hooks.on_control_frame`, in their place in the order.
@@ -14,10 +17,10 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
+from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Unsynced
 from repl.core.state.volume_state import Peer
 from repl.core.wire import DIGEST_BYTES, FLAG_HOLE, PAYLOAD_BYTES_MAX, Frame, PeerError, Type
@@ -28,8 +31,6 @@ BACKGROUND_SYNC_FRAMES = 1 << 17
 #: While resync frames keep arriving, clear write intents and store progress only once per this many
 #: bytes. Each time costs a commit, and the extents that clients write to need new intents.
 CLEAR_INTENTS_BYTES = 512 << 20
-#: The most client writes that a receiver remembers until the primary reports them durable.
-REMEMBERED_WRITES_MAX = 1 << 16
 
 _RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _WITH_PAYLOAD = frozenset({Type.WRITE, Type.RESYNC_WRITE})
@@ -55,12 +56,14 @@ class Receiver:
         self.resync_started = False
         self._last_seq = 0
         #: Sequence number of the last frame given to the data path. A sync requested now covers it.
-        self._queued_seq = 0
+        self.queued_seq = 0
         #: The sequence number that the most recently requested sync covers.
         self._sync_seq = 0
         self.applied_seq = 0
         self._durable_seq = 0
-        self._acked: tuple[int, int] = (0, 0)
+        #: The last client write in the log. The ACK carries it as the receipt.
+        self._received_seq = 0
+        self._acked: tuple[int, int, int] = (0, 0, 0)
         self._unsynced = Unsynced()
         #: Id of the generation that numbered frames must carry.
         self._generation_id = 0
@@ -69,8 +72,10 @@ class Receiver:
         self._resynced: deque[tuple[int, int, int]] = deque()
         #: Resynced bytes that have become durable since write intents were last cleared in full.
         self._uncleared_bytes = 0
-        #: The last client writes that the sender has not reported durable: (seq, offset, length).
-        self._unreported: deque[tuple[int, int, int]] = deque(maxlen=REMEMBERED_WRITES_MAX)
+        #: The client writes that the sender has not reported, or that are not applied here.
+        self._log = WriteLog(peer.volume.maps.remaining)
+        #: The frame up to which the sender has reported, while the log still has some of those.
+        self._reported_seq = 0
         self._ended = False
 
     # Input.
@@ -93,7 +98,12 @@ class Receiver:
         if self._held or self._inbox or not peer.receiving:
             return first
         generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
-        intents, jobs, unreported = volume.intents, volume.outbox.apply, self._unreported
+        intents, pins, jobs, log = (
+            volume.intents,
+            volume.pins,
+            volume.outbox.apply,
+            self._log.entries,
+        )
         index, seq, count = first, self._last_seq, len(frames)
         while index < count:
             kind, number, offset, length, its_generation, flags, payload = frames[index]
@@ -108,14 +118,19 @@ class Receiver:
                 break
             seq = number
             index += 1
-            unreported.append((seq, offset, length))
+            log.append((seq, offset, length))
+            self._received_seq = seq
             job = (name, _WRITE, seq, offset, length, flags, payload)
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
                 break
+            if not pins.admits(offset, length, False):
+                self._hold_for_pin(job)
+                break
+            pins.note(offset)
             self._unsynced.add(offset, length)
             jobs.append(job)
-            self._queued_seq = seq
+            self.queued_seq = seq
         self._last_seq = seq
         return index
 
@@ -129,7 +144,7 @@ class Receiver:
         self._resynced.append((seq, offset, length))
         self._peer.progress.moved(self._volume.now)
 
-    def ended(self, *, was_in_sync: bool) -> None:
+    def ended(self) -> None:
         """Discard queued frames and disable pending callbacks, because the connection has ended."""
         self._ended = True
         self._inbox.clear()
@@ -137,22 +152,19 @@ class Receiver:
             self._volume.commits.request()  # its intents are already marked
         if (self.resync_started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
-        self._keep_unreported(was_in_sync)
+        if self._peer.keeps_log:
+            self._log.mark_in(self._volume.maps.dirty[self._peer.name])
 
-    def _keep_unreported(self, was_in_sync: bool) -> None:
-        """Keep in `Peer.unsynced_there` the writes that the sender would lose in a crash.
+    def on_pinned(self, seq: int) -> None:
+        """Take the sender's report: its writes up to frame `seq` are durable and pinned there."""
+        self._reported_seq = max(seq, self._reported_seq)
+        self._forget_reported()
 
-        Everything older was durable on the sender when the replicas were last in sync.
-        """
-        peer, unreported = self._peer, self._unreported
-        if self._volume.is_primary or len(unreported) == unreported.maxlen:
-            peer.unsynced_there = None
-        elif was_in_sync:
-            like = self._volume.maps.remaining
-            peer.unsynced_there = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
-        if peer.unsynced_there is not None:
-            for _seq, offset, length in unreported:
-                peer.unsynced_there.mark(offset, length)
+    def _forget_reported(self) -> None:
+        # The end of the connection would discard a frame that is not applied.
+        self._log.forget(min(self._reported_seq, self.applied_seq))
+        if self._reported_seq <= self.applied_seq:
+            self._reported_seq = 0
 
     @property
     def is_alive(self) -> bool:
@@ -176,16 +188,23 @@ class Receiver:
         """
         if self._awaits_intents:
             self._commit_intents()
-        news = (self.applied_seq, self._durable_seq)
+        self._log.bound()
+        if self._reported_seq:
+            self._forget_reported()
+        # While frames are about to be applied, the receipt waits for the next outbox of this turn.
+        # If they are applied within the turn, one ACK then says both.
+        has_receipt = self._peer.keeps_log and not self._volume.outbox.apply
+        received_seq = self._received_seq if has_receipt else self._acked[2]
+        news = (self.applied_seq, self._durable_seq, received_seq)
         if news != self._acked:
             self._acked = news
-            self._peer.send(Type.ACK, self.applied_seq, self._durable_seq)
+            self._peer.send(Type.ACK, self.applied_seq, self._durable_seq, received_seq)
         if self._sync_is_due:
             self.sync()
 
     @property
     def _sync_is_due(self) -> bool:
-        if self._queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
+        if self.queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
             return True
         if self._peer.phase is _TARGET:
             return self._unsynced.is_resync_sync_due
@@ -195,7 +214,7 @@ class Receiver:
         """Request a sync of all frames queued so far. A later ACK reports them as durable."""
         self._unsynced.clear()
         # The data path starts a sync only after it has carried out everything queued before it.
-        seq = self._sync_seq = self._queued_seq
+        seq = self._sync_seq = self.queued_seq
         self._volume.syncs.request(lambda: self._synced(seq))
 
     @property
@@ -263,13 +282,18 @@ class Receiver:
         self._check_range(frame)
         self._last_seq = seq
         job = (peer.name, kind, seq, offset, length, flags, payload)
+        if kind not in _RESYNC:
+            self._received_seq = seq
+        elif not self._volume.record.inconsistent:
+            # The source may lose what it sends or compares, until the end of the resync.
+            peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):
             self._queue(job)
             return
         if kind in _RESYNC:
             self.on_resynced(seq, offset, length)
         else:
-            self._unreported.append((seq, offset, length))
+            self._log.entries.append((seq, offset, length))
         if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)):
             self._queue(job)
             return
@@ -285,6 +309,11 @@ class Receiver:
         self.hold()
         self._awaits_intents = True
         self._cold = job
+
+    def _hold_for_pin(self, job: ApplyJob) -> None:
+        """Hold this frame and all later ones until a commit has removed the pins in its range."""
+        self.hold()
+        self._volume.commits.request(lambda: self._proceed(job))
 
     def _commit_intents(self) -> None:
         """Request one commit for the intents of the held frame and of all frames behind it.
@@ -338,16 +367,23 @@ class Receiver:
             if offset & ((1 << shift) - 1) or _size(payload) != blocks * DIGEST_BYTES:
                 raise PeerError("DIGEST: the digests do not fit the range")
 
-    def _queue(self, job: ApplyJob) -> None:
-        _name, kind, self._queued_seq, offset, length, _flags, _payload = job
+    def _queue(self, job: ApplyJob) -> bool:
+        """Give a frame to the data path, and return True. Hold it instead if it touches a pin."""
+        _name, kind, seq, offset, length, _flags, _payload = job
         if kind is not Type.DIGEST:
+            pins = self._volume.pins
+            if not pins.admits(offset, length, kind in _ZEROING):
+                self._hold_for_pin(job)
+                return False
+            pins.note(offset)
             self._unsynced.add(offset, length)
+        self.queued_seq = seq
         self._volume.outbox.apply.append(job)
+        return True
 
     def _proceed(self, job: ApplyJob) -> None:
         self._awaits_intents = False
-        if self.is_alive:
-            self._queue(job)
+        if self.is_alive and self._queue(job):
             self.release()
 
     def on_resync_start(self) -> None:
@@ -372,25 +408,16 @@ class Receiver:
             self._peer.broke_protocol(error)
 
     def _unnumbered(self, frame: Frame) -> None:
-        kind, seq, offset, _length, _generation, _flags, _payload = frame
+        kind, seq = frame[0], frame[1]
         if kind is Type.SYNC:
             if seq > self._last_seq:
                 raise PeerError("SYNC: it names a frame that was not sent")
             if seq > self._sync_seq:
                 self.sync()
         elif kind is Type.CLEAR_INTENTS:
-            self._on_durable_report(offset)
             self._clear_intents(seq)
         else:
             self._volume.hooks.on_control_frame(self._peer, frame)
-
-    def _on_durable_report(self, seq: int) -> None:
-        """Forget the writes up to frame `seq`, which are durable on the sender."""
-        if seq > self._last_seq:
-            raise PeerError("CLEAR_INTENTS: it names a frame that was not sent")
-        unreported = self._unreported
-        while unreported and unreported[0][0] <= seq:
-            unreported.popleft()
 
     def _clear_intents(self, seq: int) -> None:
         # Clear an intent only if its writes are durable on this disk as well as on the primary's.

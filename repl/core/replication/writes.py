@@ -4,7 +4,8 @@ A write passes through four stages:
 
 1. Admitted: it overlaps no write in flight, and there are intent slots for it. A trim first has
    its range surveyed, because its holes need neither intents nor dirty bits.
-2. Launched: the write intents of its extents are durable, so it goes to the disk and the peers.
+2. Launched: the write intents of its extents are durable, so it goes to the peers. It goes to the
+   local disk when every member has received it, or has stored dirty bits for it (the receipt rule).
 3. Complete: this node and every member of the in-sync set have applied it.
 4. Acknowledged: its generation's `answered` mark is durable. A FUA write must also be durable on
    every member.
@@ -197,6 +198,10 @@ class ClientWrites:
         ]
         return min(waiting) - 1 if waiting else self.number
 
+    def written_seq(self, peer: Peer) -> int:
+        """Return the frame up to which all writes sent to the peer are in the local backing."""
+        return min((write.after_seq for write in self._applying.values()), default=peer.sent_seq)
+
     @property
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
@@ -310,7 +315,7 @@ class ClientWrites:
         for peer in volume.peers.values():
             peer.forget_waiters()
         # Writes that the local disk is still working on are released later, in `disk_done`.
-        volume.abandon_writes(self._applying)
+        volume.abandon_writes(op for op, write in self._applying.items() if write.is_issued)
         volume.abandon_writes(self._surveyed)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
         waiting = (*self.slots.waiting, *self._blocked)
@@ -361,12 +366,13 @@ class ClientWrites:
         self._applying.pop(op, None)
         syncs = self._volume.syncs
         syncs.unsynced.add(write.offset, write.length)
+        self._volume.pins.note(write.intent_offset)
         if write.syncs_early:
             syncs.request_background()
         self.one_done(write)
 
-    def on_ack(self, peer: Peer, applied: int, durable: int) -> None:
-        """Handle a cumulative ACK with the peer's applied and durable watermarks.
+    def on_ack(self, peer: Peer, applied: int, durable: int, received: int = 0) -> None:
+        """Handle a cumulative ACK with the peer's applied and durable watermarks, and its receipt.
 
         Raises `PeerError` if one moves backwards, or unless `durable <= applied <= sent_seq`.
         """
@@ -374,6 +380,11 @@ class ClientWrites:
             peer.durable_seq <= durable <= applied
         ):
             raise PeerError(f"ACK: {applied}/{durable} does not follow from what was sent")
+        if received > peer.sent_seq:
+            raise PeerError(f"ACK: frame {received} was not sent")
+        unreceived, known_seq = peer.unreceived, max(received, applied)
+        while unreceived and unreceived[0][0] <= known_seq:
+            self._on_known(unreceived.popleft()[1])
         if applied > peer.acked_seq:
             peer.acked_seq = applied
             recovering = self._recovering_members
@@ -413,15 +424,18 @@ class ClientWrites:
         """End those syncs, because the peer has recovered or is no longer a member."""
         self._recovering_members.pop(peer.name, 0)
 
-    def lost(self, peer: str) -> None:
+    def lost(self, peer: Peer) -> None:
         """Require a local sync before acknowledging writes that a disconnected peer has applied.
 
         The peer may lose or discard those writes before this node has stored the generation without
-        it.
+        it. Writes without a receipt wait for their dirty bits, which the caller sets in this turn.
         """
-        self._recovering_members.pop(peer, 0)
+        self._recovering_members.pop(peer.name, 0)
+        for _seq, write in peer.unreceived:
+            self._await_dirty_bits(write)
         for write in self._applying.values():
             write.needs_local_sync = True
+            write.after_seq = 0  # the next connection counts anew
         self._sync_unacknowledged = bool(self._unacknowledged)
 
     def never_done(self, ops: list[Op]) -> None:
@@ -528,14 +542,50 @@ class ClientWrites:
         self._applying[write.op] = write
         write.waiting = 1
         for peer in volume.peers.values():
+            write.after_seq = peer.sent_seq
             replicate(peer, write)
+            if not peer.is_member:
+                continue
+            if not peer.mirroring:
+                write.holds += 1
+                self._await_dirty_bits(write)
+            elif peer.keeps_log:
+                write.holds += 1
+                peer.unreceived.append((peer.sent_seq, write))
         assert write.waiting >= len(volume.record.lineage[0].members), (
             "all-members rule: one is not waited for"
         )
         if write.intent_bytes:
             is_marked = volume.intents.durable(write.intent_offset, write.intent_bytes)
             assert is_marked, "data before its intent"
-        volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
+        if not write.holds:
+            self._issue(write)
+
+    def _await_dirty_bits(self, write: Write) -> None:
+        epoch = self._epoch
+        self._volume.commits.request(
+            lambda: self._on_known(write) if epoch == self._epoch else None, with_maps=True
+        )
+
+    def _on_known(self, write: Write) -> None:
+        """Count one member that would learn of the write after a crash of this node."""
+        write.holds -= 1
+        if not write.holds:
+            self._issue(write)
+
+    def _issue(self, write: Write) -> None:
+        """Send a launched write to the local disk, once it touches no pin."""
+        assert not write.holds, "receipt rule: a member does not know of this write"
+        volume = self._volume
+        if volume.pins.admits(write.offset, write.length, write.kind is not _WRITE):
+            write.is_issued = True
+            volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
+        else:
+            self._issue_once_unpinned(write)
+
+    def _issue_once_unpinned(self, write: Write) -> None:
+        epoch = self._epoch
+        self._volume.commits.request(lambda: self._issue(write) if epoch == self._epoch else None)
 
     def _holes_may_differ(self) -> bool:
         """Return whether a member acknowledges writes before its replica is known to be equal."""
@@ -716,7 +766,7 @@ def _mark_for_absent(peer: Peer, write: Write) -> None:
     for offset, length in (
         [(write.offset, write.length)] if write.changes is None else write.changes
     ):
-        peer.volume.maps.dirty[peer.name].mark(offset, length)
+        peer.mark_dirty(offset, length)
     if peer.is_member:
         write.waiting += 1
         peer.waiting_writes.append(write)

@@ -1,16 +1,17 @@
-"""How a crash-recovery resync runs when it has much to compare.
+"""What a resync after a crash must compare, and the form in which it runs.
 
-No node can start to serve during an ordinary crash-recovery resync. Scattered writes can leave
-intents over the whole volume, so a long one must take another form. This module chooses the form,
-and has no side effects. See "Long recoveries" in `docs/internals/replication.md`.
+A node that has not crashed since the replicas were in sync knows every block in which they can
+differ. The write intents of both nodes then do not count. Otherwise they do, and they may cover the
+whole volume. This module has no side effects. See "Exact recovery" and "Long recoveries" in
+`docs/internals/replication.md`.
 """
 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
 from typing import Any
 
+from repl.core.model.bitmap import Bitmap
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields
 
@@ -21,69 +22,80 @@ LONG_RECOVERY_BYTES = 256 << 20
 class Form(enum.Enum):
     """The form of a crash-recovery resync."""
 
-    #: Compare everything that is suspect. The target stays a valid replica.
+    #: The target stays a valid replica. No node can become primary until the resync ends.
     ORDINARY = "ordinary"
     #: Run as a bitmap resync. The target is inconsistent meanwhile, so the source may serve.
     AS_RESYNC = "as-resync"
-    #: Return to the former primary only the writes that it may have lost, then reconnect. It is the
-    #: source of the next handshake.
-    UNSYNCED_ONLY = "unsynced-only"
 
 
-@dataclass(frozen=True, slots=True)
-class Terms:
-    """What a node adds to its DECISION, so that the source can choose the form."""
-
-    #: How much the node would add to a resync as its target.
-    suspect_bytes: int
-    #: The node was primary, and waits to resume that role.
-    resumes: bool
+def is_exact(peer: Peer) -> bool:
+    """Whether the dirty and resync bitmaps of the two nodes cover all blocks that may differ."""
+    mine, theirs = peer.my_hello, peer.their_hello
+    assert mine is not None and theirs is not None
+    return theirs.is_exact is not None and bool(mine.is_exact or theirs.is_exact)
 
 
 def terms_to_json(peer: Peer) -> dict[str, Any]:
-    """Return this node's terms as fields of DECISION. Without `wide_intents`, it has none."""
-    volume = peer.volume
-    if not volume.wide_intents:
-        return {}
-    own_bytes = volume.intents.suspect.set_bytes if needs_own_suspects(peer) else 0
-    marked = (own_bytes, volume.maps.remaining.set_bytes, volume.maps.dirty[peer.name].set_bytes)
-    return {"suspect_bytes": max(marked), "resumes": volume.resume_pending}
+    """Return the fields of DECISION with which this node allows wide intents and long recoveries.
 
-
-def terms_from(fields: Fields) -> Terms | None:
-    """Parse the terms in a DECISION. None if the peer is older, or refuses wide intents."""
-    if not fields.has("suspect_bytes"):
-        return None
-    return Terms(fields.number("suspect_bytes"), fields.flag("resumes"))
-
-
-def needs_own_suspects(source: Peer) -> bool:
-    """Whether this node, as a target, must add its suspect intents to the resync.
-
-    If the source is the primary of this node's generation, it has sent every write under those
-    intents. Its own intents and dirty bits then cover each one that may differ, and far more
-    exactly. Few suspects are compared all the same, because that costs little.
+    Release 0.2 would widen its intents on them, but cannot recover exactly, so it gets none.
     """
-    volume, record = source.volume, source.volume.record
+    volume, theirs = peer.volume, peer.their_hello
+    if not volume.wide_intents or theirs is None or theirs.is_exact is None:
+        return {}
+    marked = [volume.maps.remaining, *owed_by_target(peer)]
+    return {"suspect_bytes": max(each.set_bytes for each in marked)}
+
+
+def terms_from(peer: Peer, fields: Fields) -> int | None:
+    """Return how much the peer would add to a resync as its target; None if it has no terms."""
+    theirs = peer.their_hello
+    if theirs is None or theirs.is_exact is None or not fields.has("suspect_bytes"):
+        return None
+    return fields.number("suspect_bytes")
+
+
+def owed_by_target(source: Peer) -> list[Bitmap]:
+    """Return the bitmaps that this node, as a target, must add to its resync bitmap.
+
+    If the source is the primary of this node's generation, it has sent every write that this node
+    has. Its own bitmaps and intents then cover each one that may differ. Few suspects are compared
+    all the same after two crashes, because that costs little.
+    """
+    volume, record, theirs = source.volume, source.volume.record, source.their_hello
+    assert theirs is not None
+    dirty, suspect = volume.maps.dirty[source.name], volume.intents.suspect
     follows_source = not record.fresh and record.generation.primary == source.node_id
-    return not follows_source or volume.intents.suspect.set_bytes <= LONG_RECOVERY_BYTES
+    if is_exact(source):
+        return [] if follows_source and theirs.is_exact else [dirty]
+    is_long = suspect.set_bytes > LONG_RECOVERY_BYTES
+    return [dirty] if follows_source and is_long else [dirty, suspect]
 
 
-def choose(target: Peer, terms: Terms | None) -> Form:
+def owed_by_source(target: Peer) -> list[Bitmap]:
+    """Return the bitmaps that this node, as a source, must add to its dirty bitmap."""
+    remaining, suspect = target.volume.maps.remaining, target.volume.intents.suspect
+    return [remaining] if is_exact(target) else [remaining, suspect]
+
+
+def choose(target: Peer, their_bytes: int | None) -> Form:
     """Choose the form of the crash-recovery resync of which this node is the source."""
-    volume = target.volume
-    if terms is None or not volume.wide_intents or volume.is_primary or volume.record.outdated:
+    volume, theirs = target.volume, target.their_hello
+    assert theirs is not None
+    if (
+        their_bytes is None
+        or not volume.wide_intents
+        or volume.is_primary
+        or volume.record.outdated
+    ):
         return Form.ORDINARY
-    own = (volume.intents.suspect.set_bytes, volume.maps.dirty[target.name].set_bytes)
-    total_bytes = max(terms.suspect_bytes, *own)
-    if total_bytes <= LONG_RECOVERY_BYTES:
-        return Form.ORDINARY
-    if not terms.resumes:
-        return Form.AS_RESYNC
-    unsynced = target.unsynced_there
-    if unsynced is None or unsynced.set_bytes > total_bytes // 2:
-        return Form.ORDINARY
-    return Form.UNSYNCED_ONLY
+    if is_exact(target):
+        # The writes that were not durable are few. Only a backing without evidence adds more.
+        total_bytes = their_bytes if theirs.crashed else 0
+    else:
+        own = [volume.maps.dirty[target.name], *owed_by_source(target)]
+        total_bytes = max(their_bytes, *(each.set_bytes for each in own))
+    return Form.AS_RESYNC if total_bytes > LONG_RECOVERY_BYTES else Form.ORDINARY
 
 
 def is_long_resync(target: Peer) -> bool:

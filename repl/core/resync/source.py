@@ -16,6 +16,7 @@ Three rules keep this safe:
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from repl.core.handshake.decision import Action
@@ -23,6 +24,7 @@ from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
+from repl.core.resync import listed, recovery
 from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
 from repl.core.state.volume_state import Peer
@@ -77,12 +79,15 @@ class Source:
         self._peer = peer
         self._volume = peer.volume
         self._form = form
+        self._is_recovery = action is Action.SETTLE_SOURCE
         self.action = Action.RESYNC_SOURCE if form is Form.AS_RESYNC else action
         blank = self._volume.maps.remaining
         self._copy = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._compare = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._dirty = self._volume.maps.dirty[peer.name]
         self._chunks: dict[int, _Chunk] = {}
+        #: The number of chunks that could not be read, and wait for a read repair.
+        self._unreadable = 0
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
         #: DIGEST frames that await a reply: sequence number → (offset, length).
@@ -120,6 +125,14 @@ class Source:
 
     def start(self) -> None:
         """Start the resync, at once or after a sync."""
+        peer, theirs = self._peer, self._peer.their_hello
+        assert theirs is not None
+        if self.action is Action.FULL_SOURCE:
+            peer.missed = None
+        elif peer.missed is None and self._is_recovery:
+            peer.missed = self._dirty.copy()
+            has_all = self._volume.record.cache_lost or not theirs.cache_lost
+            peer.missed_is_all = has_all and not recovery.is_exact(peer)
         if self._form is Form.AS_RESYNC:
             # Only the target may have a write on stable storage, and it becomes inconsistent next.
             self._volume.syncs.request(self._peer.on_this_connection(self._send_start))
@@ -127,17 +140,21 @@ class Source:
             self._send_start()
 
     def _send_start(self) -> None:
-        """Send START. For a resync by dirty bitmap, first send the bitmap's pages."""
+        """Send START. Unless all blocks are examined, first send the dirty bitmap's pages."""
         peer, volume = self._peer, self._volume
         their_hello = peer.their_hello
         assert their_hello is not None
         half_copied = self.action is not Action.SETTLE_SOURCE
         if peer.is_member and (their_hello.cache_lost or half_copied):
             self._writes.on_recovery_started(peer)
+        owed = recovery.owed_by_source(peer)
+        about_listed = listed.to_json(peer, owed)
         if self._form is Form.AS_RESYNC:
-            volume.intents.mark_suspects_in(self._dirty)  # so that the target shows what is left
+            for blocks in owed:
+                self._dirty.merge(blocks)  # so that the target shows what is left
         if self.action is Action.RESYNC_SOURCE:
             invariants.map_covers(volume.record, peer.name, their_hello)
+        if self.action is Action.RESYNC_SOURCE or (self._is_recovery and peer.keeps_log):
             for page_no in self._dirty.set_pages():
                 peer.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
         record = volume.record
@@ -146,10 +163,8 @@ class Source:
             "whole": self.action is Action.FULL_SOURCE,
             "generation": record.generation.id if record.lineage else 0,
         }
-        if self._form is Form.UNSYNCED_ONLY:
-            body["unsynced_only"] = True
         self._started = True
-        peer.send_control(Type.START, body)
+        peer.send_control(Type.START, body | about_listed)
 
     def map_page(self, page_no: int, bits: bytes) -> None:
         """Load a page of the target's resync bitmap. Its blocks will be compared by digest."""
@@ -177,11 +192,8 @@ class Source:
         peer, volume = self._peer, self._volume
         their_hello = peer.their_hello
         assert their_hello is not None
-        if self._form is Form.UNSYNCED_ONLY:
-            assert peer.unsynced_there is not None
-            self._compare.merge(peer.unsynced_there)
-        else:
-            volume.intents.mark_suspects_in(self._compare)
+        for blocks in recovery.owed_by_source(peer):
+            self._compare.merge(blocks)
         if self.action is Action.FULL_SOURCE:
             everything = self._copy if their_hello.known_zeroes else self._compare
             everything.mark_all()
@@ -193,6 +205,7 @@ class Source:
                 self._copy.clear_blocks(first, last)
         self._dirty.merge(self._compare)
         self._dirty.merge(self._copy)
+        listed.spare(peer, [self._dirty, self._compare, self._copy])
         self.total_bytes = self._dirty.set_bytes
         self._working = True
         peer.progress.begin(volume.now)
@@ -221,9 +234,8 @@ class Source:
             if chunk is None:
                 break
             self._read(chunk)
-        if not (
-            self._copy.count or self._compare.count or self._chunks or self._asked or self._reserved
-        ):
+        is_pending = self._chunks or self._asked or self._reserved or self._unreadable
+        if not (self._copy.count or self._compare.count or is_pending):
             self._finish()
 
     @property
@@ -321,6 +333,42 @@ class Source:
         elif not chunk.stale:
             self._chunk_bytes = min(CHUNK_BYTES, self._chunk_bytes * 2)
         self.advance()
+
+    def chunk_failed(self, number: int) -> tuple[int, int, Callable[[], None]] | None:
+        """Set an unreadable chunk aside. Return its offset, its length and a call that retries it.
+
+        The result is None for a chunk of an earlier connection.
+        """
+        chunk = self._chunks.pop(number, None)
+        if chunk is None:
+            return None
+        self._window_bytes -= chunk.length
+        self._unreadable += 1
+        todo, end = chunk.withheld or (self._compare, chunk.offset + chunk.length)
+        if chunk.reservation is not None:
+            self._reserved.remove(chunk.reservation)
+            self._writes.release(chunk.reservation)
+
+        def retry() -> None:
+            self._unreadable -= 1
+            todo.mark(chunk.offset, end - chunk.offset)
+
+        return chunk.offset, chunk.length, retry
+
+    def target_has(self, offset: int, length: int) -> bool:
+        """Return whether the target holds every flushed write to a range, and has applied the rest.
+
+        No write to the range may be in flight on this node.
+        """
+        peer, end = self._peer, offset + length
+        if not self._working or any(
+            seq > peer.acked_seq and at < end and offset < at + size
+            for seq, at, size in peer.recent
+        ):
+            return False
+        if not self._dirty.any_in(offset, length):
+            return True
+        return peer.missed is not None and not peer.missed.any_in(offset, length)
 
     def _again(self, chunk: _Chunk) -> None:
         """Retry a stale chunk at a smaller size. For a single block, reserve its range first."""
@@ -441,7 +489,7 @@ class Source:
     @property
     def reading(self) -> bool:
         """Whether a chunk is being read from this node's disk."""
-        return bool(self._chunks)
+        return bool(self._chunks or self._unreadable)
 
     @property
     def waits_for_writes(self) -> bool:
@@ -481,12 +529,7 @@ class Source:
             self._compare.merge(self._dirty)
             self.advance()
             return
-        if self._form is Form.UNSYNCED_ONLY:
-            # The replicas are not equal yet. The target stores its part and closes the connection.
-            peer.move(Phase.JOINING)
-            peer.live.unconfirmed_since_s = self._volume.now
-            peer.send(Type.SETTLED)
-        elif self.action is Action.SETTLE_SOURCE:
+        if self.action is Action.SETTLE_SOURCE:
             self._end_crash_recovery()
         elif peer.rejoin_backoff.over(self._volume.now) or peer.is_member:
             self._volume.hooks.on_resync_done(peer)

@@ -16,7 +16,7 @@ from repl.core.model.lineage import Lineage, Relation
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
-from repl.core.resync import recovery
+from repl.core.resync import listed, recovery
 from repl.core.state import events
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields, Frame, PeerError, Type
@@ -32,8 +32,6 @@ class Target:
         #: START announced a full resync, so no bitmap pages are sent back to the source.
         self._whole = False
         self._settling = False
-        #: START announced `Form.UNSYNCED_ONLY`.
-        self._unsynced_only = False
 
     def on_map_page(self, frame: Frame) -> None:
         """Handle MAP: merge a page of the source's dirty bitmap into the resync bitmap."""
@@ -56,18 +54,18 @@ class Target:
         self._receiver.expect_generation(source_generation)
         settle, self._whole = fields.flag("settle"), fields.flag("whole")
         self._settling = settle
-        self._unsynced_only = fields.has("unsynced_only") and fields.flag("unsynced_only")
-        if self._unsynced_only and not settle:
-            raise PeerError("START: only a crash-recovery resync can be limited to unsynced writes")
         remaining = volume.maps.remaining
+        for owed in recovery.owed_by_target(peer):
+            remaining.merge(owed)
         if self._whole:
             remaining.mark_all()
-        remaining.merge(volume.maps.dirty[peer.name])
-        if recovery.needs_own_suspects(peer) and not self._unsynced_only:
-            volume.intents.mark_suspects_in(remaining)
+        else:
+            listed.keep_if_overwritten(volume, fields)
+        peer.missed = None
         self._receiver.hold()
-        if not settle:
-            self._volume.cancel_resume()
+        if not settle and source_generation != volume.commits.generation_id:
+            # In its own generation, a former primary resumes afterwards unless the source has.
+            volume.cancel_resume()
         if not settle and source_generation:
             # The replica is inconsistent from now on, and that must be durable before any frame is
             # applied. At first contact START names no generation: both replicas are new and equal.
@@ -98,21 +96,10 @@ class Target:
         volume.record = volume.record.finish_crash_recovery()
         volume.commits.empty(MapName.REMAINING)
         self._receiver.hold()
-        if self._unsynced_only:
-            volume.commits.request(self._reconnect_as_source)
-            return
         volume.intents.clear_suspects()
         volume.commits.empty(MapName.DIRTY, name)
         volume.set_base(name, volume.record.generation.id)
         volume.commits.request(self._joined)
-
-    def _reconnect_as_source(self) -> None:
-        """Close the connection, now that this replica has every acknowledged write again.
-
-        Its suspect intents stay, and the next handshake compares them in the other direction.
-        """
-        if self._receiver.is_alive:
-            self._peer.drop("this node has its unsynced writes back, and reconnects as the source")
 
     def on_generation(self, fields: Fields) -> None:
         """Handle GENERATION: store it, and confirm it if this node is one of its members."""
@@ -126,7 +113,8 @@ class Target:
             raise PeerError("GENERATION: it belongs to another volume")
         self._receiver.hold()
         self._receiver.expect_generation(entries[0].id)
-        volume.cancel_resume()
+        if entries[0].id != volume.commits.generation_id:
+            volume.cancel_resume()
         if volume.record.node_id not in entries[0].members:
             volume.record = volume.record.follow_source(entries[0].id)
             volume.commits.request(self._noted)

@@ -18,6 +18,7 @@ from typing import Final
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
 from repl.core.model.outbox import Commit, MapName, MapPage
+from repl.core.model.pins import Pins, PinTable
 from repl.core.model.record import Bitmaps, VolumeRecord, block_shift_for, extent_shift_for
 from repl.core.state.invariants import record_may_follow
 
@@ -43,6 +44,7 @@ class Commits:
         self._on_stored = on_stored
         self._maps = maps
         self._intents = intents
+        self.pins = Pins()
         self._number = 0
         self._in_flight: Commit | None = None
         self._carried: list[Then] = []
@@ -101,6 +103,7 @@ class Commits:
             for peer in self._maps.dirty:
                 self._take_pages(commit, MapName.DIRTY, peer)
         self._intents.on_commit_begins()
+        commit.pins = self.pins.on_commit_begins()
         self._take_pages(commit, MapName.INTENTS, "")
         self._in_flight = commit
         self._carried, self._waiting = self._waiting, []
@@ -108,12 +111,13 @@ class Commits:
         self._wanted = self._with_maps = False
         return commit
 
-    def done(self, number: int) -> None:
-        """Record that commit `number` is durable, and run the callbacks that waited for it."""
+    def done(self, number: int, pins: PinTable | None = None) -> None:
+        """Record that commit `number` is durable with these pins, and run the waiting callbacks."""
         commit = self._in_flight
         assert commit is not None and commit.number == number, "commits end in their order"
         self._in_flight = None
         self._intents.on_commit_done()
+        self.pins.on_commit_done(pins)
         if commit.record is not None:
             before, self.stored = self.stored, commit.record
             self.generation_id = _generation_id(self.stored)
@@ -179,6 +183,16 @@ class Syncs:
             self._carried.append(then)
         else:
             then()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a sync has been issued and has not ended."""
+        return self._running
+
+    def join(self, then: Then) -> None:
+        """Call `then` when the running sync has ended, before all that requested that sync."""
+        assert self._running
+        self._carried.insert(0, then)
 
     def request_background(self) -> None:
         """Request a sync that nothing waits for yet."""

@@ -21,6 +21,7 @@ from repl.core.handshake.decision import Action, Decision
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.differences import Differences
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
@@ -42,6 +43,7 @@ from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
 from repl.core.model.undo import Room, room_to_json
 from repl.core.model.verdict import Verdict
 from repl.core.model.write import Write
+from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
@@ -98,6 +100,7 @@ class ResyncObserver(Protocol):
     def write_launched(self, offset: int, length: int) -> None: ...
     def acked(self, applied: int, durable: int) -> None: ...
     def keep_marked(self) -> None: ...
+    def target_has(self, offset: int, length: int) -> bool: ...
 
 
 class VolumeState:
@@ -139,6 +142,7 @@ class VolumeState:
         self.maps = maps
         self.intents = Intents(maps.intents)
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)
+        self.pins = self.commits.pins
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
         self._chunk_number = 0
@@ -159,6 +163,8 @@ class VolumeState:
         self.verifies = False
         #: Whether this node allows wide regions of write intents, and long recoveries.
         self.wide_intents = True
+        #: The differences that a verify has listed. No resync overwrites them unasked.
+        self.listed: Differences = ()
 
         #: The export's clients, as last reported by the data path. Shown here and on the peer;
         #: a clean stop also checks whether there are any.
@@ -219,8 +225,8 @@ class VolumeState:
             self.outbox.changed = True
             self.served_bytes = min(self.served_bytes, new.size_bytes)
             for peer in self.peers.values():
-                if peer.unsynced_there is not None:
-                    peer.unsynced_there.resize(new.size_bytes, self.maps.remaining.block_shift)
+                if peer.missed is not None:
+                    peer.missed.resize(new.size_bytes, self.maps.remaining.block_shift)
         self.hooks.on_record_stored(old, new)
 
     def serve_whole_replica(self) -> None:
@@ -251,6 +257,16 @@ class VolumeState:
         """
         known = self.record.peer(peer)
         self.update_peer(replace(known, base_to=self.record.generation.id))
+
+    def limit_width(self) -> None:
+        """Allow wide write intents only while a peer could recover this node's crash exactly.
+
+        A primary without its member has only its intents to tell what that peer lacks.
+        """
+        self.intents.may_widen = self.wide_intents and all(
+            peer.allows_wide and (peer.is_member or not self.is_primary)
+            for peer in self.peers.values()
+        )
 
     def next_chunk(self) -> int:
         """Return a number for a resync chunk, never used before in this process."""
@@ -514,9 +530,16 @@ class Peer:
         #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
         self.waiting_writes: list[Write] = []
         self._waiting_barriers: list[Barrier] = []
-        #: On a secondary that has lost its primary: the blocks that the primary wrote and may not
-        #: have synced. None if this process does not know them.
-        self.unsynced_there: Bitmap | None = None
+        #: Whether the peer allowed wide intents in the last agreed handshake.
+        self.allows_wide = False
+        #: See `is_exact`.
+        self._is_exact = any(known.is_exact for known in volume.record.peers if known.name == name)
+        #: From the start of a crash-recovery resync until the replicas are in sync: the dirty
+        #: blocks that a write is known to have changed. In the other ones, which are dirty only
+        #: because of write intents, the peer has every flushed write. None at other times.
+        self.missed: Bitmap | None = None
+        #: In those other blocks, the peer also has every acknowledged write that this node has.
+        self.missed_is_all = False
         #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
         self.connection_number = 0
         self.reset_connection()
@@ -539,8 +562,13 @@ class Peer:
         self._sync_asked_seq = 0
         #: The value of `sent_seq` when the last checkpoint was due.
         self._checkpoint_seq = 0
-        #: The frames up to this one were reported as durable on this node, or are about to be.
-        self.reported_seq = 0
+        #: Whether the peer sends receipts and reports, and expects them. Set by the handshake.
+        self.keeps_log = False
+        #: The writes whose local part waits for the peer's receipt of the given frame.
+        self.unreceived: deque[tuple[int, Write]] = deque()
+        #: The writes that have left `recent`, until the peer reports evidence of them.
+        self.unpinned = WriteLog(self.volume.maps.remaining)
+        self._pinned_seq = 0
         #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
         #: sent beyond the peer's durable watermark. `replicate` fills both.
         self.awaiting: deque[tuple[int, Write]] = deque()
@@ -591,6 +619,34 @@ class Peer:
             )
             self._judged = record, stored, member
         return self._judged[2]
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether this node knows all blocks in which the replicas can differ, without its intents.
+
+        They are in the bitmaps of the two nodes, or in this connection's logs. That holds from the
+        moment at which the replicas are in sync until this node crashes.
+        """
+        return self._is_exact and not self.volume.record.inconsistent
+
+    def set_exact(self, is_exact: bool) -> None:
+        """Record that this knowledge begins or ends."""
+        self._is_exact = is_exact
+
+    def mark_intents_in(self, blocks: Bitmap, *, hot: bool) -> None:
+        """Set the blocks under suspect intents, or with `hot` under any, unless `is_exact`."""
+        if self.is_exact:
+            return
+        if hot:
+            self.volume.intents.mark_all_in(blocks)
+        else:
+            self.volume.intents.mark_suspects_in(blocks)
+
+    def mark_dirty(self, offset: int, length: int) -> None:
+        """Record a write that the peer may lack."""
+        self.volume.maps.dirty[self.name].mark(offset, length)
+        if self.missed is not None:
+            self.missed.mark(offset, length)
 
     @property
     def mirroring(self) -> bool:
@@ -661,9 +717,10 @@ class Peer:
         Every write that the peer may have lost becomes dirty for it. Writes and barriers go on
         waiting until the peer is established again or has left the in-sync set.
         """
-        dirty = self.volume.maps.dirty[self.name]
         for _seq, offset, length in self.recent:
-            dirty.mark(offset, length)
+            self.mark_dirty(offset, length)
+        if not self.is_leaving:  # a clean stop leaves evidence of its own
+            self.unpinned.mark_in(self.volume.maps.dirty[self.name])
         self.waiting_writes += [write for _seq, write in self.awaiting]
         for _seq, barrier in self._barriers:
             self._keep_waiting(barrier)
@@ -722,13 +779,12 @@ class Peer:
         seq, self._checkpoint_seq = self._checkpoint_seq, self.sent_seq
         return self.on_this_connection(lambda: self.send_clear_intents(seq))
 
-    def begin_durable_report(self) -> Callable[[], None]:
-        """Return a callback that tells the peer that all writes sent until now are durable here.
+    def begin_report(self, sent_seq: int, received_seq: int) -> Callable[[], None]:
+        """Return a callback that reports the writes up to these frames as durable and pinned here.
 
         It does nothing once this connection has ended.
         """
-        seq = self.reported_seq = self.sent_seq
-        return self.on_this_connection(lambda: self.send(Type.CLEAR_INTENTS, 0, seq))
+        return self.on_this_connection(lambda: self.send(Type.PINNED, sent_seq, received_seq))
 
     def send_clear_intents(self, seq: int) -> None:
         """Let the peer clear its intents up to `seq`, which must be durable on both nodes."""
@@ -819,8 +875,16 @@ class Peer:
         ended = durable >= self._sync_asked_seq
         self.live.unsynced_since_s = None if ended else self.volume.now
         while self.recent and self.recent[0][0] <= durable:
-            self.recent.popleft()
+            entry = self.recent.popleft()
+            if self.keeps_log and entry[0] > self._pinned_seq:
+                self.unpinned.entries.append(entry)
+        self.unpinned.bound()
         self.release_durable()
+
+    def on_pinned(self, seq: int) -> None:
+        """Forget the writes up to frame `seq`, of which the peer has stored evidence."""
+        self._pinned_seq = max(seq, self._pinned_seq)
+        self.unpinned.forget(seq)
 
     # The peer entered or left the set.
 
@@ -839,6 +903,7 @@ class Peer:
         self._waiting_barriers.clear()
         self.needed_since_s = None
         self.awaiting.clear()
+        self.unreceived.clear()
         self._barriers.clear()
 
     def note_needed(self) -> None:

@@ -1,6 +1,6 @@
-"""The rule for a client's read that meets an unreadable sector on the primary.
+"""The rule for a read that meets an unreadable sector: a client's, or that of a resync's source.
 
-The primary has the range mended from its peer, and then runs the read again from the start. So the
+The node has the range mended from its peer, and then runs the read again from the start. So the
 client gets data from the local disk only, under the usual checks of role and lease. If that cannot
 work, the caller fails the replica, and the client repeats the read on the node that takes over.
 """
@@ -22,36 +22,38 @@ REMEMBERED_MAX: Final = 4096
 
 
 class FailedReads:
-    """The client reads that have failed. `read_again` accepts a read as if it were new."""
+    """The reads that have failed."""
 
-    def __init__(
-        self, volume: VolumeState, verification: Verification, read_again: Callable[[Op], None]
-    ) -> None:
+    def __init__(self, volume: VolumeState, verification: Verification) -> None:
         self._volume = volume
         self._verification = verification
-        self._read_again = read_again
         self._attempts: deque[Op] = deque(maxlen=REMEMBERED_MAX)
 
-    def on_error(self, op: Op, offset: int, length: int) -> bool:
-        """Take over a read that has failed. Return False if the caller must fail the replica."""
+    def on_error(self, read: Op, offset: int, length: int, again: Callable[[], None]) -> bool:
+        """Take over a read that has failed. Return False if the caller must fail the replica.
+
+        `read` identifies it across its attempts. `again` repeats it, and may be called at once.
+        """
         volume, sectors = self._volume, self._volume.sectors
-        if not (volume.is_primary and volume.verifies and self._has_peer_to_ask()):
+        if not (volume.verifies and self._has_peer_to_ask()):
             return False
-        if sectors.is_exhausted or self._attempts.count(op) == ATTEMPTS_MAX:
+        if sectors.is_exhausted or self._attempts.count(read) == ATTEMPTS_MAX:
             return False
-        self._attempts.append(op)
+        self._attempts.append(read)
         repaired_bytes = sectors.repaired_bytes
 
         def read_again(_is_readable: bool) -> None:
             if sectors.repaired_bytes == repaired_bytes:
                 # A repair counts its own error. One that went away by itself counts too.
                 sectors.may_repair(offset, length)
-            self._read_again(op)
+            again()
 
         self._verification.mend(offset, length, read_again)
         return True
 
     def _has_peer_to_ask(self) -> bool:
-        """Return whether a member is in sync, and knows the frames."""
-        hellos = [peer.their_hello for peer in self._volume.established_members()]
+        """Return whether a peer that knows the frames is in sync, or is being resynced."""
+        volume = self._volume
+        peers = [peer for peer in volume.peers.values() if peer.source and peer.keeps_log]
+        hellos = [peer.their_hello for peer in (*volume.established_members(), *peers)]
         return any(hello is not None and hello.verifies for hello in hellos)

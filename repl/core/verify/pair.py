@@ -5,6 +5,8 @@ and neither the roles nor the generation change. During a term, only the leader 
 writes, so its reservations hold for both replicas. The follower declines every request while it is
 primary or changes its role.
 
+A running resync has terms too, in which its source leads. They serve only for read repairs.
+
 **No repair is written after its reservation has ended.** The leader ends a term with VERIFY_CANCEL
 before it releases a reservation. That frame precedes every write that the release lets through.
 A repair that is already in the disk's queue is ordered before those writes by the queue.
@@ -15,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Result
 from repl.core.state.volume_state import Peer
 from repl.core.verify import requests
@@ -35,7 +38,7 @@ class Pair:
         self._volume = peer.volume
         #: Counts the terms. `_facts` describes the current one, and is None between two.
         self._term = 0
-        self._facts: tuple[int, bool, int, int] | None = None
+        self._facts: tuple[int, Phase, bool, int, int] | None = None
         self._number = 0
         #: This node's requests to either replica: (request, callback, whether the peer has it).
         self._open: dict[int, tuple[Request, Then, bool]] = {}
@@ -52,6 +55,8 @@ class Pair:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads: the primary does, and without one the lower node id."""
+        if not self.peer.is_established:
+            return self.peer.phase is Phase.SOURCE
         if self._volume.is_primary or self.peer.peer_status.get("role") == "primary":
             return self._volume.is_primary
         return self._volume.record.node_id < self.peer.node_id
@@ -66,9 +71,12 @@ class Pair:
         volume, peer, facts = self._volume, self.peer, None
         is_changing = volume.is_changing_role or volume.is_changing_generation or peer.is_leaving
         is_healthy = not (volume.failed or volume.abandoned_writes)
-        if peer.is_established and self.peer_verifies and is_healthy and not is_changing:
-            generation = volume.record.generation.id
-            facts = (peer.connection_number, volume.is_primary, generation, volume.size_bytes)
+        is_resyncing = peer.keeps_log and peer.phase in (Phase.SOURCE, Phase.TARGET)
+        is_paired = (peer.is_established or is_resyncing) and self.peer_verifies
+        if is_paired and is_healthy and not is_changing:
+            generation = volume.record.generation.id if volume.record.lineage else 0
+            connection = peer.connection_number
+            facts = (connection, peer.phase, volume.is_primary, generation, volume.size_bytes)
         if facts != self._facts:
             if self._facts is not None:
                 self.end_term()

@@ -119,10 +119,9 @@ class _Check:
         if not self._goes_on(here, there):
             return
         differing, bad_here, bad_there = compare(here.data, there.data)
-        copies = {
-            (Step.MEND, False): bad_here & ~bad_there,
-            (Step.MEND, True): bad_there & ~bad_here,
-        }
+        copies = {(Step.MEND, False): self._current_there(bad_here & ~bad_there)}
+        if self._pair.peer.is_established:
+            copies[Step.MEND, True] = bad_there & ~bad_here
         if self._source_id:
             copies[Step.REPAIR, self._source_id != self._pair.peer.node_id] = differing
         for (step, to_peer), mask in copies.items():
@@ -136,6 +135,17 @@ class _Check:
         self.outcome.is_readable_here = not bad_here
         self.outcome.is_complete = True
         self._finish()
+
+    def _current_there(self, mask: int) -> int:
+        """Return those of the blocks that the peer may supply. A resync's target lacks some."""
+        source = self._pair.peer.source
+        if source is None:
+            return mask
+        for unit in range(mask.bit_length()):
+            offset = self._offset + unit * BLOCK_BYTES
+            if mask >> unit & 1 and not source.target_has(offset, BLOCK_BYTES):
+                mask ^= 1 << unit
+        return mask
 
     def _on_read(self, step: Step, to_peer: bool, mask: int, result: Result) -> None:
         if not self._goes_on(result):

@@ -42,6 +42,8 @@ class Verification:
         self.is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         self._sweep: Sweep | None = None
+        #: The read repairs that wait for a term on a resync's source.
+        self._postponed: list[Callable[[], None]] = []
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
         self._repaired: dict[int, int] = {}
@@ -62,6 +64,7 @@ class Verification:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
         self._volume.verifies = True
         self.findings = self._kept = findings
+        self._volume.listed = findings.differences
         self._on_new_run()
 
     # Commands.
@@ -106,11 +109,14 @@ class Verification:
         def check_next(outcome: Outcome) -> None:
             if not outcome.is_readable_here or not spans:
                 then(outcome.is_readable_here)
-            elif pair is None or checks is None or not (pair.check_term() and pair.is_leader):
-                then(False)
-            else:
+            elif pair is not None and checks is not None and pair.check_term() and pair.is_leader:
                 self.is_active = True
                 checks.check(spans.pop(), 0, check_next)
+            elif pair is not None and pair.peer.source is not None and not self._volume.failed:
+                # The resync is starting or ending, or this node is being promoted.
+                self._postponed.append(lambda: check_next(outcome))
+            else:
+                then(False)
 
         check_next(Outcome(is_readable_here=True))
 
@@ -165,6 +171,9 @@ class Verification:
         volume, run = self._volume, self.findings.running
         if self._pieces:
             self._pieces.tick()
+        postponed, self._postponed = self._postponed, []
+        for resume in postponed:
+            resume()
         if run is not None and 0 < run.until_s <= volume.wall_clock_s:
             self._change(self.findings.stop(volume.wall_clock_s, "its time is up"))
         if run is not None and self._obstacle():
@@ -180,7 +189,7 @@ class Verification:
         if pair is None or run is None:
             return
         is_heard = self._heard_on == pair.peer.connection_number == self._sent_on
-        if not (pair.check_term() and is_heard and pair.is_leader):
+        if not (pair.check_term() and pair.peer.is_established and is_heard and pair.is_leader):
             self._end_sweep()
         elif run.is_whole and not run.source_id and run.end < self._volume.size_bytes:
             self._end_sweep()
@@ -237,6 +246,7 @@ class Verification:
         old, self.findings = self.findings, new
         if new is old:
             return
+        self._volume.listed = new.differences
         if _is_same_run(old, new):
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)

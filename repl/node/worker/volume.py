@@ -148,6 +148,7 @@ class ServedVolume:
             failover=self._settings.failover,
             arming=self._failover_link.inherited_arming(),
             wide_intents=self._settings.volume.wide_intents,
+            trust=store.trust,
         )
         self._engine = DataPath(
             self._loop,

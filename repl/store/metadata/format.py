@@ -17,11 +17,12 @@ from typing import Any
 from crc32c import crc32c
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
+from repl.core.model.pins import PIN_BYTES
 from repl.core.model.record import VolumeRecord, block_shift_for, extent_shift_for
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -136,7 +137,7 @@ def _page_count(size_bytes: int, shift: int, page_bits_bytes: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The checksum of the `PIECE_BYTES` of the backing that begin at `offset`."""
+    """The checksum of a piece or a pinned block of the backing that begins at `offset`."""
 
     offset: int
     crc32c: int
@@ -153,6 +154,14 @@ class Samples:
     sealed: bool = False
     #: Where a device without a serial number was attached (`block_identity.attachment_of`).
     attachment: str = ""
+    #: The pinned blocks, oldest first. They are current under write intents too.
+    pins: tuple[Sample, ...] = ()
+    #: The offsets of the pins that were added last. Writes may have removed them since.
+    newest: tuple[int, ...] = ()
+    #: The offsets of blocks that hold some data (`Pin.SPENT`).
+    spent: tuple[int, ...] = ()
+    #: Whether writes have removed the last pin with data.
+    exhausted: bool = False
 
 
 NO_SAMPLES = Samples()
@@ -235,10 +244,18 @@ def _migrate(fields: Any, version: int) -> None:
         fields["samples"] = to_json(NO_SAMPLES)
     if version < 3 and isinstance(record := fields.get("facts"), dict):
         record["size_is_open"] = False
-        peers = record.get("peers")
-        for peer in peers if isinstance(peers, list) else ():
-            if isinstance(peer, dict):
-                peer["heir_of"] = 0
+        _add_to_peers(record, {"heir_of": 0})
+    if version < 4:
+        _add_to_peers(fields.get("facts"), {"is_exact": False})
+        if isinstance(samples := fields.get("samples"), dict):
+            samples |= {"pins": [], "newest": [], "spent": [], "exhausted": False}
+
+
+def _add_to_peers(record: Any, keys: dict[str, Any]) -> None:
+    peers = record.get("peers") if isinstance(record, dict) else None
+    for peer in peers if isinstance(peers, list) else ():
+        if isinstance(peer, dict):
+            peer |= keys
 
 
 def _check_body(body: Body) -> None:
@@ -256,6 +273,9 @@ def _check_body(body: Body) -> None:
     for sample in body.samples.pieces:
         if sample.offset % PIECE_BYTES or sample.offset >= body.facts.size_bytes:
             raise FormatError("body.samples has an offset that is no piece of the volume")
+    for offset in (*body.samples.spent, *(pin.offset for pin in body.samples.pins)):
+        if offset % PIN_BYTES or offset >= body.facts.size_bytes:
+            raise FormatError("body.samples has a pin that is no block of the volume")
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ def test_frames_are_applied_in_their_order_and_acknowledged_by_one_number() -> N
     assert applied(node) == [1, 2, 3]
     assert node.disk[0] == 3
     assert acks(node)[-1][0] == 3
-    assert len(acks(node)) == 1
+    assert [applied for applied, _ in acks(node) if applied] == [3]
 
 
 def test_a_cold_extent_holds_its_frame_and_all_behind_it_until_the_intent_is_durable() -> None:
@@ -79,7 +79,7 @@ def test_no_byte_of_a_cold_extent_is_written_before_its_intent_is_durable() -> N
     feed_write(node, 1, EXTENT)
     node.step()
     assert not any(node.disk)
-    assert not acks(node)
+    assert not any(applied for applied, _ in acks(node))
     assert not node.metadata.maps().intents.is_set(1)
 
 

@@ -69,12 +69,42 @@ def test_no_reply_before_the_local_disk_has_the_write() -> None:
     assert pair.alpha.replies == [op]
 
 
+def receive_only(pair: Pair) -> None:
+    """Give alpha the receipt for all that it has sent, while beta applies none of it."""
+    pair.run()
+    peer = pair.alpha.peer_state
+    pair.alpha.feed(Type.ACK, peer.acked_seq, peer.durable_seq, peer.sent_seq)
+    pair.run()
+
+
+@pytest.mark.parametrize("ending", ["receipt", "cut", "absent"])
+def test_a_write_reaches_the_local_disk_only_when_the_member_could_learn_of_it(ending: str) -> None:
+    pair = established_pair()
+    warm(pair)
+    pair.beta.hold_incoming = pair.alpha.hold_commits = True
+    if ending == "absent":
+        pair.cut()
+    pair.alpha.write(BLOCK, data(1))
+    pair.run()
+    assert pair.alpha.disk[BLOCK] == 0
+    if ending == "receipt":
+        receive_only(pair)
+    else:
+        pair.cut()
+        pair.run()
+        assert pair.alpha.disk[BLOCK] == 0
+        pair.alpha.hold_commits = False
+        pair.run()
+        assert pair.alpha.metadata.maps().dirty["beta"].is_set(1)
+    assert pair.alpha.disk[BLOCK] == 1
+
+
 def test_no_reply_before_every_member_has_applied_the_write() -> None:
     pair = established_pair()
     warm(pair)
     pair.beta.hold_incoming = True
     op = pair.alpha.write(0, data(1))
-    pair.run()
+    receive_only(pair)
     assert pair.alpha.disk[0] == 1
     assert not pair.alpha.replies
     pair.beta.hold_incoming = False
@@ -119,7 +149,7 @@ def test_an_overlapping_write_waits_until_the_first_is_applied_everywhere(offset
     pair.beta.hold_incoming = True
     first = pair.alpha.write(0, data(1))
     second = pair.alpha.write(offset, data(2))
-    pair.run()
+    receive_only(pair)
     assert ("disk", first) in pair.alpha.events
     assert ("disk", second) not in pair.alpha.events
     pair.beta.hold_incoming = False
@@ -135,7 +165,7 @@ def test_a_write_beside_one_in_flight_does_not_wait() -> None:
     pair.beta.hold_incoming = True
     pair.alpha.write(0, data(1))
     beside = pair.alpha.write(BLOCK, data(2))
-    pair.run()
+    receive_only(pair)
     assert ("disk", beside) in pair.alpha.events
 
 
@@ -413,7 +443,8 @@ def test_every_request_in_flight_at_a_forced_step_down_is_let_go_of_exactly_once
     pair.beta.hold_incoming = True
     pair.alpha.hold_disk = True
     launched = pair.alpha.write(0, data(1))
-    pair.run()
+    receive_only(pair)
+    unreceived = pair.alpha.write(BLOCK, data(2))
     flush = pair.alpha.flush()
     pair.run()
     assert [job[0] for job in pair.alpha.disk_jobs] == [launched]
@@ -422,8 +453,7 @@ def test_every_request_in_flight_at_a_forced_step_down_is_let_go_of_exactly_once
     assert not pair.alpha.replies
     pair.alpha.hold_disk = False
     pair.run()
-    assert len(pair.alpha.forgotten) == 2
-    assert set(pair.alpha.forgotten) == {flush, launched}
+    assert sorted(pair.alpha.forgotten) == sorted([flush, launched, unreceived])
 
 
 def test_a_write_that_waits_only_for_its_peer_is_let_go_of_at_a_forced_step_down() -> None:
@@ -432,7 +462,7 @@ def test_a_write_that_waits_only_for_its_peer_is_let_go_of_at_a_forced_step_down
     warm(pair)
     pair.beta.hold_incoming = True
     op = pair.alpha.write(0, data(1))
-    pair.run()
+    receive_only(pair)
     assert ("disk", op) in pair.alpha.events
     pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.run()

@@ -1,15 +1,20 @@
-"""Long crash-recovery resyncs: a node serves again before the comparison has ended."""
+"""Recovery after a crash: exact if one node has its memory, and else beside the clients."""
 
 from __future__ import annotations
 
 import pytest
 
-from repl.core.model import intents
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.model import intents, write_log
+from repl.core.model.differences import Difference
 from repl.core.model.states import Phase
-from repl.core.replication import receiver
+from repl.core.model.undo import Cause
 from repl.core.resync import recovery
 from repl.core.wire import Type
 from tests.core.pair_of_cores import BLOCK, EXTENT, SIZE, Node, Pair, data, established_pair
+
+#: A byte of old data, and what it turns into.
+COLD, ROT = 3 * EXTENT + 8 * BLOCK, 0xEE
 
 
 @pytest.fixture(autouse=True)
@@ -20,19 +25,18 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scattered_pair() -> Pair:
-    """Everything is hot. Block 1 is acknowledged and unsynced; block 2 reached only alpha."""
+    """Everything is hot. Block 1 is acknowledged and unsynced; block 2 is in flight."""
     pair = established_pair()
     for offset in (3 * EXTENT, 0):
         pair.alpha.write(offset, data(1, EXTENT))
         pair.run()
-    pair.advance(2.5)
+    pair.advance(3.5)
     unsynced = pair.alpha.write(BLOCK, data(2))
     pair.run()
     assert unsynced in pair.alpha.replies
     pair.beta.hold_incoming = True
     pair.alpha.write(2 * BLOCK, data(3))
     pair.run()
-    pair.alpha.durable = pair.alpha.durable[: 2 * BLOCK] + bytes(pair.alpha.disk[2 * BLOCK :])
     pair.beta.hold_incoming = False
     assert [node.volume.maps.intents.set_bytes for node in pair.nodes] == [SIZE, SIZE]
     return pair
@@ -66,30 +70,47 @@ def assert_serves_before_the_end(pair: Pair, node: Node) -> None:
     assert node.peer_state.is_established and pair.equal()
 
 
-@pytest.mark.parametrize(
-    ("restarts", "power_loss"),
-    [(("alpha",), False), (("alpha",), True), (("alpha", "beta"), False)],
-)
-def test_former_primary_resumes_at_once_with_every_acknowledged_write(
-    restarts: tuple[str, ...], power_loss: bool
+@pytest.mark.parametrize("power_loss", [False, True])
+@pytest.mark.parametrize("survivor", ["runs", "has-folded-its-log", "is-restarted-cleanly"])
+def test_crashed_primary_gets_only_its_last_writes_and_overwrites_nothing(
+    survivor: str, power_loss: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if survivor == "has-folded-its-log":
+        monkeypatch.setattr(write_log, "ENTRIES_MAX", 0)
     pair = scattered_pair()
-    for name in restarts:
-        pair.restart(getattr(pair, name), power_loss=power_loss)
-    pair.alpha.hold_copies = True
+    pair.alpha.disk[COLD] = ROT
+    pair.alpha.durable = pair.alpha.durable[:COLD] + bytes([ROT]) + pair.alpha.durable[COLD + 1 :]
+    pair.restart(pair.alpha, power_loss=power_loss)
+    if survivor == "is-restarted-cleanly":
+        pair.beta.begin_turn().close(lambda: None)
+        pair.run()
+        pair.restart(pair.beta)
+    before = bytes(pair.beta.disk)
     meet(pair)
-    assert compared_bytes(pair.beta) <= BLOCK
+    assert (compared_bytes(pair.beta), compared_bytes(pair.alpha)) == (BLOCK, 0)
+    assert pair.beta.disk == before and "RESYNC_STARTED" in pair.alpha.codes
     assert pair.alpha.durable[BLOCK : 2 * BLOCK] == data(2)
-    assert "RESUMED" in pair.alpha.codes
-    assert_serves_before_the_end(pair, pair.alpha)
+    assert pair.alpha.volume.serving and pair.alpha.peer_state.is_established
 
 
-def test_former_primary_resumes_at_once_after_both_lost_power() -> None:
+def test_takeover_leaves_only_the_last_writes_to_resync() -> None:
+    pair = scattered_pair()
+    pair.restart(pair.alpha, power_loss=True)
+    pair.beta.promote(PromoteRequest(peer_dead="alpha"))
+    pair.advance(5)
+    meet(pair)
+    assert compared_bytes(pair.beta) == BLOCK
+    assert pair.beta.peer_state.is_established and pair.equal()
+
+
+@pytest.mark.parametrize("power_loss", [False, True])
+def test_former_primary_resumes_at_once_after_both_crashed(power_loss: bool) -> None:
     pair = scattered_pair()
     for node in pair.nodes:
-        pair.restart(node, power_loss=True)
+        pair.restart(node, power_loss=power_loss)
     pair.alpha.hold_copies = True
     meet(pair)
+    assert "RESUMED" in pair.alpha.codes
     assert_serves_before_the_end(pair, pair.alpha)
 
 
@@ -103,41 +124,62 @@ def test_target_does_not_give_way_before_the_source_has_synced() -> None:
     assert not pair.beta.metadata.record.inconsistent
 
 
-def test_survivor_can_be_promoted_at_once_if_the_former_primary_does_not_resume() -> None:
-    pair = scattered_pair()
-    pair.restart(pair.alpha)
-    pair.alpha.demote()
-    pair.beta.hold_copies = True
-    meet(pair)
-    pair.beta.promote()
-    pair.run()
-    assert_serves_before_the_end(pair, pair.beta)
-
-
-@pytest.mark.parametrize("cause", ["forgotten", "restarted", "older-peer"])
-def test_everything_is_compared_first_if_the_unsynced_writes_are_unknown(
-    cause: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_promoted", [False, True])
+def test_node_with_the_cache_can_serve_at_once_or_else_the_former_primary_resumes(
+    is_promoted: bool,
 ) -> None:
-    if cause == "forgotten":
-        monkeypatch.setattr(receiver, "REMEMBERED_WRITES_MAX", 1)
     pair = scattered_pair()
     pair.restart(pair.alpha, power_loss=True)
-    if cause == "restarted":
-        pair.restart(pair.beta)
-    elif cause == "older-peer":
-        monkeypatch.setattr(recovery, "terms_to_json", lambda _peer: {})
+    pair.restart(pair.beta)
+    pair.beta.hold_copies = True
     meet(pair)
-    assert compared_bytes(pair.beta) >= SIZE
-    assert pair.alpha.volume.serving and pair.equal()
-    assert pair.alpha.disk[BLOCK : 2 * BLOCK] == data(2)
-    assert pair.alpha.volume.state.intents.may_widen == (cause != "older-peer")
+    if is_promoted:
+        pair.beta.promote()
+        pair.run()
+        assert_serves_before_the_end(pair, pair.beta)
+    else:
+        pair.beta.hold_copies = False
+        pair.advance(1)
+    assert pair.alpha.volume.serving != is_promoted and not pair.alpha.volume.resume_pending
+    assert pair.equal() and pair.alpha.disk[BLOCK : 2 * BLOCK] == data(2)
+
+
+@pytest.mark.parametrize(
+    ("power_losses", "is_spared"), [((), True), (("alpha", "beta"), True), (("beta",), False)]
+)
+def test_long_recovery_spares_a_listed_difference_or_keeps_an_undo_version(
+    power_losses: tuple[str, ...], is_spared: bool
+) -> None:
+    pair = scattered_pair()
+    for node in pair.nodes:
+        pair.restart(node, power_loss=node.name in power_losses)
+        node.volume.state.listed = (Difference(COLD, COLD + BLOCK, BLOCK),)
+    pair.alpha.disk[COLD] = ROT
+    meet(pair)
+    pair.advance(1)
+    assert pair.alpha.peer_state.is_established
+    assert pair.beta.disk[COLD] == (1 if is_spared else ROT)
+    assert pair.beta.versions == ([] if is_spared else [Cause.RESYNC])
+    assert pair.beta.disk[:COLD] == pair.alpha.disk[:COLD]
+
+
+def test_primary_without_its_member_returns_to_single_extents() -> None:
+    pair = scattered_pair()
+    pair.cut()
+    pair.advance(5)
+    assert pair.alpha.volume.record.alone
+    for offset in (3 * EXTENT, EXTENT):
+        pair.alpha.write(offset, data(7))
+        pair.run()
+    assert pair.alpha.metadata.maps().intents.count <= 3
+    assert pair.alpha.volume.state.intents.doublings == 0
+    assert pair.alpha.volume.maps.dirty["beta"].set_bytes <= 4 * BLOCK
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_returning_secondary_gets_only_what_the_primary_knows_it_may_lack(is_removed: bool) -> None:
     pair = scattered_pair()
-    pair.alpha.flush()
-    pair.run()
+    pair.advance(4)
     pair.alpha.write(5 * BLOCK, data(5))
     pair.run()
     pair.restart(pair.beta, power_loss=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -87,7 +88,9 @@ def rig() -> Iterator[Rig]:
 def test_stalled_repair_lets_a_write_pass_and_does_not_undo_it(rig: Rig, target: str) -> None:
     node = rig.world.nodes[target]
     rig.find_damage(node)
-    rig.write_and_wait()  # so that the next write needs no commit
+    for each in (rig.alpha, rig.beta):
+        each.core.parts.pinning._began_s = math.inf
+    rig.write_and_wait()  # so that the next write needs no commit, for an intent or a pin
     node.held.add("commits")
     assert rig.order(rig.alpha, Order(source=node.peer)).ok
     rig.run(0.3)

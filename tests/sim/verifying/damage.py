@@ -15,9 +15,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
+from repl.core.handshake.decision import Action
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.findings import Findings
-from repl.core.model.outbox import Commit
+from repl.core.model.outbox import ApplyJob, Commit
+from repl.core.model.states import Phase
+from repl.core.wire import Type
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.backing import Backing
 from tests.sim.disk import SECTOR_BYTES
@@ -50,6 +53,12 @@ class Damage:
         self.files: dict[int, Findings] = {}
         #: How long the commit before a repair may take.
         self.preparation_s = (0.002, 0.02, 0.02, 0.3, 2.5)
+        #: Both nodes have stored a list that no client writes to.
+        self.guards_listed = False
+        #: The target of a resync has every acknowledged write, so it must keep its listed blocks.
+        self.must_spare = False
+        world.on_apply.append(self._check_listed)
+        world.on_seen.append(self._even_out)
         world.on_start.append(lambda node: self._disks[node.name].on_start())
         world.on_verify_jobs = lambda node, jobs: self._disks[node.name].jobs.carry_out(jobs)
 
@@ -81,6 +90,43 @@ class Damage:
     def on_marks_changed(self) -> None:
         now_s, known = self._world.clock.wall_clock_s, self._differs_since_s
         self._differs_since_s = {b: known.get(b, now_s) for b in self.differing(durably=True)}
+
+    def _check_listed(self, target: Node, jobs: list[ApplyJob]) -> None:
+        """A resync touches a listed block only if it must, and after an undo began."""
+        ranges = target.core.state.listed
+        is_whole = target.core.state.peers[target.peer].decision.action is Action.FULL_TARGET
+        may_overwrite = is_whole or (target.keeps_version and not self.must_spare)
+        if may_overwrite or not self.guards_listed:
+            return
+        for _peer, kind, _seq, offset, length, _flags, _payload in jobs:
+            for start, end, _ in () if kind in (Type.WRITE, Type.ZERO) else ranges:
+                if start < offset + length and offset < end:
+                    text = f"{kind.name} covers the listed byte {max(start, offset)}"
+                    raise Violation(Rule.LISTED, f"{target.name}: {text}")
+
+    def _even_out(self, source: Node) -> None:
+        """Make the images equal where a resync has just begun to spare a listed block.
+
+        They may differ there by writes that need not survive. The other checkers compare images,
+        and the marks keep the difference itself.
+        """
+        if not source.running or source.core.state.peers[source.peer].phase is not Phase.SOURCE:
+            return
+        target, dirty = self._world.other(source), source.core.maps.dirty[source.peer]
+        size_bytes = dirty.size_bytes
+        spared = (
+            source.core.state.listed if source.core.state.peers[source.peer].missed_is_all else ()
+        )
+        for start, end, _ in spared:
+            start, end = start >> dirty.block_shift, -(-min(end, size_bytes) >> dirty.block_shift)
+            for at in (n << dirty.block_shift for n in range(start, end) if not dirty.is_set(n)):
+                block = slice(at, min(at + (1 << dirty.block_shift), size_bytes))
+                if source.data.image[block] != target.data.image[block]:
+                    what = f"{target.name} is spared"
+                    source.ledger.check(target.data.image[block], what, at)
+                    target.data.overwrite_durably(at, bytes(source.data.image[block]))
+                    target.data.allocated[at // BLOCK_BYTES] = 1
+                    target.evened_out.update(range(at, block.stop, BLOCK_BYTES))
 
     # covers: drbd/verify
     def check(self, node: Node, findings: Findings) -> None:

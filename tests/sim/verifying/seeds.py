@@ -176,7 +176,7 @@ def drill(scenario: Scenario) -> None:
     found.preparation_s = (0.002, 0.02)
     scenario.run(5.0)
     damage(scenario, choice.choice(nodes), (5, choice.getrandbits(30)))
-    findings = _run(scenario, nodes, Order())
+    findings = run_order(scenario, nodes, Order())
     if blocks_of(findings) != found.differing() | found.unreadable():
         text = f"listed {sorted(blocks_of(findings))}, damaged {sorted(found.differing())}"
         missed = found.differing() - blocks_of(findings)
@@ -185,14 +185,14 @@ def drill(scenario: Scenario) -> None:
         return
     source = choice.choice(nodes)
     kept = dict(found.marks(source))
-    findings = _run(scenario, [choice.choice(nodes)], Order(source=source.name))
+    findings = run_order(scenario, [choice.choice(nodes)], Order(source=source.name))
     if blocks_of(findings) != found.unreadable() or found.differing() - found.unreadable():
         raise Violation(Rule.REPAIR, f"the repair has left {findings.differences}")
     if found.marks(source) != kept:
         raise Violation(Rule.REPAIR, f"the repair has changed its source, {source.name}")
 
 
-def _run(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
+def run_order(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
     """Give the order on these nodes at once, and return the findings when both have its end."""
     world = scenario.world
     before = max(node.core.verification.findings.number for node in world.nodes.values())

@@ -42,6 +42,7 @@ from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import ClusterView, FailoverMessage, RegisterResult
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
+from repl.core.model.pins import PinTable
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -561,10 +562,10 @@ class DataPath:
             self._store.commit,
             commit,
             idle,
-            done=lambda _result, error: self._committed(commit.number, error),
+            done=lambda pins, error: self._committed(commit.number, pins, error),
         )
 
-    def _committed(self, number: int, error: Exception | None) -> None:
+    def _committed(self, number: int, pins: PinTable | None, error: Exception | None) -> None:
         if self.closed:
             return  # called from `close`; the core takes no more input
         if error is not None:
@@ -573,7 +574,7 @@ class DataPath:
             return
         self._now()
         size_bytes = self.volume.size_bytes
-        self.volume.metadata_done(number)
+        self.volume.metadata_done(number, pins)
         if self.volume.size_bytes != size_bytes:
             self._reader.on_resized()
         self.run()

@@ -17,7 +17,7 @@ from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
 from repl.link.connection import Owner
 from repl.node.worker.datapath.peer_writes import digests_of
-from repl.store.backing import Backing
+from repl.store.backing import Backing, is_bad_sector
 
 #: The total size of the pooled buffers for unsent chunks. When they are all in use, chunks are read
 #: in threads.
@@ -46,6 +46,7 @@ class Core(Protocol):
     @property
     def maps(self) -> Bitmaps: ...
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None: ...
+    def mend_chunk(self, peer: str, number: int) -> bool: ...
 
 
 class ResyncReader:
@@ -96,7 +97,7 @@ class ResyncReader:
     def _read_cached(self, peer: str, number: int, offset: int, length: int, owner: Chunk) -> bool:
         """Try to read the chunk without blocking. Return False if the disk must be asked.
 
-        A read error is passed to `failed`, and the result is then True.
+        A read error is dealt with here, and the result is then True.
         """
         if self._backing.direct is not None:
             return False
@@ -126,6 +127,10 @@ class ResyncReader:
         if error is None:
             self._volume.chunk_read(peer, number, 0, None)
         else:
+            self._on_error(peer, number, error)
+
+    def _on_error(self, peer: str, number: int, error: Exception) -> None:
+        if not (is_bad_sector(error) and self._volume.mend_chunk(peer, number)):
             self._failed(f"read for a resync: {error}")
 
     def take(self, number: object, owners: list[Owner]) -> bytearray | memoryview:
@@ -156,7 +161,7 @@ class ResyncReader:
     def _on_found(self, io: Io) -> None:
         peer, number = cast("tuple[str, int]", io.context)
         if io.error is not None:
-            self._failed(f"read for a resync: {io.error}")
+            self._on_error(peer, number, io.error)
             return
         chunk = cast(_Found, io.result)
         if chunk.buffer is not None:

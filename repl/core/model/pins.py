@@ -1,0 +1,185 @@
+"""Pins: blocks whose stored checksums identify the backing, however much is under write intents.
+
+**The pin rule.** A block is pinned only while its content is durable and no write to it is in
+flight. A write to a pinned block waits until a commit has removed the pin. So no crash can make the
+right disk fail the check, and a blank, foreign or older one fails it.
+
+The core chooses the blocks and holds writes back. The store reads the blocks and keeps their
+checksums. See "Pins" in `docs/internals/metadata-format.md`.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+PIN_BYTES: Final = 4096
+#: A round pins the blocks of this many of the last writes. As many of the oldest pins with data are
+#: kept for good, because a block that has lasted long is likely to outlast a burst of writes too.
+ROUND_PINS: Final = 8
+PINS_MAX: Final = 32
+#: The number of last writes among which a round looks for distinct blocks.
+_NOTED_MAX: Final = 64
+
+
+class Pin(enum.Enum):
+    """What a pinned block holds."""
+
+    DATA = "data"
+    #: Zeroes. They reveal an older image, but not a blank disk.
+    BLANK = "blank"
+    #: Data that has been overwritten since, which only a zeroing must wait for. A pin is kept in
+    #: this state if it was the last with data. It reveals a blank disk, and nothing else.
+    SPENT = "spent"
+
+
+#: The pins by offset, oldest first.
+PinTable = dict[int, Pin]
+
+
+class Trust(enum.Enum):
+    """What the check at a start has shown of the backing."""
+
+    PROVEN = "proven"
+    #: It is this volume's disk, but the pins of the newest writes have been overwritten. Only the
+    #: write intents tell what an older image of it would lack.
+    DATED = "dated"
+    #: It is this volume's disk, but no evidence is left of how old its content is.
+    UNPROVEN = "unproven"
+    #: It lacks data that this node has made durable on it.
+    REFUTED = "refuted"
+
+
+class Pins:
+    """The pins of one replica: those that are stored, wanted, and being prepared."""
+
+    def __init__(self) -> None:
+        #: What the next commit stores. A new pin counts as `Pin.DATA` until the store has read it.
+        self._wanted: PinTable = {}
+        self._is_changed = False
+        #: What is stored, and what the running commit stores.
+        self._stored: PinTable = {}
+        self._storing: PinTable = {}
+        #: The candidates of the running round, oldest first. A write to one withdraws it.
+        self._candidates: list[int] = []
+        #: The offsets in all four, ascending.
+        self._guarded: list[int] = []
+        #: The offsets of the writes since the last round began, and their number.
+        self._noted: deque[int] = deque(maxlen=_NOTED_MAX)
+        self.writes = 0
+
+    @property
+    def has_data(self) -> bool:
+        """Whether a block with data is pinned, or is about to be."""
+        return Pin.DATA in self._wanted.values()
+
+    # Writes.
+
+    def admits(self, offset: int, length: int, is_zeroing: bool) -> bool:
+        """Return whether a write may go to the disk now. If not, ask again after a commit."""
+        guarded = self._guarded
+        first = bisect_right(guarded, offset - PIN_BYTES)
+        if first == len(guarded) or guarded[first] >= offset + length:
+            return True
+        return self._release(
+            guarded[first : bisect_right(guarded, offset + length - 1)], is_zeroing
+        )
+
+    def _release(self, blocks: list[int], is_zeroing: bool) -> bool:
+        is_free = True
+        for block in blocks:
+            if block in self._candidates:
+                self._candidates.remove(block)
+            pin = self._wanted.get(block)
+            if pin is not None and _holds_back(pin, is_zeroing):
+                del self._wanted[block]
+                self._is_changed = True
+                is_proof = pin is Pin.DATA and self._stored.get(block) is Pin.DATA
+                if is_proof and not is_zeroing and not self._has_stored_data():
+                    self._wanted[block] = Pin.SPENT
+            for table in (self._stored, self._storing):
+                if block in table and _holds_back(table[block], is_zeroing):
+                    is_free = False
+        self._index()
+        return is_free
+
+    def _has_stored_data(self) -> bool:
+        return any(
+            pin is Pin.DATA and self._stored.get(block) is Pin.DATA
+            for block, pin in self._wanted.items()
+        )
+
+    def note(self, offset: int) -> None:
+        """Record a write that the next sync covers."""
+        self._noted.append(offset)
+        self.writes += 1
+
+    # A round.
+
+    def begin_round(self, is_busy: Callable[[int, int], bool]) -> None:
+        """Choose candidates among the last writes. A sync must begin now.
+
+        `is_busy` tells whether that sync may miss a write into start..end.
+        """
+        newest_first = dict.fromkeys(at - at % PIN_BYTES for at in reversed(self._noted))
+        idle = [block for block in newest_first if not is_busy(block, block + PIN_BYTES)]
+        self._candidates = idle[:ROUND_PINS][::-1]
+        self._noted.clear()
+        self.writes = 0
+        self._index()
+
+    def end_round(self) -> list[int]:
+        """Want the candidates that no write has touched during the sync, and return them."""
+        candidates, self._candidates = self._candidates, []
+        for block in candidates:
+            self._wanted.pop(block, None)
+            self._wanted[block] = Pin.DATA
+            self._is_changed = True
+        while len(self._wanted) > PINS_MAX:
+            older = list(self._wanted)[:-ROUND_PINS]
+            blank = [block for block in older if self._wanted[block] is Pin.BLANK]
+            del self._wanted[blank[0] if blank else older[ROUND_PINS]]
+        self._index()
+        return candidates
+
+    def is_any_stored(self, blocks: list[int]) -> bool:
+        """Return whether one of these blocks has a stored checksum."""
+        return any(self._stored.get(block, Pin.SPENT) is not Pin.SPENT for block in blocks)
+
+    # Commits.
+
+    def on_commit_begins(self) -> PinTable | None:
+        """Return the pins that the commit must store, or None if they stay as they are."""
+        is_changed, self._is_changed = self._is_changed, False
+        self._storing = dict(self._wanted)
+        return self._storing if is_changed else None
+
+    def on_commit_done(self, stored: PinTable | None) -> None:
+        """Take the pins that the store holds now. None means those that it was given.
+
+        The store leaves out a block that it cannot read. It may add one that no write can reach
+        before this commit ends.
+        """
+        given, self._storing = self._storing, {}
+        self._stored = given if stored is None else stored
+        for block, pin in given.items():
+            if self._wanted.get(block) is pin and block not in self._stored:
+                del self._wanted[block]
+        for block, pin in self._stored.items():
+            if self._wanted.get(block) is given.get(block):
+                self._wanted[block] = pin
+        if self._has_stored_data():
+            for block in [block for block, pin in self._wanted.items() if pin is Pin.SPENT]:
+                del self._wanted[block]
+                self._is_changed = True
+        self._index()
+
+    def _index(self) -> None:
+        self._guarded = sorted({*self._wanted, *self._stored, *self._storing, *self._candidates})
+
+
+def _holds_back(pin: Pin, is_zeroing: bool) -> bool:
+    return is_zeroing or pin is not Pin.SPENT

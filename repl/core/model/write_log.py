@@ -1,0 +1,48 @@
+"""The client writes of one connection that the peer could still lose."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from repl.core.model.bitmap import Bitmap
+
+#: The most writes that are kept one by one. Older ones are folded into a bitmap.
+ENTRIES_MAX = 1 << 16
+
+
+class WriteLog:
+    """Byte ranges in the order of their frames. The log is bounded, and never drops one unasked.
+
+    `like` is a bitmap of the volume. It gives the geometry, also after a grow.
+    """
+
+    def __init__(self, like: Bitmap) -> None:
+        self._like = like
+        #: (sequence number, offset, length), oldest first. The data path appends to this.
+        self.entries: deque[tuple[int, int, int]] = deque()
+        self._folded = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        #: The number of the last frame in `_folded`.
+        self._folded_seq = 0
+
+    def bound(self) -> None:
+        """Fold the entries beyond `ENTRIES_MAX` into the bitmap. Call it after appending."""
+        entries, folded, like = self.entries, self._folded, self._like
+        while len(entries) > ENTRIES_MAX:
+            if folded.size_bytes != like.size_bytes:
+                folded.resize(like.size_bytes, like.block_shift)
+            self._folded_seq, offset, length = entries.popleft()
+            folded.mark(offset, length)
+
+    def forget(self, seq: int) -> None:
+        """Forget the writes up to frame `seq`. Folded writes go only all at once."""
+        if seq >= self._folded_seq:
+            self._folded.clear_all()
+        entries = self.entries
+        while entries and entries[0][0] <= seq:
+            entries.popleft()
+
+    def mark_in(self, blocks: Bitmap) -> None:
+        """Set every block of `blocks` that a remembered write touches."""
+        blocks.merge(self._folded)
+        for _seq, offset, length in self.entries:
+            blocks.mark(offset, length)
