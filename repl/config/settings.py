@@ -348,7 +348,7 @@ class VolumeSettings:
             "wide_intents",
             kinds.FLAG,
             "Widen the [write intents](../internals/replication.md#scattered-writes) while writes "
-            "scatter. That makes such writes faster. After a crash of the primary, the volume then "
+            "scatter. That makes such writes faster. After a crash of both nodes, the volume then "
             "has no redundancy until up to all of it is compared. `false` on either node keeps at "
             "most 4,096 extents marked.",
             default_text='`true`; `false` with `alone = "ask"`',

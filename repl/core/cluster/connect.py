@@ -267,6 +267,8 @@ class Session:
             return
         peer.decision = decision
         self._decided = True
+        if decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
+            peer.missed = None  # the peer may have written by itself, or has other data
         volume = self._volume
         events.decided(peer, decision)
         token = identity.record_handshake(peer, decision, theirs)

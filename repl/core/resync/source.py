@@ -127,9 +127,7 @@ class Source:
         """Start the resync, at once or after a sync."""
         peer, theirs = self._peer, self._peer.their_hello
         assert theirs is not None
-        if self.action is Action.FULL_SOURCE:
-            peer.missed = None
-        elif peer.missed is None and self._is_recovery:
+        if peer.missed is None and self._is_recovery:
             peer.missed = self._dirty.copy()
             has_all = self._volume.record.cache_lost or not theirs.cache_lost
             peer.missed_is_all = has_all and not recovery.is_exact(peer)

@@ -61,7 +61,6 @@ class Target:
             remaining.mark_all()
         else:
             listed.keep_if_overwritten(volume, fields)
-        peer.missed = None
         self._receiver.hold()
         if not settle and source_generation != volume.commits.generation_id:
             # In its own generation, a former primary resumes afterwards unless the source has.

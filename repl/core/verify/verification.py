@@ -15,6 +15,7 @@ from repl.core.model import findings as stored_form
 from repl.core.model.differences import BLOCK_BYTES, Span, revise
 from repl.core.model.findings import Findings, merge
 from repl.core.model.progress import Progress
+from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.model.verify_jobs import Keep, Result
 from repl.core.replication.writes import ClientWrites
@@ -131,7 +132,7 @@ class Verification:
     def on_frame(self, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
         kind, pair = frame[0], self._pair
-        if pair is None or not (pair.peer.in_contact and pair.peer_verifies):
+        if pair is None or not (pair.peer.phase in AGREED and pair.peer_verifies):
             raise PeerError(f"{kind.name}: not expected now")
         if kind is Type.VERIFY_ASK:
             self.is_active = True
