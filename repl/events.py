@@ -98,6 +98,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "SERVICE_FAILED": (ERROR, "A service did not start, keep running or stop."),
     "SERVICES_UNFORMATTED": (WARNING, "The services wait until the volume has a filesystem."),
     "MOUNT_HIDES_FILES": (WARNING, "A `mount:` service has mounted over files in its directory."),
+    "DEVICE_NOT_SYNCED": (WARNING, "A local device could not be synced before it lost its volume."),
     "MOUNT_FORCED_OFF": (WARNING, "The daemon stops, and has force-detached a mount in use."),
     "SWITCH_STARTED": (INFO, "This primary has begun to move the volume to its peer."),
     "SWITCHED": (INFO, "The volume and its services have moved to the peer."),

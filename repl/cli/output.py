@@ -41,12 +41,17 @@ class Session:
             write_words(sentence)
 
     def done(self, reply: dict[str, Any], sentence: str) -> None:
-        """Print a command's result: the reply as JSON, or the reply's reason, or `sentence`."""
+        """Print a command's result: the reply as JSON, or the reply's reason, or `sentence`.
+
+        The reply's warnings follow.
+        """
         if self.as_json:
             self.object(reply)
             return
         reason = reply.get("reason")
         self.say(one_line(reason) if isinstance(reason, str) and reason else sentence)
+        for warning in reply.get("warnings", ()):
+            self.say(f"Warning: {one_line(warning)}")
 
 
 pass_session = click.make_pass_decorator(Session)

@@ -40,6 +40,8 @@ REMEDIES = {
     "Stop the services, and move the files away.",
     "MOUNT_FORCED_OFF": "Unsynced writes are lost, as in a crash. Add whatever used the mount to "
     "the volume's `start` list, so that it is stopped first.",
+    "DEVICE_NOT_SYNCED": "If no other node has been primary and the device is still attached, "
+    "promote this node again, and unmount. Otherwise its unsynced writes are lost, as in a crash.",
     "NO_SERVICES": "Add a `start` list to the volume on both nodes, or use `replctl mount`.",
     "SERVICE_FAILED": "`replctl events VOL` gives the cause. Remove it, and run "
     "`replctl services start VOL`.",

@@ -12,6 +12,7 @@ import click
 
 from repl import units
 from repl.api.status import Peer, Volume, read_volume
+from repl.api.usage import dropping
 from repl.cli import names
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
@@ -86,12 +87,15 @@ def promote(
 
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option("--drop-clients", is_flag=True, help="Disconnect the clients that prevent it.")
+@click.option(
+    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
+)
 @pass_session
 def demote(session: Session, volume: str, drop_clients: bool) -> None:
     """Make this node a secondary of VOL.
 
     With a failover engine, a peer that is in sync then promotes itself, unless failover is paused.
+    With --drop-clients, a local mount or device is synced first.
     """
     try:
         reply = session.client.act(volume, "demote", {"drop_clients": drop_clients})
@@ -194,15 +198,16 @@ def _device(session: Session, volume: str) -> _Device | None:
 def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused | None:
     """Add the local device and its mounts to a DEMOTE_CLIENTS refusal.
 
-    Returns None for any other refusal, or if the volume is not attached.
+    A daemon that is older, or does not run as root, leaves them out. Returns None for any other
+    refusal, or if the volume is not attached.
     """
     device = _device(session, volume) if refusal.code == "DEMOTE_CLIENTS" else None
-    if device is None:
+    if device is None or device.path in refusal.why:
         return None
     return Refused(
         refusal.what,
         f"{refusal.why}; its device on this node is {device}",
-        f"{device.demoting}   (or disconnect all clients: replctl demote {volume} --drop-clients)",
+        f"{device.demoting}   {dropping(f'replctl demote {volume}')}",
         code=refusal.code,
     )
 

@@ -16,7 +16,9 @@ from repl.sanitize import one_line
 @click.command()
 @click.argument("volume", metavar="VOL", type=names.VOLUME)
 @click.option("--to", metavar="NODE", type=names.NODE, help="The new primary.")
-@click.option("--drop-clients", is_flag=True, help="Disconnect the NBD clients that prevent it.")
+@click.option(
+    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
+)
 @pass_session
 def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
     """Move VOL and its services to the other node.

@@ -31,12 +31,15 @@ def start(session: Session, name: str) -> None:
 
 @volume.command()
 @click.argument("name", metavar="VOL", type=names.VOLUME)
-@click.option("--drop-clients", is_flag=True, help="Disconnect its NBD clients.")
+@click.option(
+    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
+)
 @pass_session
 def stop(session: Session, name: str, drop_clients: bool) -> None:
     """Stop VOL on this node: stop its services, demote it, and close its backing.
 
     It stays stopped until `volume start` or a restart of the daemon. Other volumes keep running.
+    With --drop-clients, a local mount or device is synced first.
     """
     reply = act_on_services(session.client, name, "stop", drop_clients=drop_clients)
     session.done(reply, f"{name} is stopped on this node.")
@@ -64,8 +67,6 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
     reply = session.client.act(name, "adopt", {"discard": discard})
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"
     session.done(reply, f"The replica of {name} on this node is now {meaning}.")
-    for warning in () if session.as_json else reply.get("warnings", ()):
-        session.say(f"Warning: {one_line(warning)}")
 
 
 def _stake(session: Session, name: str) -> str:

@@ -14,6 +14,7 @@ from typing import Final
 from repl import errors
 from repl.api.commands import caller_gone
 from repl.api.schema import VolumeStatus
+from repl.api.usage import dropping
 from repl.config.settings import Config
 from repl.errors import Refused, ReplError, TimedOut
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -104,16 +105,17 @@ class Lifecycle:
             raise ReplError(f"{name} cannot be started.", str(error.strerror), advice) from None
         self._emit("VOLUME_STARTED", f"{by} started {name} on {self._node}", by=by)
 
-    async def stop(self, by: str, *, drop_clients: bool) -> None:
+    async def stop(self, by: str, *, drop_clients: bool) -> list[str]:
         """Demote and stop the volume, unless it is stopped. When this returns, it has no arming.
 
         Without `drop_clients`, it raises ReplError if clients or services hold the volume.
+        Returns the warnings for the operator.
         """
         worker = self._worker
         async with self._turn:
             if worker.why_stopped is not None:
-                return
-            await self._demote(by, drop_clients)
+                return []
+            warnings = await self._demote(by, drop_clients)
             problem = worker.last_volume()["problem"]
             await worker.stop()
             if problem is None or problem["code"] == "WORKER_SILENT":
@@ -121,23 +123,27 @@ class Lifecycle:
             else:
                 self._mark_failed(by, errors.from_json(dict(problem)))
             self._emit("VOLUME_STOPPED", f"{by} stopped {worker.name} on {self._node}", by=by)
+            return warnings
 
-    async def _demote(self, by: str, drop_clients: bool) -> None:
+    async def _demote(self, by: str, drop_clients: bool) -> list[str]:
         """Give up the role first, so that the volume does not resume it at its next start."""
         args, volume = {"drop_clients": drop_clients, "by": by}, await self._worker.ask_volume()
         if self.services.handles("demote", args):
             await self.services.request("demote", args)
-        elif volume["clients"] and not drop_clients:
+            return []
+        if volume["clients"] and not drop_clients:
             name = volume["name"]
             raise Refused(
                 f"Cannot stop {name} on {self._node}: clients hold it.",
                 f"attached: {', '.join(volume['client_names'][:8])}",
-                f"detach them, or: replctl volume stop {name} --drop-clients",
+                f"stop them, and run the command again   {dropping(f'replctl volume stop {name}')}",
                 code="DEMOTE_CLIENTS",
             )
-        elif self._worker.is_responsive and (volume["serving"] or volume.get("resume_pending")):
+        warnings = await self.services.sync_device()
+        if self._worker.is_responsive and (volume["serving"] or volume.get("resume_pending")):
             with contextlib.suppress(Refused, TimedOut):
                 await self._worker.request("demote", args, DEMOTE_TIMEOUT_S)
+        return warnings
 
     def _mark_failed(self, by: str, problem: ReplError) -> None:
         """Keep the reason why the volume was not open. Pacemaker stops it after a failed start."""

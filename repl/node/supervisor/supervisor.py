@@ -319,11 +319,13 @@ class Supervisor:
     ) -> Message:
         try:
             return await self._request(name, verb, args, timeout_s, caller_fd)
-        except Refused as refusal:
-            arbiter = self._volumes.arbiter
+        except Refused as error:
+            arbiter, refusal = self._volumes.arbiter, error
+            if error.code == "DEMOTE_CLIENTS" and verb in ("demote", "stop"):
+                refusal = await self._volumes[name].lifecycle.services.naming_device(error, verb)
             if isinstance(arbiter, PacemakerLink) and name in arbiter.resources:
                 raise arbiter.resources[name].with_advice(refusal) from None
-            raise
+            raise refusal from None
 
     async def _request(
         self, name: str, verb: str, args: Message, timeout_s: float, caller_fd: int | None
@@ -348,7 +350,10 @@ class Supervisor:
             if not _is_waiting(caller_fd, math.inf):
                 raise caller_gone(verb)
             return await self._volumes[name].lifecycle.services.request(verb, args)
-        result = await worker.request(verb, args, timeout_s, caller_fd)
+        synced: Message = {}
+        if verb == "demote" and args.get("drop_clients"):
+            synced["warnings"] = await self._volumes[name].lifecycle.services.sync_device()
+        result = await worker.request(verb, args, timeout_s, caller_fd) | synced
         if verb in THROTTLE_VERBS:
             # A restarted worker must get the same resync pause and rate limit.
             worker.remember_throttle(result["volume"]["resync_order"])
@@ -371,7 +376,9 @@ class Supervisor:
         if verb == "start":
             await self._volumes[name].lifecycle.start(by, timeout_s, is_wanted)
         elif verb == "stop":
-            await self._volumes[name].lifecycle.stop(by, drop_clients=args["drop_clients"])
+            lifecycle = self._volumes[name].lifecycle
+            warnings = await lifecycle.stop(by, drop_clients=args["drop_clients"])
+            return {"volume": await self.volume(name), "warnings": warnings}
         elif isinstance(arbiter := self._volumes.arbiter, PacemakerLink):
             action = verb.removeprefix("pacemaker-")
             return await arbiter.resources[name].request(action, args, timeout_s, is_wanted)

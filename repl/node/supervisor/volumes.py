@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 from repl.api.schema import VolumeStatus
@@ -17,6 +18,7 @@ from repl.errors import ReplError
 from repl.events import event
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
+from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
@@ -64,6 +66,7 @@ class Volumes:
     ) -> None:
         self._node = config.node.name
         self._state_dir = config.node.state_dir
+        self._run = Path(config.node.control).parent
         self._record = record
         self._command = worker_command
         self._times = worker_times
@@ -90,7 +93,13 @@ class Volumes:
             await self._in_state_dir(removed_volumes.free_name, volume.settings)
 
     async def stop_services(self) -> None:
-        await asyncio.gather(*(volume.lifecycle.services.close() for volume in self))
+        """Stop the services, and sync the devices that were attached by hand."""
+
+        async def stop(services: VolumeServices) -> None:
+            await services.close()
+            await services.sync_device()
+
+        await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
     async def stop_workers(self) -> None:
         await asyncio.gather(*(volume.lifecycle.close() for volume in self))
@@ -184,12 +193,14 @@ class Volumes:
         status, stop = await volume.worker.ask_volume(), f"replctl volume stop {name}"
         if volume.lifecycle.services.has_started:
             raise in_use(name, "its services are running", f"replctl services stop {name}")
-        if volume.worker.why_stopped is not None:
-            return
-        if self.arbiter is not None and self.arbiter.is_managing(name):
+        is_running = volume.worker.why_stopped is None
+        if is_running and self.arbiter is not None and self.arbiter.is_managing(name):
             raise in_use(name, "Pacemaker runs it", f"delete its resource;  then:  {stop}")
-        if (refusal := local_use(status)) is not None:
+        refusal = local_use(status | {"attachment": attachment_of(self._run, name)})
+        if refusal is not None:
             raise refusal
+        if not is_running:
+            return
         if is_opening(status) or status.get("resume_pending"):
             raise in_use(name, "it is starting, and clients may be waiting for it", stop)
         for peer in status["peers"]:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from repl.api.usage import dropping
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.errors import NoSuchThing, Refused
@@ -103,7 +104,8 @@ async def demote(data_path: DataPath, args: Args) -> Verdict:
         raise Refused(
             f"Cannot demote {here(data_path)}: {_holders(len(names))} it.",
             f"attached: {', '.join(names[:8])}",
-            f"detach them, or: replctl demote {data_path.volume.name} --drop-clients",
+            "stop them, and run the command again   "
+            + dropping(f"replctl demote {data_path.volume.name}"),
             code="DEMOTE_CLIENTS",
         )
     # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
+from repl.api.usage import dropping
 from repl.boot import boot_id
 from repl.core.cluster.permits import AskOperator, Manual
 from repl.core.model.liveness import LinkAdvice
@@ -345,7 +346,7 @@ class ServedVolume:
             raise Refused(
                 f"Cannot demote {commands.here(engine)}: its clients cannot be forwarded.",
                 f"{cause}; attached: {', '.join(names[:8])}",
-                f"detach them, or: replctl demote {self.name} --drop-clients",
+                f"stop them, and run the command again   {dropping(f'replctl demote {self.name}')}",
                 code="DEMOTE_CLIENTS",
             )
 

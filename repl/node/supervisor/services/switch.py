@@ -23,10 +23,12 @@ from repl import errors
 from repl.api.commands import VERBS
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold
+from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
 from repl.errors import NoSuchThing, Refused, ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.services.kinds.service import then_repeat
+from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.runner import Emit, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
@@ -145,7 +147,7 @@ class Switch:
             raise Refused(
                 what,
                 f"NBD clients hold it on {node}: {', '.join(clients[:8])}",
-                f"detach them, or: replctl switch {volume} --drop-clients",
+                f"stop them, and run the command again   {dropping(f'replctl switch {volume}')}",
                 code="DEMOTE_CLIENTS",
             )
 
@@ -193,6 +195,8 @@ class Switch:
                 if not clients_that_hold(await self._status()):
                     break
                 await self._worker.changed(CLIENT_PAUSE_S)
+            if drop_clients and self._site.attachment() is not None:
+                await sync_device(self._site, await self._status())
             return await self._request("demote", drop_clients=drop_clients, by=by)
         finally:
             self._runner.release(Hold.DEMOTION)

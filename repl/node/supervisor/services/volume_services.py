@@ -20,7 +20,8 @@ from repl.core.failover.controller import HEAD_START_S
 from repl.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
-from repl.node.supervisor.services import reports
+from repl.node.supervisor.services import local_device, reports
+from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.reports import Report
@@ -122,6 +123,21 @@ class VolumeServices:
             blockers: list[BlockerStatus] = [*failover["blockers"], *status["blockers"]]
             volume = volume | {"failover": failover | {"blockers": blockers}}
         return volume | {"services": status}
+
+    # The local device.
+
+    async def sync_device(self) -> list[str]:
+        """Sync the volume's local device before it loses the volume. Return the warnings."""
+        if self._site.attachment() is None:
+            return []
+        return await local_device.sync_device(self._site, await self._worker.ask_volume())
+
+    async def naming_device(self, refusal: Refused, verb: str) -> Refused:
+        """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the local device."""
+        is_service = self.has_started and any(
+            isinstance(service, AttachedService) for service in self._runner.services
+        )
+        return await local_device.naming_device(self._site, refusal, verb, is_service=is_service)
 
     # Commands.
 

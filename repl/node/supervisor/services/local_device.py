@@ -1,0 +1,96 @@
+"""The volume's block device on this node, as a client that a command is about to drop.
+
+The kernel holds writes for the device and its filesystems that the volume has not received. They
+are lost with the device, so the daemon syncs it first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from repl.api.schema import AttachmentStatus, VolumeStatus
+from repl.api.usage import dropping
+from repl.attach.attachments import SYNC_TIMEOUT_S
+from repl.attach.host import shell, stack
+from repl.attach.host.host import Host
+from repl.attach.host.usage import listed, usage_of
+from repl.errors import Refused
+from repl.node.supervisor import file_work
+from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.site import Site
+
+#: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
+_SYNC: Final = ("sync",)
+
+
+async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: bool) -> Refused:
+    """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the device and its mounts.
+
+    is_service: the daemon removes the device by itself, so an operator need not.
+    """
+    volume, attachment = site.volume, attachment_of(site.run, site.volume)
+    if attachment is None:
+        return refusal
+    device = attachment["device"]
+    usage = await file_work.run(usage_of, Host(), device)
+    why = f"{refusal.why}; its device on this node is {device}"
+    why += f", {usage.words}" if usage.words else ""
+    stop = f"replctl volume stop {volume}" if verb == "stop" else ""
+    advice = f"{shell.chain(usage.demoting(volume), stop)}   "
+    advice += dropping(stop or f"replctl demote {volume}")
+    return Refused(
+        refusal.what, why, refusal.next_step if is_service else advice, code=refusal.code
+    )
+
+
+async def sync_device(site: Site, status: VolumeStatus) -> list[str]:
+    """Sync the device, if there is one, in bounded time. Return a warning if that fails."""
+    attachment = attachment_of(site.run, site.volume)
+    if attachment is None:
+        return []
+    if not status["serving"] or status.get("frozen"):
+        why = f"{site.volume} takes no writes on {site.node}"
+    else:
+        try:
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                why = await _sync(site, attachment["device"])
+        except TimeoutError:
+            why = f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
+        except OSError as error:
+            why = error.strerror or str(error)
+    if not why:
+        return []
+    text = f"{_shown(attachment)} was not synced, so its unsynced writes may be lost: {why}"
+    site.emit("DEVICE_NOT_SYNCED", text, device=attachment["device"])
+    return [text]
+
+
+async def _sync(site: Site, device: str) -> str:
+    """Sync the filesystems, then the devices' own caches. Return the first failure, or ""."""
+    points, devices = await file_work.run(_paths_to_sync, device)
+    failure = ""
+    for options, paths in ((["--file-system"], points), ([], devices)):
+        if paths:
+            ran = await programs.run_on_host([*_SYNC, *options, "--", *paths], {}, site.run)
+            failure = failure or (ran.last_line if ran.status else "")
+    return failure
+
+
+def _paths_to_sync(device: str) -> tuple[list[str], list[str]]:
+    """Return the mount points and the devices that depend on a device, the top ones first."""
+    host = Host()
+    table = host.mounts()
+    layers = stack.layers(device, table)
+    mounted = stack.mounts_of(table, device)
+    points, known = [mount.point for mount in mounted], {mount.device for mount in mounted}
+    # A container may have a filesystem that is not mounted here.
+    elsewhere = host.mounts_elsewhere(layers)
+    points += [root + mount.point for root, mount in elsewhere if mount.device not in known]
+    return points[::-1], [layer.path for layer in reversed(layers)]
+
+
+def _shown(attachment: AttachmentStatus) -> str:
+    points = attachment["mount_points"]
+    return f"The mount on {listed(points)}" if points else f"The device {attachment['device']}"
