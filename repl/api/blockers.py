@@ -59,7 +59,8 @@ def blockers_of(volume: VolumeStatus, node: str) -> list[BlockerStatus]:
     if failover is None:
         why = f"failover is manual: {node} has no [failover] engine"
         next_step = (
-            f"if the primary dies, run on its peer:  replctl promote {name} --peer-dead NODE"
+            "if the primary dies, bring it back; or power it off, and on its peer give up any "
+            f"write that it acknowledged alone:  replctl promote {name} --peer-dead NODE"
         )
         if volume.get("peers") == []:
             next_step = f"{name} has no peer; add one to [volumes.{name}] peers"

@@ -270,7 +270,8 @@ def _default_next_step(volume: Volume) -> str:
                 f"wait for the {run} to end; see the ranges:  replctl verify {volume.name} --show"
             )
         return (
-            f"see the ranges:  replctl verify {volume.name} --show;  then keep one node's data:  "
+            f"see the ranges:  replctl verify {volume.name} --show;  "
+            "then overwrite them from the node that is right:  "
             f"replctl verify {volume.name} --repair --from NODE"
         )
     if volume.space_low_bytes is not None:

@@ -362,7 +362,7 @@ class Attachments:
                     f"{record.device}, the device of {record.volume}, is in use.",
                     f"these processes have it open: {', '.join(holders[:8])}",
                     "stop them, and run the command again   "
-                    f"(or force-detach it:  replctl detach {record.volume} --force)",
+                    f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
                     code="DEVICE_IN_USE",
                 )
             time.sleep(POLL_PAUSE_S)
@@ -425,7 +425,8 @@ class Attachments:
             f"these processes use {record.device}: {', '.join(holders)}"
             if holders
             else "its monitor did not exit; it may be waiting for the daemon",
-            f"wait for the detach to finish, or:  replctl detach {record.volume} --force",
+            "wait for the detach to finish   "
+            f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
         )
 
     def _holders(self, record: Record) -> list[str]:

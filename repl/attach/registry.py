@@ -158,7 +158,7 @@ class Folder:
             f"{self.volume} is being attached, detached, mounted or unmounted.",
             "another command is working on it, and only one may at a time",
             "wait until it has ended, then run the command again   "
-            f"(if it never ends:  replctl detach {self.volume} --force)",
+            f"(if it never ends, discard unflushed writes:  replctl detach {self.volume} --force)",
             code="ATTACH_BUSY",
         )
 

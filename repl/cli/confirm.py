@@ -13,12 +13,13 @@ from repl.errors import NotConfirmed
 
 
 def confirm_by_name(
-    volume: str, given: str | None, command: str, describe_stake: Callable[[], str]
+    volume: str, given: str | None, command: str, describe_stake: Callable[[], str], loss: str = ""
 ) -> None:
     """Raise NotConfirmed unless `given`, or the typed answer, is exactly `volume`.
 
     command: the complete command including the name, which scripts must use.
     describe_stake: returns what would be lost. It is called only before a prompt.
+    loss: the same in one clause, for the refusal without a terminal.
     """
     if given == volume:
         return
@@ -31,7 +32,7 @@ def confirm_by_name(
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise NotConfirmed(
             "Not done: this can lose data and was not confirmed.",
-            "there is no terminal to ask on",
+            "there is no terminal to ask on" + (f"; {loss}" if loss else ""),
             f"if you mean it, name the volume:  {command}",
         )
     write(sys.stderr, describe_stake())

@@ -68,7 +68,7 @@ class Content:
             return Objection(
                 "ADOPT_STALE",
                 f"DRBD's metadata marks {self.path} as {drbd.disk_state}",
-                "Adopt the other node's backing, and overwrite this one:  "
+                "Keep the other node's backing: adopt it there, and overwrite this one:  "
                 f"replctl volume adopt {name} --discard   If this is the best replica that is "
                 f"left, erase the mark first:  {self._erase_command()}",
             )
@@ -91,7 +91,7 @@ class Content:
         return (
             f"{self.path} carries DRBD's metadata. DRBD would not know of writes through repld, "
             "and would take replicas that differ for equal. After the adoption, and before the "
-            f"first write:  {self._erase_command()}"
+            f"first write, erase DRBD's signature:  {self._erase_command()}"
         )
 
     def _erase_command(self) -> str:

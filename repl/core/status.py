@@ -240,7 +240,7 @@ def _full_why_and_next(parts: Parts) -> tuple[str, str]:
     next_step = "free space under the backing, and they continue"
     if not volume.record.alone:
         next_step += (
-            "; or let the peer serve: "
+            "; or let the peer serve, and lose what the clients have not synced: "
             f"replctl demote {volume.name} --drop-clients, then promote there"
         )
     return f"{why}; {parts.writes.pending} requests wait, none is failed", next_step
@@ -420,10 +420,13 @@ def _away_why_and_next(
     elif peer_dead_would_help(volume):
         # In a split-brain the peer has acknowledged writes that this replica lacks, so the operator
         # cannot truthfully use `--peer-dead`.
-        give_up = f"if {peers} is gone for good: replctl promote {name} --lose-data {name}"
+        give_up = (
+            f"if {peers} is gone for good, give up the writes that only it has: "
+            f"replctl promote {name} --lose-data {name}"
+        )
         next_step += f"; {give_up if split else peer_dead_advice(volume, peers)}"
     elif resort := last_resort(volume):
-        next_step += f"; if {peers} is gone for good: {resort}"
+        next_step += f"; if {peers} is gone for good, give up the writes that only it has: {resort}"
     return why, next_step
 
 
@@ -476,8 +479,10 @@ def _why_and_next(parts: Parts, cut_by: str, link: LinkAdvice) -> tuple[str, str
             return f"the resync is {pause_reason(peer)}", next_step
         lacks = None if volume.is_primary or peer.is_member else join_refusal(volume)
         if peer.phase is Phase.SOURCE and lacks is not None:
-            former = f"put the former disk of {peer.name} back; if it is gone for good: "
-            return lacks.reason, former + last_resort(volume)
+            return lacks.reason, (
+                f"put the former disk of {peer.name} back; if it is gone for good, give up the "
+                f"writes that only it has: {last_resort(volume)}"
+            )
         if peer.phase in (Phase.SOURCE, Phase.TARGET) and decision is not None:
             wait = f"nothing to do; to wait: replctl wait {name} --for in-sync"
             return _long_recovery(peer) or decision.sentence, wait + _serve_here(volume)

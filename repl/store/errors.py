@@ -116,8 +116,8 @@ def unknown_backing(
     """Build the error for an existing backing that no metadata describes."""
     why = "It exists already, and the volume has no metadata that says what it holds."
     advice = (
-        f"If another node has every write, overwrite this backing:  {_discard(name)}   "
-        f"If this backing holds the data:  replctl volume adopt {name}"
+        f"If this backing holds the data:  replctl volume adopt {name}   "
+        f"If another node has every write, overwrite this backing:  {_discard(name)}"
     )
     if found_bytes < size_bytes:
         why += f" It is also too small: {found_bytes} bytes for a volume of {size_bytes}."
@@ -137,7 +137,8 @@ def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refuse
         f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
         f"An empty file would be a replica without its data. {cause}",
         f"Mount or connect the disk, then:  {_restart(name)}   "
-        f"If it is lost and another node has every write, {replaced}:  {_discard(name)}",
+        f"If it is lost and another node has every write, give up this replica and {replaced}:  "
+        f"{_discard(name)}",
         code="BACKING_MISSING",
     )
 
@@ -158,9 +159,9 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
 
 def _replace_small(name: str, path: str, kind: BackingKind) -> str:
     if kind is BackingKind.BLOCK:
-        return f"enlarge or replace the device, then:  {_discard(name)}"
+        return f"enlarge or replace the device, then overwrite it:  {_discard(name)}"
     if os.path.islink(path):
-        return f"enlarge or replace {os.path.realpath(path)}, then:  {_discard(name)}"
+        return f"enlarge or replace {os.path.realpath(path)}, then overwrite it:  {_discard(name)}"
     return f"replace the file:  {_move_away(path)} && {_discard(name)}"
 
 
@@ -172,7 +173,8 @@ def shrunk_backing(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "It was cut short or replaced. Making it longer does not bring the data back.",
         f"Put the right one in its place, then:  {_restart(name)}   "
-        "If another node has every write, " + _replace_small(name, path, kind),
+        "If another node has every write, give up this replica and "
+        f"{_replace_small(name, path, kind)}",
         code="BACKING_SIZE",
     )
 
@@ -188,7 +190,8 @@ def small_backing(
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "A backing must be at least as large as its volume.",
-        f"{keep} If another node has every write, {_replace_small(name, path, kind)}",
+        f"{keep} If another node has every write, give up this replica and "
+        f"{_replace_small(name, path, kind)}",
         code="BACKING_SIZE",
     )
 
@@ -251,8 +254,8 @@ def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
     return Refused(
         f"The metadata of volume {name} cannot be trusted.",
         _sentence(clause),
-        f"If another node has every write, overwrite this replica:  {_discard(name)}   "
-        f"If only this replica has the data:  {_keep_replica(name, metadata_path)}",
+        f"If only this replica has the data, keep it:  {_keep_replica(name, metadata_path)}   "
+        f"If another node has every write, overwrite this replica:  {_discard(name)}",
         code="METADATA_CORRUPT",
     )
 

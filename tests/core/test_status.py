@@ -197,7 +197,8 @@ def test_a_cut_off_secondary_is_told_how_it_may_serve() -> None:
     shown = snapshot(cut_off_pair().beta)
     assert "start repld on alpha" in shown["next"]
     assert shown["next"].endswith(
-        "if alpha is stopped and acknowledged nothing after contact was lost: "
+        "if alpha is stopped and acknowledged nothing after contact was lost "
+        "(this gives up any later write): "
         "replctl promote r0 --peer-dead alpha"
     )
 
@@ -209,7 +210,8 @@ def test_who_vouches_for_a_peer_with_the_right_to_be_promoted_is_told_for_how_lo
     pair.run()
     assert snapshot(pair.alpha)["next"].endswith(
         "if beta is stopped and acknowledged nothing after contact was lost, and will not be "
-        "promoted before the two have met again: replctl promote r0 --peer-dead beta"
+        "promoted before the two have met again (this gives up any later write): "
+        "replctl promote r0 --peer-dead beta"
     )
     # The peer keeps that right, whatever becomes of this node.
     assert promote(pair.alpha, PromoteRequest(peer_dead="beta")) == ""
@@ -278,7 +280,8 @@ def test_a_volume_that_an_operator_disconnected_says_so_and_how_to_connect_it() 
     assert shown["cut_by"] == "an operator (uid 0)"
     assert shown["why"] == "an operator (uid 0) disconnected r0 from alpha"
     assert shown["next"].startswith(
-        "replctl connect r0; if alpha is stopped and acknowledged nothing after contact was lost: "
+        "replctl connect r0; if alpha is stopped and acknowledged nothing after contact was lost "
+        "(this gives up any later write): "
         "replctl promote "
     )
     shown = snapshot(pair.alpha, "an operator (uid 0)")

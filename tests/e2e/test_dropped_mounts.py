@@ -117,7 +117,7 @@ def test_stop_ends_and_warns_although_the_disk_under_the_mount_hangs():
         here = mounted_with_unsynced_file(pair)
         disk.hold("sync")
         try:
-            done = alpha.ctl("volume", "stop", "r0", "--drop-clients", timeout_s=110)
+            done = alpha.ctl("volume", "stop", "r0", "--drop-clients", deadline_s=110)
         finally:
             disk.release()
         assert done.returncode == 0 and str(here) in done.stderr

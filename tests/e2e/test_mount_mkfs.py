@@ -47,7 +47,7 @@ def mkfs(node: Node, kind: str = "ext4", *options: str) -> tuple[str, ...]:
 
 def run_next(node: Node, error: dict[str, str]) -> None:
     """Run the command that a refusal ends with, word by word, as a person would."""
-    shell(node, error["next"].rpartition("zeroes:  ")[2])
+    shell(node, error["next"].rpartition(":  ")[2])
 
 
 @contextlib.contextmanager

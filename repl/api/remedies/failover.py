@@ -11,8 +11,9 @@ _VOTER = (
 REMEDIES = {
     **dict.fromkeys(
         ("MANUAL", "FAILOVER_MANUAL"),
-        "If the primary dies, run `replctl promote VOL --peer-dead NODE` on its peer. For "
-        "automatic failover, add a witness with `replctl cluster init`.",
+        "If the primary dies, bring it back. Or power it off, and run "
+        "`replctl promote VOL --peer-dead NODE` on its peer. That gives up any write that it "
+        "acknowledged alone. For automatic failover, add a witness with `replctl cluster init`.",
     ),
     "WRONG_ENGINE": "Under Pacemaker, use its commands to move or stop a volume. To let Pacemaker "
     'manage this node, set `engine = "pacemaker"` and restart repld.',
@@ -69,7 +70,7 @@ REMEDIES = {
     **dict.fromkeys(
         ("FENCING_FAILED", "PROMOTE_NOT_FENCED"),
         "Repair the fence device. Or switch the peer off by hand, and only then run "
-        "`stonith_admin --confirm NODE`.",
+        "`stonith_admin --confirm NODE`. If it still runs, one side's writes are lost.",
     ),
     "PEER_FENCED": "Find out why the peer was lost, and start it again. It is then resynced.",
     "PEER_STOPPED": NOTHING,

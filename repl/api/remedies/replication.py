@@ -4,7 +4,7 @@ from repl.api.remedies import NOTHING
 
 _WAIT = "`replctl wait VOL --for in-sync`"
 _LAST_RESORT = (
-    "If the other replica is lost for good, accept the loss of writes with "
+    "If the other replica is lost for good, give up the writes that only it has with "
     "`replctl promote VOL --lose-data VOL`."
 )
 
@@ -15,7 +15,8 @@ PROBLEMS = {
 REMEDIES = {
     # Roles.
     "PROMOTE_NO_EVIDENCE": "Let the nodes connect. If the peer is down, and acknowledged no write "
-    "after contact was lost, run `replctl promote VOL --peer-dead NODE`.",
+    "after contact was lost, run `replctl promote VOL --peer-dead NODE`. That gives up any such "
+    "write.",
     "PROMOTE_OUTDATED": f"Bring the peer back, and use its replica. {_LAST_RESORT}",
     "PROMOTE_INCONSISTENT": f"Let the resync finish: {_WAIT}. {_LAST_RESORT} That also needs "
     "`--accept-half-copied`, and a check of the filesystem.",
@@ -30,7 +31,9 @@ REMEDIES = {
     "peer may be promoted at any time.",
     "PEER_IS_CONNECTED": "Leave out `--peer-dead`. If the peer is primary, run "
     "`replctl switch VOL`.",
-    "DEMOTE_CLIENTS": "Unmount the volume and stop its clients, or add `--drop-clients`.",
+    "DEMOTE_CLIENTS": "Unmount or detach the volume, and stop its other clients. With "
+    "`--drop-clients` they lose what they have not synced. A local mount or device is synced "
+    "first, if the volume takes writes.",
     "NOT_PRIMARY": "Run the command on the primary, or move the volume with `replctl switch VOL`. "
     "If no node is primary, run `replctl promote VOL`.",
     "CONTINUE_NOT_NEEDED": "If requests wait for another reason, `replctl status VOL` gives it.",
@@ -96,7 +99,8 @@ REMEDIES = {
     "RESOLVE_INTERRUPTED": "Let the nodes connect. If `replctl splitbrain show VOL` then shows no "
     "choice, run the command again.",
     "RESOLVE_PEER_REFUSED": "Remove the cause that the message gives. If the peer cannot take "
-    "part, run `replctl volume adopt VOL --discard` on the losing node.",
+    "part, copy the losing node's backing, and run `replctl volume adopt VOL --discard` there. "
+    "That overwrites its replica, and keeps no undo version.",
     **dict.fromkeys(("RESOLVE_ORDERED", "COPY_KEPT"), f"Wait for the resync: {_WAIT}."),
     "COPY_GIVEN_UP": f"Wait for the resync: {_WAIT}. If you need the discarded changes, see "
     "`replctl undo list VOL`.",

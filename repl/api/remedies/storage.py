@@ -7,7 +7,7 @@ _RESTART = "`replctl volume stop VOL && replctl volume start VOL`"
 
 REMEDIES = {
     "BACKING_MISSING": f"Mount or connect the disk, and run {_RESTART}. If it is lost and the "
-    f"peer has every write, put a new one in its place and run {_OVERWRITE}.",
+    f"peer has every write, put a new one in its place, and overwrite that with {_OVERWRITE}.",
     "BACKING_UNREADABLE": "Check the backing's path and permissions, and `dmesg` for disk errors. "
     f"Then run {_RESTART}.",
     "BACKING_SIZE": f"Enlarge the backing, or put the right one in its place. Then run {_RESTART}.",
@@ -25,15 +25,15 @@ REMEDIES = {
     "BACKING_LARGER": "If the rest of the backing holds data, do not grow the volume, because a "
     "grow zeroes it. Adopt the backing again with its whole size, as the text describes. "
     "Otherwise nothing needs to be done.",
-    "METADATA_CORRUPT": f"If the peer has every write, run {_OVERWRITE}. If only this replica has "
-    "the data, follow `replctl status VOL`.",
+    "METADATA_CORRUPT": "If only this replica has the data, keep it as `replctl status VOL` says. "
+    f"If the peer has every write, overwrite this replica with {_OVERWRITE}.",
     "METADATA_DAMAGED": "Check the disk under `state_dir`, and let any resync finish.",
     "METADATA_FORMAT": "Run the version of repld that wrote the metadata, or a newer one.",
     "METADATA_MISMATCH": "Make the configuration match what the message names, or put the right "
     "metadata file into `state_dir`.",
     "DISK_FAILED": "If this node was primary and its peer is in sync, promote the peer. Read "
     f"`dmesg`. After a passing error, run {_RESTART}. Otherwise replace the disk between these two "
-    f"commands, and run {_OVERWRITE}, but only while the peer has every write.",
+    f"commands, and overwrite it with {_OVERWRITE}, but only while the peer has every write.",
     "DISK_FULL": "Free some space under the backing. The volume then continues by itself. "
     "`preallocate = true` reserves the space in advance.",
     "DISK_HAS_ROOM": NOTHING,
@@ -46,7 +46,8 @@ REMEDIES = {
     "ADOPT_LAST_COPY": "Connect the peer, and wait for it with `replctl wait VOL --for in-sync`.",
     "ADOPT_SIZE": "Set `size` on both nodes to the number in the message, and run "
     "`replctl config reload`.",
-    "ADOPT_STALE": f"Adopt the other node's backing instead, and run {_OVERWRITE} here.",
+    "ADOPT_STALE": "Keep the other node's backing instead: adopt it there. Then overwrite this "
+    f"one with {_OVERWRITE}.",
     "ADOPT_PRIMARY": "If the peer has the data to keep, run `replctl demote VOL` here first.",
     "COPY_ADOPTED": "Run `replctl promote VOL` on this node to serve the data.",
     "COPY_DISCARDED": "Wait for the resync with `replctl wait VOL --for in-sync`.",

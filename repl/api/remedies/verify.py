@@ -11,7 +11,8 @@ REMEDIES = {
     "VERIFY_FINISHED": NOTHING,
     "REPLICAS_DIFFER": (
         "List the ranges with `replctl verify VOL --show`. Find out which replica is right, from "
-        "the kernel's log and the data. Then run `replctl verify VOL --repair --from NODE`."
+        "the kernel's log and the data. Then `replctl verify VOL --repair --from NODE` "
+        "overwrites those ranges on the other node."
     ),
     "REPAIR_STARTED": NOTHING,
     "REPAIR_FINISHED": "If the primary's blocks were overwritten, check the filesystem on it.",

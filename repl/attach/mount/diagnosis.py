@@ -85,11 +85,11 @@ def no_filesystem(host: Host, attempt: Attempt, content: Content) -> Refused:
 def holds_data(attempt: Attempt, content: Content) -> Refused:
     """Explain why --mkfs does not overwrite the volume."""
     request, held = attempt.request, content.filesystem or content.other
-    advice = f"if nothing on it is needed, fill it with zeroes:  {attempt.clearing()}"
-    why = "it would be overwritten"
+    why, keeping = "it would be overwritten", "leave out --mkfs to see how to mount it"
     if content.filesystem:
         why += "; it may be incomplete if mkfs was killed or the power failed"
-        advice = f"mount what is there:  {attempt.again()}   or, {advice}"
+        keeping = f"mount what is there:  {attempt.again()}"
+    advice = f"{keeping}   or, if nothing on it is needed, erase all of it:  {attempt.clearing()}"
     what = f"No {request.mkfs} is made on {request.volume}: it holds {held}."
     return Refused(what, why, advice, code="HOLDS_DATA")
 

@@ -211,7 +211,10 @@ class Mounting:
             "" if attempt.promoted else f"replctl demote {volume} --drop-clients",
             attempt.again(promote=True, mkfs=attempt.request.mkfs),
         )
-        step = f"detach them, and run the command again   (or disconnect them:  {cutting})"
+        step = (
+            "stop them, and run the command again   "
+            f"(or drop them, and lose what they have not synced:  {cutting})"
+        )
         if set(clients) - set(
             self._volumes.other_clients(volume, pid, attachment.clients, demoting=True)
         ):
@@ -282,7 +285,7 @@ class Mounting:
         except OSError as error:
             raise ReplError(
                 f"{volume} holds a partial filesystem ({error.strerror or error}); "
-                f"clear it:  {attempt.clearing()}",
+                f"erase the volume:  {attempt.clearing()}",
                 code="MKFS_FAILED",
             ) from error
 

@@ -197,7 +197,8 @@ class Unmounting:
             raise Refused(
                 f"{volume} cannot be demoted: its export has other clients.",
                 f"attached: {', '.join(clients[:8])}; it is still mounted",
-                f"detach them, then:  {umount} --demote   (or disconnect them:  "
+                f"stop them, then:  {umount} --demote   "
+                "(or drop them, and lose what they have not synced:  "
                 f"{umount} && {detach}replctl demote {volume} --drop-clients)",
                 code="DEMOTE_CLIENTS",
             )
@@ -236,8 +237,9 @@ class Unmounting:
         again = _command(directory, demote)
         advice = shell.chain(*usage.steps, again)
         if holders or not usage.steps:
-            force = f"or discard unflushed writes:  {again} --force"
-            advice = f"stop its users, then:  {advice}   ({force})"
+            advice = (
+                f"stop its users, then:  {advice}   (or discard unflushed writes:  {again} --force)"
+            )
         raise Refused(
             f"{volume} could not be unmounted from {one_line(directory)}.",
             "; ".join(reasons) or ran.last_line,

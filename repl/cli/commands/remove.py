@@ -34,8 +34,9 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
     if (refusal := local_use(volume)) is not None:
         raise refusal
     command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")
+    loss = "its backing file is deleted" if delete_data else "this node stops replicating it"
     confirm_by_name(
-        name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data)
+        name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data), loss
     )
     with config_edits.editing(client, name, removing=True) as (main, _node):
         edits = _edits(main, name)

@@ -110,7 +110,8 @@ def _compare(
     is_asked = sys.stdin.isatty() and sys.stderr.isatty() and _may_be_accepted(found, source)
     if is_asked or _is_unrelated(found, source):
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
-        confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source))
+        loss = f"every block that differs from {source}'s is overwritten here"
+        confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source), loss)
     reply = session.client.act(volume, "resync-full", {"source": source})
     session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")
     session.say("At its end, the event FULL_RESYNC_COMPARED tells what differed:  replctl events")

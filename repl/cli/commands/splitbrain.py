@@ -83,7 +83,8 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
         )
     command = f"replctl splitbrain resolve {volume} --keep {keep} --confirm {volume}"
     outlook = _outlook(session, volume, keep, found)
-    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook))
+    loss = f"every change that {keep} lacks is overwritten on the other node"
+    confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss)
     if confirm and not outlook.fits:
         write_words(outlook.text)
     reply = session.client.act(volume, "splitbrain-resolve", {"keep": keep})
@@ -145,11 +146,11 @@ def _picture(found: dict[str, Any]) -> list[str]:
     )
     step = _text(found, "next")
     showing = f"replctl splitbrain show {volume}"
+    if step in ("", showing):
+        lines.append("Loss    the changes of the node that is not kept; copy what you need first")
     lines.append(f"Next    {choices if step in ('', showing) else step}")
     if step in ("", showing) and any(_text(side, "role") == "primary" for side in sides):
-        lines.append(
-            f"        first, on the node to be discarded: replctl demote {volume} --drop-clients"
-        )
+        lines.append(f"        first, on the node to be discarded: replctl demote {volume}")
     return lines
 
 

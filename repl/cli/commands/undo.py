@@ -186,7 +186,7 @@ def delete(session: Session, volume: str, number: int, confirm: str | None) -> N
     chosen = _choose(session.client.undo(volume), number)
     command = f"replctl undo delete {volume} {number} --confirm {volume}"
     stake = "\n".join([*_lines(chosen), "This version is deleted for good."])
-    confirm_by_name(volume, confirm, command, lambda: stake)
+    confirm_by_name(volume, confirm, command, lambda: stake, "the version is deleted for good")
     reply = session.client.act(volume, "undo-delete", {"number": number})
     session.done(reply, f"Undo version {number} of {volume} is deleted.")
 

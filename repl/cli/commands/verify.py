@@ -180,8 +180,9 @@ def _confirm_repair(
         lines.append(f"{target} is primary: its clients will read the new content.")
     limits = "".join(f" {key} {given[key]}" for key in ("--offset", "--length") if key in given)
     command = f"replctl verify {name} --repair --from {source}{limits} --confirm {name}"
+    loss = f"the blocks that differ are overwritten on {target}"
     confirm_by_name(
-        name, given.get("--confirm"), command, lambda: "\n".join([*lines, outlook.text])
+        name, given.get("--confirm"), command, lambda: "\n".join([*lines, outlook.text]), loss
     )
     if "--confirm" in given and not outlook.fits:
         write_words(outlook.text)

@@ -63,7 +63,8 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
         )
     if discard:
         command = f"replctl volume adopt {name} --discard --confirm {name}"
-        confirm_by_name(name, confirm, command, lambda: _stake(session, name))
+        loss = "everything in this node's backing is overwritten"
+        confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
     reply = session.client.act(name, "adopt", {"discard": discard})
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"
     session.done(reply, f"The replica of {name} on this node is now {meaning}.")

@@ -58,7 +58,10 @@ def result(found: dict[str, Any]) -> str:
     if run is not None and run["state"] == "stopped" and run["kind"] == "verify":
         lines.append(f"Next  replctl verify {name} --resume")
     elif ranges and (run is None or run["state"] != "running"):
-        lines.append(f"Next  replctl verify {name} --repair --from NODE   (the node that is right)")
+        lines.append(
+            "Next  find out which node is right, then overwrite these ranges on the other:  "
+            f"replctl verify {name} --repair --from NODE"
+        )
     return "\n".join(lines)
 
 

@@ -37,10 +37,14 @@ def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
     holder = next((s.name for s in volume.peers.values() if s.shows_data), "")
     if volume.record.inconsistent or holder:
         wait = f"replctl wait {volume.name} --for in-sync"
+        either = (
+            f"{wait}   (if no other replica is left, accept the loss of what this one lacks:  "
+            f"{last_resort(volume)})"
+        )
         verdict = refused(
             "ADOPT_NOT_NEEDED",
             f"{holder or 'a peer'} holds the volume's data and this replica is new or inconsistent",
-            wait if holder else f"{wait}   (if no other replica is left:  {last_resort(volume)})",
+            wait if holder else either,
         )
         volume.answer(number, verdict)
         return

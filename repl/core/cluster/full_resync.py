@@ -79,14 +79,16 @@ def _local_refusal(volume: VolumeState) -> Verdict | None:
         return refused(
             "RESYNC_PRIMARY",
             f"{volume.node} was primary when it stopped, and waits to resume",
-            f"replctl demote {name}, then: replctl resync {name} --full --from {peers}",
+            f"copy what you need of this replica; to overwrite it: replctl demote {name}, then: "
+            f"replctl resync {name} --full --from {peers}",
         )
     if volume.is_primary:
         return refused(
             "RESYNC_PRIMARY",
             f"{volume.node} is primary: its replica is the one in use",
-            f"to fix the replica on {peers} from this one, there: replctl resync "
-            f"{name} --full --from {volume.node}   (to fix this one, first: replctl demote {name})",
+            f"a verify shows what differs; to overwrite the replica on {peers} from this one, "
+            f"there: replctl resync {name} --full --from {volume.node}   "
+            f"(to overwrite this one, first: replctl demote {name})",
         )
     if volume.is_changing_generation or volume.is_changing_role:
         return refused(
@@ -140,7 +142,8 @@ def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | 
         return refused(
             "RESYNC_NEWER",
             f"this replica holds writes that {peer.name}'s lacks",
-            f"run it on {peer.name}:  replctl resync {volume.name} --full --from {volume.node}",
+            f"copy what you need of {peer.name}'s replica; to overwrite it, on {peer.name}:  "
+            f"replctl resync {volume.name} --full --from {volume.node}",
         )
     if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.record.cache_lost:
         name = volume.name
@@ -148,8 +151,9 @@ def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | 
             "RESYNC_NEWER",
             f"{peer.name} lost power, or was restored as it was while in use: this replica may "
             "hold writes that it lacks",
-            f"on {peer.name}:  replctl resync {name} --full --from {volume.node}   (or, to keep "
-            f"that replica, first there:  replctl promote {name} --lose-data {name})",
+            f"copy what you need of {peer.name}'s replica; to overwrite it, on {peer.name}:  "
+            f"replctl resync {name} --full --from {volume.node}   (or, to keep that replica and "
+            f"give up those writes, first there:  replctl promote {name} --lose-data {name})",
         )
     return None
 
@@ -248,7 +252,7 @@ class FullResync:
         if self._step is _Step.ASKED:
             self._peer.drop("the full resync of this replica was not carried out")
         next_step = (
-            f"replctl wait {volume.name} --for in-sync, then: "
+            f"replctl wait {volume.name} --for in-sync, then, to overwrite this replica: "
             f"replctl resync {volume.name} --full --from {name}"
         )
         volume.answer(self._roles.end_full_resync(), refused("RESYNC_SOURCE", reason, next_step))

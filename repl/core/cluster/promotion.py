@@ -141,7 +141,7 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
             "PROMOTE_FRESH",
             "the volume is new on this node and holds no data yet",
             f"wait for the peer:  replctl wait {name} --for in-sync   (or, if no other node has "
-            f"the data, promote this replica:  {last_resort(volume)})",
+            f"the data, promote this replica, which gives up any other:  {last_resort(volume)})",
         )
     if volume.is_changing_generation or volume.is_changing_role:
         return refused(
@@ -163,7 +163,7 @@ def after_failure(volume: VolumeState) -> str:
     if not volume.record.alone:
         return (
             "let the peer serve; then remove that cause (repair the disk, free its space, or end "
-            f"its other use) and run: {restart}; a disk that is new: "
+            f"its other use) and run: {restart}; to overwrite a disk that is new: "
             f"replctl volume adopt {name} --discard"
         )
     why = (
@@ -171,7 +171,7 @@ def after_failure(volume: VolumeState) -> str:
     )
     return (
         f"{why}: save what can be read of the backing, repair the disk (or free its space), "
-        f"run: {restart}; then: {last_resort(volume)}"
+        f"run: {restart}; then accept the loss of damaged blocks: {last_resort(volume)}"
     )
 
 
@@ -194,7 +194,8 @@ def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict 
         return refused(
             "PROMOTE_INCONSISTENT",
             "the replica is inconsistent: files on it may be damaged",
-            f"to accept even that: {last_resort(volume)}",
+            "connect a node with a consistent replica; if none is left, accept the loss of "
+            f"those files: {last_resort(volume)}",
         )
     return None
 
@@ -215,8 +216,8 @@ def peer_dead_advice(volume: VolumeState, peers: str) -> str:
     if volume.record.released:
         lasting = ", and will not be promoted before the two have met again"
     return (
-        f"if {peers} is stopped and acknowledged nothing after contact was lost{lasting}: "
-        f"replctl promote {volume.name} --peer-dead {peers}"
+        f"if {peers} is stopped and acknowledged nothing after contact was lost{lasting} "
+        f"(this gives up any later write): replctl promote {volume.name} --peer-dead {peers}"
     )
 
 
@@ -282,21 +283,23 @@ def _record_refusal(volume: VolumeState) -> Verdict | None:
         return refused(
             "PROMOTE_INCONSISTENT",
             "this replica is inconsistent: a resync did not finish, or its disk failed",
-            f"connect the node with the consistent replica, then: {wait}   (if none is left:  "
-            f"{last_resort(volume)})",
+            f"connect the node with the consistent replica, then: {wait}   (if none is left, "
+            f"accept the loss of writes and damaged files:  {last_resort(volume)})",
         )
     if record.outdated:
         return refused(
             "PROMOTE_OUTDATED",
             "this replica is outdated: its peer has continued without it, it lost a split-brain, "
             "or its disks were restored to an earlier time",
-            f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
+            f"start the peer, then: {wait}   "
+            f"(or give up the writes that only the peer has:  {last_resort(volume)})",
         )
     if record.cache_lost and not record.alone:
         return refused(
             "PROMOTE_CACHE_LOST",
             "this node lost power: writes that its peer still has may be missing here",
-            f"start the peer, then: {wait}   (or accept the loss:  {last_resort(volume)})",
+            f"start the peer, then: {wait}   "
+            f"(or give up the writes that only the peer has:  {last_resort(volume)})",
         )
     return None
 

@@ -278,8 +278,8 @@ class SplitBrain:
                 "RESOLVE_PRIMARY",
                 f"{name} is primary on {volume.node}{held if clients else ''}; "
                 "a replica in use cannot be discarded",
-                f"on {volume.node}: replctl demote {name} --drop-clients   "
-                f"(then again: replctl splitbrain resolve {name} --keep {peer_name})",
+                f"on {volume.node}: replctl demote {name}   "
+                f"(then, to overwrite it: replctl splitbrain resolve {name} --keep {peer_name})",
             )
         if volume.is_changing_generation or volume.is_changing_role or self.step is Step.DISCARDING:
             return refused("VOLUME_BUSY", f"another change of {name} is in progress")

@@ -281,8 +281,8 @@ class FenceArbiter:
         """What an operator can do to get a grant."""
         peer = ", ".join(self._volume.peers)
         return (
-            f"bring {peer} back; or fence it:  stonith_admin --reboot {peer}   (or, once it is "
-            f"switched off:  stonith_admin --confirm {peer})"
+            f"bring {peer} back; or fence it:  stonith_admin --reboot {peer}   (or switch it "
+            f"off, because writes are lost if it still runs; then:  stonith_admin --confirm {peer})"
         )
 
     def blockers(self) -> list[Blocker]:

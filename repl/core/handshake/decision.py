@@ -109,11 +109,15 @@ def _comparison(mine: Hello, theirs: Hello) -> str:
     older, newer = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
     plain = not (older.is_primary or newer.inconsistent)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT) and plain:
-        return f"{older.node}'s replica is the older one; on {older.node}: {command} {newer.node}"
+        return (
+            f"{older.node}'s replica is the older one; copy what you need of it, then overwrite "
+            f"it, on {older.node}: {command} {newer.node}"
+        )
     # Suggest keeping the other replica first if one lost power or was restored from an image taken
     # while in use. That one may lack writes.
     first, second = (mine, theirs) if theirs.cache_lost and not mine.cache_lost else (theirs, mine)
     return (
+        "one replica is overwritten, so copy what you need of it; "
         f"to keep {first.node}'s replica, on {second.node}: {command} {first.node}; "
         f"to keep {second.node}'s, on {first.node}: {command} {second.node}"
     )
@@ -141,13 +145,13 @@ def _size_advice(mine: Hello, theirs: Hello) -> str:
         return f"upgrade {small.node}; its replica then grows by itself"
     volume = mine.volume
     advice = (
-        f"give the volume one size in both configurations; then, on the node whose size changes "
-        f"and whose replica may be overwritten: replctl volume adopt {volume} --discard"
+        "give the volume one size in both configurations; then, on the node whose size changes, "
+        f"copy what you need and overwrite its replica: replctl volume adopt {volume} --discard"
     )
     if small.fresh or not large.can_grow:
         return advice
     return (
-        f"{advice}; or on {small.node}, as primary: replctl volume grow {volume} {large.size_bytes}"
+        f"on {small.node}, as primary: replctl volume grow {volume} {large.size_bytes}; or {advice}"
     )
 
 
@@ -162,7 +166,8 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "cloned-node",
             "The peer shows this node's own id: one of the two is a clone of the other machine.",
-            f"on the clone: replctl volume adopt {mine.volume} --discard",
+            "on the clone, copy what you need, then overwrite its replica: "
+            f"replctl volume adopt {mine.volume} --discard",
         )
     if not common_size(mine, theirs):
         return _refuse(
@@ -175,7 +180,7 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "other-volume",
             f"The volume called {mine.volume} on {theirs.node} is another volume.",
-            f"on the node whose replica may be overwritten: "
+            "to keep both, rename one; or, on the node whose replica may be overwritten: "
             f"replctl volume adopt {mine.volume} --discard",
         )
     return None
@@ -203,7 +208,8 @@ def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "fresh-meets-inconsistent",
             f"The only replica that holds data, on {holder.node}, is inconsistent.",
-            f"if no consistent replica is left, take it as it is, on {holder.node}: replctl "
+            "bring a consistent replica back; if none is left, accept the loss of writes and "
+            f"damaged files, on {holder.node}: replctl "
             f"promote {mine.volume} --lose-data {mine.volume} --accept-half-copied",
         )
     action = Action.FULL_TARGET if mine.fresh else Action.FULL_SOURCE
@@ -235,7 +241,8 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "both-inconsistent",
             "Both replicas are inconsistent.",
-            f"if no consistent replica is left, choose one as it is: replctl promote {mine.volume} "
+            "bring a consistent replica back; if none is left, choose one, and accept the loss of "
+            f"writes and damaged files: replctl promote {mine.volume} "
             f"--lose-data {mine.volume} --accept-half-copied",
         )
     broken, whole_copy = (mine, theirs) if mine.inconsistent else (theirs, mine)
@@ -254,8 +261,9 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(
             "newer-is-inconsistent",
             f"The replica on {broken.node} has newer writes but is inconsistent.",
-            f"on {broken.node}, to keep the newer one: replctl promote {mine.volume} --lose-data "
-            f"{mine.volume} --accept-half-copied; to go back to the older one: "
+            f"copy both backings first; then on {broken.node}, to keep the newer one with its "
+            f"damage: replctl promote {mine.volume} --lose-data {mine.volume} "
+            "--accept-half-copied; to go back to the older one and lose the newer writes: "
             f"replctl volume adopt {mine.volume} --discard",
         )
     if relation is Relation.UNRELATED:
@@ -346,7 +354,7 @@ def _settle(mine: Hello, theirs: Hello) -> Decision:
         return _refuse(
             "two-primaries",
             "Both nodes claim to be primary of one generation.",
-            f"on the node whose clients can be closed: replctl demote {mine.volume} --drop-clients",
+            f"on the node whose clients can be stopped: replctl demote {mine.volume}",
         )
     action = Action.SETTLE_SOURCE if _is_recovery_source(mine, theirs) else Action.SETTLE_TARGET
     if mine.has_dirt or theirs.has_dirt or mine.cache_lost or theirs.cache_lost:

@@ -36,6 +36,7 @@ async def repair(data_path: DataPath, args: Args) -> dict[str, Any]:
         raise UsageError(
             "A repair needs a source.",
             "it is the node whose replica is kept",
+            "find out which node is right, then overwrite the differences on the other:  "
             f"replctl verify {data_path.volume.name} --repair --from NODE",
         )
     return await _order(data_path, args, str(args["source"]))

@@ -46,7 +46,7 @@ def test_show_names_the_fork_both_histories_and_the_choices(
     assert "promoted with --lose-data  (generation 4, acknowledged no write)" in result.out
     assert "Differ  at most 12 KiB of 40 GiB: the blocks that either side changed" in result.out
     assert lines[-2].startswith("Next    replctl splitbrain resolve r0 --keep alpha   or ")
-    assert lines[-1].endswith("replctl demote r0 --drop-clients")
+    assert lines[-1].endswith("replctl demote r0")
 
 
 def test_show_says_when_nobody_knows_where_the_replicas_differ(

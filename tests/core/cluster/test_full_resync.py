@@ -438,10 +438,11 @@ def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     assert refused(pair.beta) == "RESYNC_NEWER"
     for node in pair.nodes:
         assert node.peer_state.decision is not None
-        assert node.peer_state.decision.next_step.startswith("to keep beta's replica, on alpha: ")
+        advice = node.peer_state.decision.next_step
+        assert advice.index("--from beta") < advice.index("--from alpha")
     verdict = judged(pair.alpha)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_PRIMARY"
-    assert verdict.next_step == "replctl demote r0, then: replctl resync r0 --full --from beta"
+    assert verdict.next_step.endswith("demote r0, then: replctl resync r0 --full --from beta")
     pair.alpha.demote()
     pair.run()
     assert judged(pair.alpha) is FullResyncMethod.RESET

@@ -117,7 +117,7 @@ def test_a_primary_is_not_given_up(ordered_on: str) -> None:
     assert code(named(pair, ordered_on), number) == "RESOLVE_PRIMARY"
     verdict = named(pair, ordered_on).answers[number]
     assert "beta and 2 clients hold it" in verdict.reason
-    assert "on beta: replctl demote r0 --drop-clients" in verdict.next_step
+    assert "on beta: replctl demote r0 " in verdict.next_step
     for node in pair.nodes:
         assert node.volume.is_primary
         record = node.volume.record

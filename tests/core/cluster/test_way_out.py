@@ -57,7 +57,7 @@ def test_status_names_what_lets_a_copy_serve_whose_peer_has_no_room_and_is_not_p
     assert promote(beta) == "PROMOTE_NO_EVIDENCE"
     assert next_step(beta).endswith(
         "stop repld on alpha, then, if alpha is stopped and acknowledged nothing after contact was "
-        "lost: replctl promote r0 --peer-dead alpha"
+        "lost (this gives up any later write): replctl promote r0 --peer-dead alpha"
     )
     pair.cut()
     assert promote(beta, PromoteRequest(peer_dead="alpha")) == ""
@@ -166,7 +166,7 @@ def test_a_newer_copy_whose_disk_failed_is_discarded_for_the_older_one() -> None
     pair.connect()
     pair.run()
     for node in pair.nodes:
-        assert next_step(node).endswith("older one: replctl volume adopt r0 --discard")
+        assert next_step(node).endswith("replctl volume adopt r0 --discard")
     pair.cut()
     with_a_new_disk(pair, pair.alpha, 33, discarded_id=11)
     pair.connect()

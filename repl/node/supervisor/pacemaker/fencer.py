@@ -75,7 +75,10 @@ class Fencer:
             self._emit("FENCING_REQUESTED", text, peer=peer)
             await tools.fence(peer)
         except PacemakerError as error:
-            advice = f"once it is switched off, run:  stonith_admin --confirm {peer}"
+            advice = (
+                "switch it off, because writes are lost if it still runs; then:  "
+                f"stonith_admin --confirm {peer}"
+            )
             self._emit("FENCING_FAILED", f"{peer} was not fenced: {error}; {advice}", peer=peer)
             self._not_before_s = time.monotonic() + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)

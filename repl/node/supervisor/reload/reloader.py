@@ -131,7 +131,10 @@ class Reloader:
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
         if delete_data and delete_data not in plan.removed:
             why = "its data can be deleted only by the reload that removes it"
-            advice = f"replctl volume remove {delete_data} --delete-data"
+            advice = (
+                "leave that out to keep the data; this deletes the backing file for good:  "
+                f"replctl volume remove {delete_data} --delete-data"
+            )
             raise UsageError(f"This reload does not remove {delete_data}.", why, advice)
         for name in plan.removed:
             await self._volumes.check_removal(name, name == order.remove)
