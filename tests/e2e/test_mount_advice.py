@@ -74,7 +74,7 @@ CASES = [
     Case("blank", MOUNT, "UNFORMATTED", "blank"),
     Case("mkfs over a filesystem", MOUNTED, "HOLDS_DATA", "ext4", image=EXT4),
     Case("mkfs over partitions", MOUNTED, "HOLDS_DATA", "partition table", MOUNTED,
-         image=PARTITIONED),
+         image=PARTITIONED, choice=1),
     Case("secondary", 'replctl mount r0 "$M" --mkfs ext4', "NOT_PRIMARY", "secondary"),
     Case("no directory", 'replctl mount r0 "$M/x/y" --promote', "MOUNT_DIRECTORY", "not exist",
          'test -d "$M/x/y"; test ! -e or; rm -r "$M/x"'),

@@ -48,7 +48,6 @@ LOSS = re.compile(
 CLAUSES = {"repl/api/usage.py:dropping", "repl/core/cluster/promotion.py:peer_dead_advice"}
 #: These name the loss, and are appended to the harmless way.
 ENDINGS = {
-    "repl/attach/mount/diagnosis.py:holds_data",
     "repl/core/status.py:_away_why_and_next",
     "repl/core/status.py:_claim_why_and_next",
     "repl/core/status.py:_full_why_and_next",

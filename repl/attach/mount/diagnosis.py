@@ -85,11 +85,14 @@ def no_filesystem(host: Host, attempt: Attempt, content: Content) -> Refused:
 def holds_data(attempt: Attempt, content: Content) -> Refused:
     """Explain why --mkfs does not overwrite the volume."""
     request, held = attempt.request, content.filesystem or content.other
-    why, keeping = "it would be overwritten", "leave out --mkfs to see how to mount it"
+    why = "it would be overwritten"
     if content.filesystem:
         why += "; it may be incomplete if mkfs was killed or the power failed"
-        keeping = f"mount what is there:  {attempt.again()}"
-    advice = f"{keeping}   or, if nothing on it is needed, erase all of it:  {attempt.clearing()}"
+    advice = (
+        f"{'mount' if content.filesystem else 'see how to mount'} what is there:  "
+        f"{attempt.again()}   or, if nothing on it is needed, erase all of it:  "
+        f"{attempt.clearing()}"
+    )
     what = f"No {request.mkfs} is made on {request.volume}: it holds {held}."
     return Refused(what, why, advice, code="HOLDS_DATA")
 
