@@ -1,7 +1,7 @@
 """A linearizable read and a compare-and-swap on one key, through etcd's JSON gateway.
 
-No etcd lease, watch or revision is used. Revisions go back and the cluster id stays the same when
-etcd is wiped or restored, so neither proves that the data is intact.
+No etcd lease or watch is used, and a swap compares no revision. Revisions go back and the cluster
+id stays the same when etcd is wiped or restored, so neither proves that the data is intact.
 
 If the endpoints belong to different clusters by mistake, each cluster could grant a claim. So an
 answer counts only if more than half of the endpoints last gave the same cluster id.
@@ -49,7 +49,7 @@ class _InterruptedError(EtcdError):
 
 
 class _Read(NamedTuple):
-    cluster_id: str
+    header: dict[str, Any]
     value: str | None
 
 
@@ -81,6 +81,15 @@ class EtcdClient:
 
     async def read(self, key: str) -> str | None:
         """Return the key's value, or None if it is missing. Raises EtcdError."""
+        _, answer = await self._read(key)
+        return answer.value
+
+    async def read_header(self, key: str) -> tuple[str, dict[str, Any]]:
+        """Read the key. Return the endpoint that answered, and its header. Raises EtcdError."""
+        endpoint, answer = await self._read(key)
+        return endpoint, answer.header
+
+    async def _read(self, key: str) -> tuple[str, _Read]:
         waiting = list(self._endpoints)
         asked: dict[asyncio.Task[_Read], str] = {}
         answers: dict[str, _Read] = {}
@@ -101,10 +110,10 @@ class EtcdClient:
                     except EtcdError as error:
                         failures[endpoint] = str(error)
                 for endpoint, answer in answers.items():
-                    if self._has_majority(answer.cluster_id):
+                    if self._has_majority(answer.header["cluster_id"]):
                         self._endpoints.remove(endpoint)
                         self._endpoints.insert(0, endpoint)
-                        return answer.value
+                        return endpoint, answer
         finally:
             for task in asked:
                 task.cancel()
@@ -121,14 +130,14 @@ class EtcdClient:
             answer = await ask()
         except _InterruptedError:
             answer = await ask()
-        cluster_id = answer["header"]["cluster_id"]
+        header = answer["header"]
         match answer.get("kvs"):
             case None if "count" not in answer:
-                return _Read(cluster_id, None)
+                return _Read(header, None)
             case [{"key": found} as pair] if found == _encoded(key):
                 with contextlib.suppress(ValueError, TypeError):
                     value = base64.b64decode(pair.get("value", ""), validate=True)
-                    return _Read(cluster_id, value.decode(_ENCODING))
+                    return _Read(header, value.decode(_ENCODING))
         raise EtcdError(f"{endpoint}: its answer does not fit the question")
 
     async def swap(self, key: str, expected: str | None, value: str) -> bool:

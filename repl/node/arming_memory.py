@@ -12,9 +12,10 @@ import os
 import struct
 from typing import Final
 
-from repl.core.model.failover import Arming
+from repl.core.model.failover import Arming, LogPosition
 
-_LAYOUT: Final = struct.Struct("=Q?Q")
+#: An `Arming`. Without a position, its last five numbers are 0.
+_LAYOUT: Final = struct.Struct("=Q?Q?5Q")
 
 
 def create() -> int:
@@ -25,9 +26,14 @@ def create() -> int:
 def load(fd: int) -> Arming | None:
     """Return the last arming that was stored, if any."""
     data = os.pread(fd, _LAYOUT.size, 0)
-    return Arming(*_LAYOUT.unpack(data)) if len(data) == _LAYOUT.size else None
+    if len(data) != _LAYOUT.size:
+        return None
+    node_id, is_armed, serial, has_seen_restore, *numbers = _LAYOUT.unpack(data)
+    position = LogPosition(*numbers) if any(numbers) else None
+    return Arming(node_id, is_armed, serial, has_seen_restore, position)
 
 
 def store(fd: int, arming: Arming) -> None:
     """Replace the arming. Raises OSError, which must end the worker."""
-    os.pwrite(fd, _LAYOUT.pack(*arming), 0)
+    *fields, _ = arming
+    os.pwrite(fd, _LAYOUT.pack(*fields, *(arming.position or LogPosition(0, 0, 0, 0, 0))), 0)

@@ -27,6 +27,22 @@ class FailoverPolicy:
     fence_after_s: float = FENCE_AFTER_DEFAULT_S
 
 
+class LogPosition(NamedTuple):
+    """How far the register's log has come. Each entry raises the revision by one at most.
+
+    `revision_before`, `raft_index` and `revision_after` are measured in that order. Each includes
+    the entries that the one before it includes, and all that were committed before the first.
+    """
+
+    cluster_id: int
+    #: The term of the entry at `raft_index`, or 0 if it is not known.
+    term: int
+    revision_before: int
+    #: The number of committed entries.
+    raft_index: int
+    revision_after: int
+
+
 class RegisterRequest(NamedTuple):
     """A request to the arbiter's register. The caller reports its end with `register_done`.
 
@@ -38,6 +54,9 @@ class RegisterRequest(NamedTuple):
     key: str
     expected: str | None = None
     value: str | None = None
+    #: The result's `position` must be measured after the request took effect. Otherwise a read may
+    #: have one from a moment ago, and a swap needs none.
+    needs_fresh_position: bool = False
 
 
 class RegisterResult(NamedTuple):
@@ -48,6 +67,9 @@ class RegisterResult(NamedTuple):
     value: str | None = None
     swapped: bool = False
     error: str = ""
+    #: None if the register did not give it. Its measurement is that of an earlier result, or began
+    #: after those of all earlier results had ended.
+    position: LogPosition | None = None
 
 
 class ClusterRequest(NamedTuple):
@@ -79,7 +101,7 @@ class ClusterView(NamedTuple):
 
 
 class Arming(NamedTuple):
-    """Whether a replica may claim the volume, and the last serial that it has read.
+    """Whether a replica may claim the volume, and what it has last seen of the arbiter.
 
     Under Pacemaker, `serial` is the count of the peer's stops that no longer prove anything.
 
@@ -90,6 +112,9 @@ class Arming(NamedTuple):
     node_id: int
     is_armed: bool
     serial: int
+    #: The register was found restored, and the replica has not been armed since.
+    has_seen_restore: bool = False
+    position: LogPosition | None = None
 
 
 class Notice(NamedTuple):

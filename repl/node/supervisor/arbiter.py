@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus, VoterStatus
@@ -17,6 +17,7 @@ from repl.config.settings import Config
 from repl.core.model.failover import RegisterRequest, RegisterResult
 from repl.errors import ConfigInvalid
 from repl.etcd.client import EtcdClient, EtcdError, client_context
+from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
 from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
@@ -25,6 +26,8 @@ from repl.node.supervisor.worker_process import WorkerProcess
 
 #: Less than the time for which the core waits for a result.
 PATIENCE_MAX_S: Final = 4.0
+#: So long after a request began, its result goes to the core without etcd's position.
+POSITION_DEADLINE_S: Final = 4.5
 
 
 class EtcdArbiter:
@@ -41,6 +44,7 @@ class EtcdArbiter:
         # A long lease is for slow machines, where a TLS handshake can outlast a short timeout.
         patience_s = min(settings.lease_s / 2, PATIENCE_MAX_S)
         self._client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
+        self._meter = PositionMeter(self._client)
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch = VoterWatch(self._client, settings, emit)
         self._spawn(self._watch.run(), "watch the etcd voters")
@@ -93,6 +97,7 @@ class EtcdArbiter:
         self, request: RegisterRequest, reply: Callable[[RegisterResult], object]
     ) -> None:
         number, key = request.number, f"{self._prefix}/{request.key}"
+        deadline_s = asyncio.get_running_loop().time() + POSITION_DEADLINE_S
         try:
             if request.value is None:
                 result = RegisterResult(number, value=await self._client.read(key))
@@ -101,6 +106,12 @@ class EtcdArbiter:
                 result = RegisterResult(number, swapped=swapped)
         except EtcdError as error:
             result = RegisterResult(number, error=str(error))
+        is_fresh = request.needs_fresh_position
+        if not result.error and (request.value is None or (result.swapped and is_fresh)):
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s):
+                    position = await self._meter.position(key, is_fresh=is_fresh)
+                    result = result._replace(position=position)
         reply(result)
 
     def voters(self) -> list[VoterStatus]:

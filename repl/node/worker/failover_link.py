@@ -9,6 +9,7 @@ from repl.core.model.failover import (
     Arming,
     ClusterView,
     FailoverMessage,
+    LogPosition,
     Notice,
     RegisterRequest,
     RegisterResult,
@@ -51,6 +52,9 @@ class FailoverLink:
         if data_path is None or message["core"] != self._core:
             return
         if message["kind"] == "register":
-            data_path.register_done(RegisterResult(**message["result"]))
+            result = RegisterResult(**message["result"])
+            if result.position is not None:  # JSON has made a list of it
+                result = result._replace(position=LogPosition(*result.position))
+            data_path.register_done(result)
         else:
             data_path.cluster_done(ClusterView(**message["result"]))
