@@ -22,6 +22,8 @@ CODES: Final[dict[str, str]] = {
     "NOT_ARMED": "The node may not claim the volume until it has asked the arbiter and then heard "
     "from its peer.",
     "ARBITER_UNREACHABLE": "The node cannot read or write the record, or cannot ask Pacemaker.",
+    "ARBITER_RESTORED": "etcd was restored from a backup or rebuilt, and may have lost the peer's "
+    "claim. The node has not been armed since.",
     "RECORD_MISSING": "The arbiter has no record of the volume, or something else in its place.",
     "RECORD_FOREIGN": "The record names a generation that the node does not have.",
     "RECORD_SHARED": "Another cluster, such as a clone of this one, writes the same record.",

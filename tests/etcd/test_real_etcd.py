@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import shutil
+import signal
 import subprocess
 
 import pytest
@@ -9,7 +11,9 @@ import uvloop
 
 from repl.config.addresses import parse_address
 from repl.config.failover import Endpoint, FailoverSettings
+from repl.core.failover.register import sign_of_restore
 from repl.etcd.client import EtcdClient, EtcdError, client_context
+from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
 from repl.tls.files import TlsFiles
 from tests.support.certificates import make_certificates
@@ -69,6 +73,94 @@ def test_register_and_watch_work_with_three_voters():
         await eventually(blockers, lambda codes: codes == ["VOTER_DOWN"])
         assert "cluster replace" in watch.blockers()[0].next_step
         await client.close()
+
+    with Voters.make() as voters:
+        uvloop.run(scenario(voters))
+
+
+async def position_at(endpoint):
+    """Measure the position at one voter."""
+    client = EtcdClient([endpoint], None)
+    try:
+        return await eventually(lambda: PositionMeter(client).position("k", is_fresh=True), bool)
+    finally:
+        await client.close()
+
+
+async def assert_no_sign(seen, endpoints):
+    """Measure at one voter after the other, and return the last position."""
+    for endpoint in endpoints:
+        now = await position_at(endpoint)
+        assert not sign_of_restore(seen, now), (seen, now)
+        seen = now
+    return seen
+
+
+async def write(endpoint, count):
+    client = EtcdClient([endpoint], None)
+    for _ in range(count):
+        await eventually(lambda: client.post(endpoint, "/v3/kv/put", {"key": "aw=="}, 10))
+    await client.close()
+
+
+def test_position_shows_a_restore_for_good_but_no_writes_compaction_or_restart():
+    async def scenario(voters):
+        first, snapshot = voters.endpoints[0], voters.folder / "snapshot"
+        seen, writing = await position_at(first), asyncio.create_task(write(first, 60))
+        while not writing.done():
+            seen = await assert_no_sign(seen, voters.endpoints)
+        voters.etcdctl("compact", "50")
+        voters.etcdctl("snapshot", "save", snapshot)
+        voters.kill()
+        voters.start()
+        seen = await assert_no_sign(seen, voters.endpoints)
+
+        voters.wipe(snapshot)
+        assert sign_of_restore(seen, await position_at(first))
+        await write(first, 100)
+        now = await position_at(first)
+        assert now.raft_index > seen.raft_index and sign_of_restore(seen, now._replace(term=0))
+
+    with Voters.make() as voters:
+        uvloop.run(scenario(voters))
+
+
+@pytest.mark.slow
+def test_voter_that_catches_up_from_a_snapshot_shows_no_restore(monkeypatch):
+    async def scenario(voters):
+        first, _, last = voters.endpoints
+        await assert_no_sign(None, voters.endpoints)
+        voters.send_signal(signal.SIGSTOP, 2)
+        voters.kill(0, 1)
+        voters.start()
+        # A leader keeps 5,000 entries for voters that lag.
+        await asyncio.gather(*(write(first, 270) for _ in range(20)))
+        seen = await position_at(first)
+        voters.send_signal(signal.SIGCONT, 2)
+        await assert_no_sign(seen, [last, first])
+
+    monkeypatch.setenv("ETCD_SNAPSHOT_COUNT", "100")
+    with Voters.make() as voters:
+        uvloop.run(scenario(voters))
+
+
+@pytest.mark.slow
+def test_replaced_voter_shows_no_restore():
+    async def scenario(voters):
+        first, _, last = voters.endpoints
+        seen, client = await assert_no_sign(None, voters.endpoints), EtcdClient([last], None)
+        _, header = await eventually(lambda: client.read_header("k"))
+        voters.kill(2)
+        remove = {"ID": header["member_id"]}
+        await eventually(lambda: client.post(first, "/v3/cluster/member/remove", remove, 10))
+        add = {"peerURLs": [voters.peer_urls[2]]}
+        await eventually(lambda: client.post(first, "/v3/cluster/member/add", add, 10))
+        await client.close()
+        shutil.rmtree(voters.folder / "v2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("ETCD_INITIAL_CLUSTER_STATE", "existing")
+            voters.start()
+        await assert_no_sign(seen, [last, first])
 
     with Voters.make() as voters:
         uvloop.run(scenario(voters))

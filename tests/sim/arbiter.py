@@ -2,23 +2,31 @@
 
 A request takes effect at one instant between its sending and its reply. A swap whose reply is an
 error, or never comes, may take effect at any later time.
+
+Other volumes write to the same log, also while its position is measured.
 """
 
 from __future__ import annotations
 
 import enum
 import json
+import math
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from repl.core.model.failover import RegisterRequest, RegisterResult
+from repl.core.model.failover import LogPosition, RegisterRequest, RegisterResult
+from tests.sim.arbiter_log import Log, Restore
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.world import World
 
 GARBAGE = ("", "{}", "[1]", "\x00", '{"generation":{"counter":1,"id":1},"claim":7,"serial":1}')
+#: How long a daemon reuses a position for a read.
+REUSE_S = 1.0
+#: More entries that change no key than follow a restore in one seed.
+IDLE_ENTRIES_MAX = 200
 
 
 class Path(enum.Enum):
@@ -70,6 +78,16 @@ class Register:
         self._seen: dict[str, int] = {}
         #: Counts the losses of data. Each restarts the arbiter, which ends the requests under way.
         self._epoch = 0
+        self.log = Log().after_writes(1000)
+        #: The log at each value of `history`.
+        self.logs: list[Log] = []
+        #: How many of each node's next measurements of the position fail.
+        self.failing_measurements: dict[str, float] = {"alpha": 0, "beta": 0}
+        #: Whether other volumes, elections and compactions add to the log by chance.
+        self.is_busy = False
+        #: By daemon: its last measurement with its time, and all the positions that it was told.
+        self._measured: dict[str, tuple[float, LogPosition | None]] = {}
+        self._positions: dict[str, list[LogPosition]] = {}
 
     @property
     def value(self) -> str | None:
@@ -123,27 +141,64 @@ class Register:
     def _apply(self, node: Node, request: RegisterRequest) -> RegisterResult:
         stored = self.values.get(request.key)
         if request.value is None:
-            return RegisterResult(request.number, stored)
+            return RegisterResult(request.number, stored, position=self._position(node, request))
         if stored != request.expected:
+            self.log = self.log.after_idle_entries(1)
             return RegisterResult(request.number)
+        self.log = self.log.after_writes(1)
+        self.logs.append(self.log)
         self.values[request.key] = request.value
         self.history.append((request.key, request.value))
         self._world.say("etcd", f"{node.name} stores {request.value}")
-        return RegisterResult(request.number, swapped=True)
+        position = self._position(node, request) if request.needs_fresh_position else None
+        return RegisterResult(request.number, swapped=True, position=position)
+
+    def _position(self, node: Node, request: RegisterRequest) -> LogPosition | None:
+        now_s = self._world.clock.now_s
+        measured_s, position = self._measured.get(node.name, (-math.inf, None))
+        if request.needs_fresh_position or now_s - measured_s > REUSE_S:
+            position = self._measure(node)
+            self._measured[node.name] = (now_s, position)
+        return position
+
+    def _measure(self, node: Node) -> LogPosition | None:
+        if self.failing_measurements[node.name]:
+            self.failing_measurements[node.name] -= 1
+            return None
+        first, status, last = self._go_on(), self._go_on(), self._go_on()
+        term = 0 if self.is_busy and self._choice.random() < 0.2 else status.term
+        return LogPosition(first.cluster_id, term, first.revision, status.index, last.revision)
+
+    def _go_on(self) -> Log:
+        """Let the log grow by chance, and return it."""
+        if self.is_busy:
+            self.log = self.log.after_writes(self._choice.choice((0, 0, 1, 20)))
+            if self._choice.random() < 0.01:
+                self.log = self.log.after_election().after_idle_entries(1)
+        return self.log
 
     def _deliver(self, node: Node, request: RegisterRequest, result: RegisterResult) -> None:
         if result.swapped or (request.value is None and not result.error):
             record = parse(request.value or result.value)
             self._seen[node.name] = record["serial"] if record else _NEVER
+        if result.position is not None:
+            self._positions.setdefault(node.name, []).append(result.position)
         if result.swapped and claimant(request.value) == node.node_id:
             self._world.fencing.on_grant(node)
         node.core.register_done(result)
 
     def on_daemon_ended(self, node: Node) -> None:
         """Forget what the node has seen."""
-        self._seen.pop(node.name, None)
+        for memory in (self._seen, self._measured, self._positions):
+            memory.pop(node.name, None)
 
     # Faults.
+
+    def set_habits(self, seed: int) -> None:
+        """Make the log busy in two seeds of three, and give no position in one of ten."""
+        self.is_busy = seed % 3 != 0
+        if seed % 10 == 9:
+            self.failing_measurements = dict.fromkeys(self.paths, math.inf)
 
     def set_path(self, name: str, path: Path) -> None:
         """Change what happens to the node's requests from now on."""
@@ -174,24 +229,39 @@ class Register:
         """Lose all values, or overwrite them with something that is not a record."""
         self._epoch += 1
         self.values = {} if garbage is None else dict.fromkeys(self.values, garbage)
+        self.log = Log(self.log.cluster_id) if garbage is None else self.log.after_writes(1)
 
-    def restore(self, index: int) -> None:
+    def restore(self, index: int, how: Restore) -> None:
         """Restore the backup that was taken when `history[index]` was the stored value."""
+        self.values, self.log = dict([self.history[index]]), self._restored(index, how)
         self._epoch += 1
-        self.values = dict([self.history[index]])
 
-    def is_undetectable(self, index: int) -> bool:
+    def _restored(self, index: int, how: Restore) -> Log:
+        return self.logs[index].restored(how, new_cluster_id=self._epoch + 2)
+
+    def is_undetectable(self, index: int, how: Restore) -> bool:
         """Whether that restore is the known hole.
 
         It is if it removes a node's claim, and the other node has seen nothing newer than the
-        backup. That node then has no means to notice the restore.
+        backup, and the log has no lasting sign of the restore for that node.
         """
         backup = self.history[index][1]
         erased = {claimant(value) for _, value in self.history[index + 1 :]} - {claimant(backup)}
         return any(
             self._world.other(node).node_id in erased
             and self._seen.get(node.name, _NEVER) <= parse(backup)["serial"]
+            and not self._has_lasting_sign(node, self._restored(index, how))
             for node in self._world.nodes.values()
+        )
+
+    def _has_lasting_sign(self, node: Node, log: Log) -> bool:
+        """Whether `log` can never pass for the sequel of a position that the node was told."""
+        positions = self._positions.get(node.name, [])
+        idle_entries = log.index - log.revision + IDLE_ENTRIES_MAX
+        return bool(positions) and all(
+            seen.cluster_id != log.cluster_id
+            or idle_entries < seen.raft_index - seen.revision_after
+            for seen in positions
         )
 
 

@@ -15,6 +15,7 @@ from repl.core.model.failover import PACEMAKER, FailoverPolicy
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.arbiter import GARBAGE, Path
+from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
 from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node, with_engine
@@ -30,7 +31,7 @@ FIRST_SEED = 1_000_000
 #: From this seed on, every other hundred with an engine has Pacemaker instead of etcd.
 FIRST_PACEMAKER_SEED = 2_000_000
 #: Steps that only one of the engines has.
-_ONLY_ETCD = frozenset({"wipe", "restore", "pause-failover"})
+_ONLY_ETCD = frozenset({"wipe", "restore", "restore-unseen", "pause-failover"})
 _ONLY_PACEMAKER = frozenset({"fence", "promote-unfenced"})
 #: Steps that only an attending operator takes.
 _COMMANDS = frozenset(
@@ -110,14 +111,35 @@ def wipe(scenario: Scenario, _node: Node, values: Values) -> None:
     scenario.world.register.wipe(GARBAGE[index] if index >= 0 else None)
 
 
-@action("restore", lambda choice: (choice.choice((1, 2, 2, 3, 4, 6, 20)),), failover=True)
+def _draw_restore(choice: random.Random) -> Values:
+    how = choice.choice((Restore.SNAPSHOT, *Restore))
+    return (choice.choice((1, 2, 2, 3, 4, 6, 20)), how.value, choice.choice((0, 0, 5000)))
+
+
+@action("restore", _draw_restore, failover=True)
 def restore(scenario: Scenario, _node: Node, values: Values) -> None:
-    """The arbiter is restored from a backup, unless no node could notice that."""
-    register = scenario.world.register
+    """The arbiter is restored from a backup, unless no node could notice that.
+
+    Other volumes may then write so much that the log is longer than before.
+    """
+    register, how = scenario.world.register, Restore(values[1])
     index = max(0, len(register.history) - cast(int, values[0]))
-    if register.history and not register.is_undetectable(index):
-        scenario.world.fault("etcd", f"is restored to {register.history[index][1]}")
-        register.restore(index)
+    if register.history and not register.is_undetectable(index, how):
+        scenario.world.fault("etcd", f"is restored ({how.value}) to {register.history[index][1]}")
+        register.restore(index, how)
+        register.log = register.log.after_writes(cast(int, values[2]))
+
+
+@action("restore-unseen", _draw_restore, aimed=False, failover=True)
+def restore_unseen(scenario: Scenario, node: Node, values: Values) -> None:
+    """A node is cut off from everything, and a restore erases all that its peer wrote since."""
+    register = scenario.world.register
+    known = len(register.history)
+    partition(scenario, node, (0, Path.DOWN.value, 7.0))
+    register.set_path_for(node.peer, Path.DOWN, 5.0)
+    restore(scenario, node, (len(register.history) - known + 1, *values[1:]))
+    register.set_path(node.name, Path.UP)
+    scenario.run(3.0)
 
 
 # Faults that last long enough for a takeover.

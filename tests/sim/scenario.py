@@ -88,6 +88,7 @@ class Scenario:
         for index, node in enumerate(world.nodes.values()):
             node.configured, node.clock_rate = plan.policies[index], plan.clock_rates[index]
         if plan.has_engine:
+            world.register.set_habits(plan.seed)
             probe = partial(failover.probe_replaced_primary, world)
             world.on_change.append(lambda: world.clock.after(0.0, probe))
         if plan.load.rides:

@@ -20,7 +20,10 @@
     ask                         alone = "ask" for processes that start from now on
     engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
-    etcd wipe | etcd save | etcd restore    the arbiter loses its data | a backup | its restore
+    etcd wipe | etcd save       the arbiter loses its data | a backup is taken
+    etcd restore [HOW]          it is put back: a value of `arbiter_log.Restore`, or else as files
+    etcd writes|compactions|elections N     its log grows by so many of these
+    etcd no-position NODE [N]   the next N measurements of its position fail there, or all
     pacemaker NODE… [lease=S]   the same with Pacemaker; `etcd PATH` is then the way to it
     crm manage on|off | crm switch on|off   whether it promotes and reports stops | can fence
     crm promote NODE | crm stopped NODE | crm fence NODE [2s]   (reported after that time)
@@ -28,6 +31,7 @@
     lie                         an operator's next vouching is wrong: two primaries are his doing
     run 2s | count              let time pass | count resync bytes from zero again
     expect …                    let time pass, at most 20 s, until it is so
+    require …                   the same, and it is a violation of liveness if it does not come true
     expect not …                it is not so now
 
 What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE disk STATE`,
@@ -48,6 +52,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -57,13 +62,14 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
 from tests.sim import arbiter, failover
+from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
 from tests.sim.forwarding import script as forwarding
 from tests.sim.geometry import Geometry, applied
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.node import Node, with_engine
-from tests.sim.violation import Violation
+from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 EXPECT_S = 20.0
@@ -133,6 +139,11 @@ class Script:
     def _line(self, words: list[str]) -> None:
         if words[0] == "expect":
             self._expect(words[1:])
+        elif words[0] == "require":
+            try:
+                self._expect(words[1:])
+            except NotSo as error:
+                raise Violation(Rule.LIVENESS, str(error)) from None
         elif words[0] in forwarding.VERBS:
             forwarding.event(self, words[0], words[1:])
         elif forwarding.is_client(words[0]):
@@ -197,18 +208,29 @@ class Script:
             assert verb == "manage", verb
             pacemaker.is_managing = words == ["on"]
 
-    def _arbiter_event(self, verb: str, names: list[str]) -> None:
+    def _arbiter_event(self, verb: str, words: list[str]) -> None:
         register = self.world.register
         if verb == "wipe":
             register.wipe()
         elif verb == "save":
             self._backup = len(register.history) - 1
         elif verb == "restore":
-            if register.is_undetectable(self._backup) and not self.world.excuses:
+            how = Restore(words[0]) if words else Restore.FILES
+            if register.is_undetectable(self._backup, how) and not self.world.excuses:
                 raise ScriptError("no node could notice this restore")
-            register.restore(self._backup)
-        for name in names:
-            register.set_path(name, arbiter.Path(verb))
+            register.restore(self._backup, how)
+        elif verb == "writes":
+            register.log = register.log.after_writes(int(words[0]))
+        elif verb == "compactions":
+            register.log = register.log.after_idle_entries(int(words[0]))
+        elif verb == "elections":
+            for _ in range(int(words[0])):
+                register.log = register.log.after_election()
+        elif verb == "no-position":
+            register.failing_measurements[words[0]] = int(words[1]) if words[1:] else math.inf
+        else:
+            for name in words:
+                register.set_path(name, arbiter.Path(verb))
 
     def _run(self, seconds: float) -> None:
         self.world.clock.run_until(self.world.clock.now_s + seconds)

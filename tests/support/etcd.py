@@ -22,7 +22,7 @@ class Voters:
     def __init__(self, folder):
         self.folder = folder
         self.endpoints = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
-        self._peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
+        self.peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
         self._processes = {}
 
     @classmethod
@@ -49,21 +49,30 @@ class Voters:
 
     def start(self, *numbers):
         """Start these voters, or all, unless they run."""
-        cluster = ",".join(f"v{number}={url}" for number, url in enumerate(self._peer_urls))
         for number in set(numbers or range(3)) - set(self._processes):
-            client, peer = self.endpoints[number], self._peer_urls[number]
+            client, peer = self.endpoints[number], self.peer_urls[number]
             with open(self.folder / f"v{number}.log", "ab") as log:
                 self._processes[number] = subprocess.Popen(
                     [
-                        *(ETCD, f"--name=v{number}", f"--data-dir={self.folder}/v{number}"),
+                        *(ETCD, *self._identity(number), f"--listen-peer-urls={peer}"),
                         *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
-                        *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
-                        f"--initial-cluster={cluster}",
                         *("--heartbeat-interval=50", "--election-timeout=500"),
                     ],
                     stdout=log,
                     stderr=log,
                 )
+
+    def _identity(self, number):
+        return [
+            *(f"--name=v{number}", f"--data-dir={self.folder}/v{number}"),
+            f"--initial-advertise-peer-urls={self.peer_urls[number]}",
+            "--initial-cluster=" + ",".join(f"v{n}={url}" for n, url in enumerate(self.peer_urls)),
+        ]
+
+    def etcdctl(self, *arguments):
+        """Run `etcdctl` against the first voter."""
+        command = [ETCD.with_name("etcdctl"), f"--endpoints={self.endpoints[0]}", *arguments]
+        subprocess.run(command, check=True, capture_output=True)
 
     def kill(self, *numbers):
         for number in set(numbers or range(3)) & set(self._processes):
@@ -75,9 +84,11 @@ class Voters:
         for number in set(numbers or range(3)) & set(self._processes):
             self._processes[number].send_signal(signal_number)
 
-    def wipe(self):
-        """Start all voters again without their data."""
+    def wipe(self, snapshot=None):
+        """Start all voters again without their data, or with that of `etcdctl snapshot save`."""
         self.kill()
         for number in range(3):
             shutil.rmtree(self.folder / f"v{number}", ignore_errors=True)
+            if snapshot is not None:
+                self.etcdctl("snapshot", "restore", snapshot, *self._identity(number))
         self.start()

@@ -96,12 +96,9 @@ class Voter:
     def start(self):
         assert not self.is_running, f"the voter of {self.machine.name} runs already"
         name, folder = self.machine.name, self._certificates
-        urls = {each.name: f"https://{each.address}:{VOTER_PEER_PORT}" for each in self._machines}
         command = [
-            *(ETCD, f"--name={name}", f"--data-dir={self.data_dir}"),
+            *(ETCD, *self._identity(), f"--listen-peer-urls={_peer_url(self.machine)}"),
             *(f"--listen-client-urls={self.endpoint}", f"--advertise-client-urls={self.endpoint}"),
-            *(f"--listen-peer-urls={urls[name]}", f"--initial-advertise-peer-urls={urls[name]}"),
-            "--initial-cluster=" + ",".join(f"{each}={url}" for each, url in urls.items()),
         ]
         for side in ("", "peer-"):
             command += [f"--{side}cert-file={folder}/{name}.crt", f"--{side}client-cert-auth"]
@@ -112,9 +109,20 @@ class Voter:
                 [*command, *self.options], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
+    def _identity(self):
+        return [
+            *(f"--name={self.machine.name}", f"--data-dir={self.data_dir}"),
+            f"--initial-advertise-peer-urls={_peer_url(self.machine)}",
+            "--initial-cluster=" + ",".join(f"{m.name}={_peer_url(m)}" for m in self._machines),
+        ]
+
     def kill(self):
         self.process.kill()
         self.process.wait()
+
+    def restore(self, snapshot):
+        """Make the data of a wiped voter from a file of `etcdctl snapshot save`."""
+        self.etcdctl("snapshot", "restore", str(snapshot), *self._identity())
 
     def etcdctl(self, *arguments):
         """Run `etcdctl` against this voter, and return its output as JSON."""
@@ -139,6 +147,10 @@ class Voter:
         """Return the key of the only volume's record."""
         (found,) = self.etcdctl("get", "--prefix", "/repl/").get("kvs", ())
         return base64.b64decode(found["key"]).decode()
+
+
+def _peer_url(machine):
+    return f"https://{machine.address}:{VOTER_PEER_PORT}"
 
 
 class BaseLab(Pair):

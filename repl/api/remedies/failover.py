@@ -29,6 +29,8 @@ REMEDIES = {
     ),
     "PEER_HAS_CLAIM": f"{_PASSING} If the peer is down, bring it back: it has probably "
     "acknowledged writes alone.",
+    "ARBITER_RESTORED": f"{_PASSING} If the peer is down, bring it back: it may have acknowledged "
+    "writes alone, which `--peer-dead` would leave behind.",
     "RECORD_SHARED": "Give the clone its own `[failover] prefix`. If the original reports it, "
     "then restart repld on its secondary.",
     "FAILOVER_NO_RECORD": "Run the command on the primary.",

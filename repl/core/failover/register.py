@@ -5,7 +5,8 @@ a claim, a rewrite by the primary, and an operator's pause. Every write follows 
 and compares the whole value that was read. Only one request is awaited at a time.
 
 The register may be unreachable, answer late, lose its data or be restored from a backup. The claim,
-grant, rewrite and arming rules in `docs/internals/failover.md` keep the nodes safe in those cases.
+grant, rewrite, arming and restore rules in `docs/internals/failover.md` keep the nodes safe in
+those cases.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final
 
 from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
-from repl.core.model.failover import Arming, Blocker, RegisterRequest, RegisterResult
+from repl.core.model.failover import Arming, Blocker, LogPosition, RegisterRequest, RegisterResult
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -39,6 +40,30 @@ CLAIM_BACKOFF_MAX_S: Final = 30.0
 #: A rewrite raises the serial to at least this multiple of the wall clock. A record that is rebuilt
 #: after a loss thus outranks every backup of the lost one.
 SERIALS_PER_S: Final = 1000
+#: A claim whose result has no position is written again this often before it counts. A lost answer
+#: then hides no restore, and a register that has ceased to give positions still grants claims.
+BLIND_CLAIMS_MAX: Final = 2
+
+
+def sign_of_restore(seen: LogPosition | None, now: LogPosition | None) -> str:
+    """Return why `now` cannot follow `seen` in one log, or "" if it can or one is unknown."""
+    if seen is None or now is None:
+        return ""
+    if now.cluster_id != seen.cluster_id:
+        return f"its cluster id has changed from {seen.cluster_id:x} to {now.cluster_id:x}"
+    entries = now.raft_index - seen.raft_index
+    if entries < 0:
+        return f"its raft index has gone back from {seen.raft_index} to {now.raft_index}"
+    if now.revision_before < seen.revision_before:
+        return f"its revision has gone back from {seen.revision_before} to {now.revision_before}"
+    if 0 < now.term < seen.term:
+        return f"its raft term has gone back from {seen.term} to {now.term}"
+    # A restored snapshot keeps its revision and starts a new log. Later writes raise both alike, so
+    # this sign lasts. Both of these revisions lie between the two indexes.
+    revisions = now.revision_before - seen.revision_after
+    if revisions > entries:
+        return f"its revision has grown by {revisions}, but its raft index only by {entries}"
+    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +102,11 @@ class RegisterArbiter:
         self.is_armed = self.is_paused = False
         self.checked_s = -math.inf
         self._serial = 0
+        #: The register's last known position, with its last known term.
+        self._position: LogPosition | None = None
+        self._has_seen_restore = False
+        #: The claims in a row whose results had no position.
+        self._blind_claims = 0
         self._unarmed_why = f"it has not been in sync with its peer since it could read {name}"
         #: The value last read or written, and the record in it.
         self._value: str | None = None
@@ -98,6 +128,7 @@ class RegisterArbiter:
         self._is_shared = False
         if inherited is not None and inherited.node_id == volume.record.node_id:
             self.is_armed, self._serial = inherited.is_armed, inherited.serial
+            self._position, self._has_seen_restore = inherited.position, inherited.has_seen_restore
         self._remember()
 
     # Requests.
@@ -131,17 +162,21 @@ class RegisterArbiter:
     def _read(self) -> None:
         if self._volume.record.volume_id:
             self._read_at_s = began_s = self._volume.now
-            self._request(None, None, lambda result: self._on_read(result, began_s))
+            # A node that armed with a position from before a restore would disarm once more.
+            may_arm = not self.is_armed and self._members_are_in_sync()
+            self._request(None, lambda result: self._on_read(result, began_s, may_arm), may_arm)
 
     def _request(
-        self, expected: str | None, value: str | None, then: Callable[[RegisterResult], None]
+        self, value: str | None, then: Callable[[RegisterResult], None], needs_fresh_position: bool
     ) -> None:
-        """Send a request. The result of an earlier one is ignored from now on."""
+        """Send a read, or a swap for `value`. The result of an earlier request is now ignored."""
         volume = self._volume
         self._number += 1
         self._awaited = _Awaited(self._number, volume.now, value is not None, then)
         key = f"{volume.record.volume_id:016x}"
-        volume.outbox.add_message(RegisterRequest(self._number, key, expected, value))
+        expected = None if value is None else self._value
+        request = RegisterRequest(self._number, key, expected, value, needs_fresh_position)
+        volume.outbox.add_message(request)
 
     def on_result(self, result: RegisterResult) -> None:
         """Handle the end of a `RegisterRequest`."""
@@ -168,40 +203,58 @@ class RegisterArbiter:
 
         def done(result: RegisterResult) -> None:
             if result.swapped:
-                self._observe(value)
+                self._observe(value, result.position)
             then(result)
 
-        self._request(self._value, value, done)
+        # The register may be restored between the read and the swap, so a claim asks afterwards.
+        self._request(value, done, needs_fresh_position=bool(record.claimed_by))
 
-    def _on_read(self, result: RegisterResult, began_s: float) -> None:
+    def _on_read(self, result: RegisterResult, began_s: float, may_arm: bool) -> None:
         self.checked_s = began_s
         if not result.error:
-            self._observe(result.value)
+            self._observe(result.value, result.position)
             self._look_for_peers_claim()
-            self._act()
+            self._act(may_arm)
         self._claimant.on_checked()
 
-    def _observe(self, value: str | None) -> None:
-        """Take in the register's value, and disarm if the register has lost data."""
+    def _observe(self, value: str | None, position: LogPosition | None) -> None:
+        """Take in the register's value and position, and disarm if the register has lost data."""
+        remembered = self._serial, self._position
         before, record = self._record, decode(value)
         self._value, self._record, self._has_read = value, record, True
         if record is None:
             self.disarm(f"{self._name} has lost the volume's record")
             self._writer = 0  # the serial is forgotten, so a backup could not be recognized
+            self._position = position = None
         elif record.serial < self._serial or (
             before is not None and before.serial == record.serial and before != record
         ):
-            self.disarm(f"the volume's record in {self._name} has gone back in time")
-            self._writer = 0  # a backup names an earlier writer, which is no other cluster
+            self._on_restored("the volume's record has gone back in time")
+        elif sign := sign_of_restore(self._position, position):
+            self._on_restored(sign)
         elif self._has_other_writer(record):
             self._is_shared = True
             self.disarm(f"another cluster writes the volume's record in {self._name}")
         if record is not None:
             self.is_paused = record.paused
-        serial = record.serial if record is not None else 0
-        if serial != self._serial:
-            self._serial = serial
+        self._serial = record.serial if record is not None else 0
+        if position is not None:
+            known_term = self._position.term if self._position is not None else 0
+            self._position = position._replace(term=position.term or known_term)
+        if (self._serial, self._position) != remembered:
             self._remember()
+
+    def _on_restored(self, sign: str) -> None:
+        """Forget all that was known of the register, which may have lost the peer's claim."""
+        is_news, self._has_seen_restore = not self._has_seen_restore, True
+        self._position = None
+        self._writer = 0  # a backup names an earlier writer, which is no other cluster
+        self._probe = None  # the peer may have claimed between its pong and the restore
+        reason = f"{self._name} was restored from a backup, or rebuilt: {sign}"
+        if is_news:
+            self._volume.emit("ARBITER_RESTORED", reason, sign=sign)
+        self.disarm(reason)
+        self._remember()
 
     def _has_other_writer(self, record: ArbiterRecord) -> bool:
         """Whether a primary rewrote the record while this one stayed primary and connected."""
@@ -214,7 +267,7 @@ class RegisterArbiter:
         volume = self._volume
         return [volume.commits.generation_id, *(p.connection_number for p in volume.peers.values())]
 
-    def _act(self) -> None:
+    def _act(self, may_arm: bool) -> None:
         """Make the write that is due after a read, if any."""
         record, claim = self._record, self._claimant.wanted_claim()
         if self._pause is not None and record is not None and self._may_pause_in(record):
@@ -226,7 +279,7 @@ class RegisterArbiter:
                 self._arm()
             if self._is_rewrite_due() and (record is None or self._is_in_lineage(record)):
                 self._rewrite()
-        elif self._members_are_in_sync() and (self._is_rewrite_due() or not self.is_armed):
+        elif self._members_are_in_sync() and (self._is_rewrite_due() if self.is_armed else may_arm):
             self._send_probe()
 
     # The claim rule and the grant rule.
@@ -251,18 +304,26 @@ class RegisterArbiter:
         # handshake, and the peer may be about to clear it. So it is written again.
         handshakes = volume.handshakes_decided
         claimed = replace(record, claimed_by=volume.record.node_id)
-        self._swap(claimed, lambda result: self._on_claimed(result, claim, handshakes))
+        seen = self._position
+        self._swap(claimed, lambda result: self._on_claimed(result, claim, handshakes, seen))
 
-    def _on_claimed(self, result: RegisterResult, claim: Claim, handshakes: int) -> None:
+    def _on_claimed(
+        self, result: RegisterResult, claim: Claim, handshakes: int, seen: LogPosition | None
+    ) -> None:
         volume = self._volume
         if not result.swapped:
             self._claim_backoff_s = min(CLAIM_BACKOFF_MAX_S, max(1.0, 2 * self._claim_backoff_s))
             self._claim_at_s = volume.now + self._claim_backoff_s
             return
         self._claim_backoff_s = 0.0
+        if seen is not None and result.position is None and self._blind_claims < BLIND_CLAIMS_MAX:
+            self._blind_claims += 1
+            return
+        self._blind_claims = 0
         # After a handshake the primary may clear the claim, and the peer may then get one.
         is_void = volume.handshakes_decided != handshakes
         if not is_void and self.is_armed and self._claimant.wanted_claim() is claim:
+            assert not sign_of_restore(seen, result.position), "restore rule: another log"
             self._claimant.on_claim_granted(claim, f"{self._name} granted the claim")
 
     def _look_for_peers_claim(self) -> None:
@@ -312,7 +373,7 @@ class RegisterArbiter:
             return  # the peer got a LEAVE, or is about to get one
         if any(peer.shares_arbiter is False for peer in volume.peers.values()):
             return
-        self.is_armed = True
+        self.is_armed, self._has_seen_restore = True, False
         self._remember()
         volume.emit("FAILOVER_ARMED", f"{volume.node} may claim {volume.name} from {self._name}")
 
@@ -324,7 +385,10 @@ class RegisterArbiter:
             self._volume.emit("FAILOVER_DISARMED", text, reason=reason)
 
     def _remember(self) -> None:
-        arming = Arming(self._volume.record.node_id, self.is_armed, self._serial)
+        node_id = self._volume.record.node_id
+        arming = Arming(
+            node_id, self.is_armed, self._serial, self._has_seen_restore, self._position
+        )
         self._volume.outbox.add_message(arming)
 
     # The rewrite rule.
@@ -472,6 +536,11 @@ class RegisterArbiter:
         elif record is not None and record.claimed_by not in (0, volume.record.node_id):
             why = f"the peer of {node} has claimed {volume.name}, and may serve it"
             found.append(Blocker("PEER_HAS_CLAIM", why, meets))
+        if self._has_seen_restore:
+            why = f"{name} was restored from a backup, or rebuilt, and may have lost a claim"
+            peers = ", ".join(volume.peers)
+            fix = f"if {peers} is away, bring it back: it may have acknowledged writes alone"
+            found.append(Blocker("ARBITER_RESTORED", why, f"{fix}; {meets}"))
         if not self.is_armed:
             found.append(Blocker("NOT_ARMED", f"{node} is not armed: {self._unarmed_why}", meets))
         return found
