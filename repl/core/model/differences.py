@@ -61,7 +61,7 @@ def revise(
                 seen_bytes += before[-1].differing_bytes
         if tail.end > end:
             behind.insert(0, _cut(tail, end, tail.end, seen_bytes))
-    return _bounded(_touching_joined([*before, *found, *behind]), end)
+    return _bounded([*_touching_joined([*before, *found]), *behind], end)
 
 
 def _cut(whole: Difference, start: int, end: int, seen_bytes: int) -> Difference:

@@ -7,7 +7,7 @@ from itertools import product
 from unittest import mock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from repl.core.model import differences, findings
@@ -23,6 +23,7 @@ FINISHED = AHEAD.advance(RUN.end, AHEAD.differences, 0).finish(120)
 
 
 @given(st.lists(st.sets(st.integers(0, BLOCKS - 1)), max_size=3), st.integers(1, 9))
+@example([{8, 12, 16, 20, 24}, {9, 11}], 3)
 def test_list_is_bounded_covers_every_difference_and_counts_exactly(passes, chunk) -> None:
     known, unseen = (), set()
     for truth in passes:
