@@ -45,7 +45,7 @@ def test_a_minute_of_torture_keeps_every_promise(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_rounds_with_the_engine_need_no_operator(tmp_path: Path) -> None:
-    tally = torture(2, range(6, 9), float("inf"), tmp_path, "etcd")
+    tally = torture(5, range(1, 4), float("inf"), tmp_path, "etcd")
     assert tally.rounds == 3 and tally.struck[Kind.TAKE_OVER] and tally.struck[Kind.WIPE_VOTERS]
 
 

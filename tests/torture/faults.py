@@ -16,10 +16,12 @@ from tests.support.daemon import Node, wait_for
 from tests.support.pair import is_in_sync
 from tests.support.small_disk import fill_up, make_room
 from tests.torture.plan import Kind
-from tests.torture.scene import VOLUME, Mend, Scene, send
+from tests.torture.scene import SIZE_BYTES, VOLUME, WELL_DEADLINE_S, Mend, Scene, send
 
 #: A full disk leaves this much room.
 ROOM_BYTES = 256 << 10
+#: A backing is put back by this many writes of each client.
+WRITES_AFTER_THE_IMAGE = 300
 
 Fault = Callable[[Scene, Node], Mend | None]
 
@@ -222,6 +224,40 @@ def fail_over(scene: Scene, node: Node) -> Mend | None:
     return _restart(scene, dead)
 
 
+def roll_back(scene: Scene, node: Node) -> Mend | None:
+    victim = scene.secondary
+    older = victim.backing().read_bytes()
+    for client in scene.clients:
+        client.wait_acknowledged(WRITES_AFTER_THE_IMAGE)
+    return _replace_content(scene, victim, older)
+
+
+def blank(scene: Scene, node: Node) -> Mend | None:
+    return _replace_content(scene, scene.secondary, bytes(SIZE_BYTES))
+
+
+def _replace_content(scene: Scene, victim: Node, content: bytes) -> Mend | None:
+    """Kill a secondary and change its backing in place. It returns before any other fault begins.
+
+    A fault on the primary meanwhile could take the only replica.
+    """
+    victim.kill()
+    with victim.backing().open("r+b") as backing:
+        backing.write(content)
+        os.fsync(backing.fileno())
+    victim.start(wait=False)
+    victim.wait_answering()
+
+    def is_open() -> bool:
+        volume = victim.volume(VOLUME)
+        if (volume["problem"] or {}).get("code") == "BACKING_FOREIGN":
+            scene.order(victim, "volume", "adopt", VOLUME, "--discard", "--confirm", VOLUME)
+        return is_in_sync(volume)
+
+    wait_for(is_open, WELL_DEADLINE_S, f"{victim.name} is in sync again")
+    return nothing_to_mend
+
+
 def _voter_of(scene: Scene, node: Node) -> int:
     return scene.pair.nodes.index(node)
 
@@ -297,4 +333,6 @@ FAULTS: dict[Kind, Fault] = {
     Kind.FREEZE_VOTER: freeze_voter,
     Kind.FREEZE_VOTERS: freeze_voters,
     Kind.WIPE_VOTERS: wipe_voters,
+    Kind.ROLL_BACK: roll_back,
+    Kind.BLANK: blank,
 }

@@ -43,6 +43,8 @@ class Kind(enum.Enum):
     FREEZE_VOTER = "SIGSTOP of a voter"
     FREEZE_VOTERS = "SIGSTOP of all voters"
     WIPE_VOTERS = "etcd wiped"
+    ROLL_BACK = "secondary killed, and its backing put back to an older state"
+    BLANK = "secondary killed, and its backing blanked"
 
 
 #: How often each is drawn.
@@ -69,10 +71,12 @@ WEIGHTS = {
     Kind.FREEZE_VOTER: 2,
     Kind.FREEZE_VOTERS: 3,
     Kind.WIPE_VOTERS: 2,
+    Kind.ROLL_BACK: 2,
+    Kind.BLANK: 1,
 }
-#: These need a pair in sync, since an operator vouches in them or a takeover must follow: first in
-#: a round or not at all.
-ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER})
+#: These need a pair in sync, since an operator vouches in them, a takeover must follow or a replica
+#: is lost: first in a round or not at all.
+ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER, Kind.ROLL_BACK, Kind.BLANK})
 _BY_AN_OPERATOR = frozenset({Kind.DISCONNECT, Kind.SWITCH, Kind.FAIL_OVER})
 _WITH_VOTERS = frozenset(
     {
