@@ -33,6 +33,14 @@ def scattering(ledger, node):
     assert_no_error_reached(client)
 
 
+def return_under_writes(node, primary, ledger):
+    node.start()
+    node.wait_open()
+    with ScatteringClient(ledger, primary) as client:
+        client.wait_acknowledged(200)
+    assert_no_error_reached(client)
+
+
 def the_old_node(pair):
     (old,) = (node for node in pair.nodes if node.root != ROOT)
     return old
@@ -50,8 +58,7 @@ def kill_secondary(pair, primary, ledger):
     with scattering(ledger, primary) as client:
         pair.other(primary).kill()
         client.wait_acknowledged(100)
-        pair.other(primary).start()
-        client.wait_acknowledged(100)
+    return_under_writes(pair.other(primary), primary, ledger)
 
 
 def fail_over(pair, primary, ledger):
@@ -60,9 +67,7 @@ def fail_over(pair, primary, ledger):
         primary.kill()
     survivor.wait_primary()
     judge_written(ledger, survivor)
-    with ScatteringClient(ledger, survivor) as client:
-        client.wait_acknowledged(100)
-    primary.start()
+    return_under_writes(primary, survivor, ledger)
 
 
 def upgrade(pair, primary, ledger):
@@ -73,8 +78,8 @@ def upgrade(pair, primary, ledger):
     with scattering(ledger, pair.other(old)) as client:
         assert old.stop() == 0
         client.wait_acknowledged(100)
-        old.root = ROOT
-        old.start()
+    old.root = ROOT
+    return_under_writes(old, pair.other(old), ledger)
 
 
 def upgrade_in_a_crash(pair, primary, ledger):

@@ -134,7 +134,9 @@ def test_daemons_serve_the_stored_volume(stored, boot):
         pair.start()
         if stored.state == "split_brain":
             for node in pair.nodes:
-                node.wait_volume(lambda v: v["peers"][0]["split_brain"], "is split")
+                node.wait_volume(
+                    lambda v: v["peers"][0]["connection_state"] == "split-brain", "is split"
+                )
             pair.beta.ctl_ok("splitbrain", "resolve", "r0", "--keep", "alpha", "--confirm", "r0")
         serve_from_alpha(pair)
         blocks = read_blocks(pair.alpha.backing())

@@ -15,6 +15,7 @@ from tests.support.sparse import BLOCK_BYTES, ZEROES
 #: Intents that may widen cover any volume of the tests after fewer writes.
 WRITES_MAX = 6000
 WRITES_BETWEEN_LOOKS = 100
+READ_DEPTH = 64
 
 
 class ScatteringClient(LedgerClient):
@@ -59,9 +60,13 @@ def judge_blocks(ledger: Ledger, blocks: Mapping[int, bytes], what: str) -> None
 
 def judge_written(ledger: Ledger, node: Node) -> None:
     """Read every block that was ever written through the node's export, and judge it."""
+    numbers = sorted(ledger.blocks_written_since(INITIAL))
+    buffers = {number: libnbd.load().Buffer(BLOCK_BYTES) for number in numbers}
     with client_of(node) as client:
-        wrong = ledger.judge(
-            lambda number: bytes(client.pread(BLOCK_BYTES, number * BLOCK_BYTES)),
-            blocks=sorted(ledger.blocks_written_since(INITIAL)),
-        )
+        for start in range(0, len(numbers), READ_DEPTH):
+            batch = numbers[start : start + READ_DEPTH]
+            for cookie in [client.aio_pread(buffers[n], n * BLOCK_BYTES) for n in batch]:
+                while not client.aio_command_completed(cookie):
+                    client.poll(100)
+    wrong = ledger.judge(lambda number: bytes(buffers[number].to_bytearray()), blocks=numbers)
     assert not wrong, f"{node.name} serves {len(wrong)} wrong blocks, the first is {wrong[0]}"
