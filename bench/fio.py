@@ -132,16 +132,6 @@ def fill_arguments(uri: str, size_bytes: int) -> list[str]:
     ]
 
 
-def scattered_arguments(uri: str, size_bytes: int, count: int, stride_bytes: int) -> list[str]:
-    """Return the arguments that write so many single blocks, one at the start of each stride."""
-    skipped_kib = stride_bytes // 1024 - 4
-    return [
-        *("fio", "--name=scattered", "--ioengine=nbd", f"--uri={uri}", "--bs=4k", "--iodepth=64"),
-        *(f"--rw=write:{skipped_kib}k", f"--number_ios={count}", f"--size={size_bytes}"),
-        "--output-format=json",
-    ]
-
-
 def verify_arguments(uri: str, size_bytes: int) -> list[str]:
     """Return the arguments that write blocks with checksums, then read them back."""
     return [

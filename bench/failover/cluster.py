@@ -28,10 +28,10 @@ def missing() -> str:
 
 
 @contextlib.contextmanager
-def serving_cluster(lease_s: float) -> Iterator[Lab]:
+def serving_cluster(lease_s: float, volume: VolumeSpec = VOLUME) -> Iterator[Lab]:
     """Yield a cluster in which alpha serves and beta could take over. Raises ContenderBroke."""
     try:
-        with Lab.make((VOLUME,), lease_s=lease_s) as lab:
+        with Lab.make((volume,), lease_s=lease_s) as lab:
             for node in lab.nodes:
                 node.root = product_root()
             election_ms = election_timeout_ms(lease_s)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from bench.failover import clients, lease_cost, outages, pacemaker, saturation
+from bench.failover import clients, crashes, lease_cost, outages, pacemaker, saturation
 from bench.scale.measuring import Planned, Sampling
 from repl.core.model.failover import LEASE_DEFAULT_S
+from repl.units import format_size
 from tests.support.lab_pacemaker import TOKEN_S
 from tests.support.ledger_client import RECONNECT_PAUSE_S
 
@@ -48,6 +49,18 @@ def plan(saturated_s: int) -> list[Planned]:
             "The same gap, with the same clients, across `replctl switch --drop-clients`. "
             "The volume has no services.",
             {DEFAULT_LEASE: partial(outages.switch, lease_s=LEASE_DEFAULT_S)},
+        ),
+        Planned(
+            "crash",
+            "Return of a crashed primary",
+            "crashed",
+            f"A sparse volume of {format_size(crashes.SIZE_BYTES)} holds "
+            f"{format_size(crashes.COLD_BYTES)} of cold data. After {crashes.WRITES:,} random "
+            "writes of 4 KiB, the primary's worker is killed, or its machine loses power and boots "
+            "once the peer has taken over. `s` runs from the kill of the worker, or from the boot, "
+            "until one node serves and neither shows a blocker of failover. `intent_GiB` was "
+            "marked at the crash. The replicas must be equal afterwards.",
+            {label: partial(crashes.recovery, crash=it) for label, it in crashes.LINES.items()},
         ),
         Planned(
             "lease",

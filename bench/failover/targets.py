@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
+from bench.failover import crashes
 from bench.failover.plan import DEFAULT_LEASE, DEFAULT_TOKEN, SHORT_LEASE_S, SHORT_TOKEN, cut_label
 from bench.markdown import table
 from bench.scale.tables import Point, ScaleRun
@@ -34,6 +35,10 @@ BOUNDS = (
         for label in (cut_label(lease_s, of_leader=False), cut_label(lease_s, of_leader=True))
     ),
     Bound("planned switch: seconds", "switch", DEFAULT_LEASE, "s", 0.5),
+    *(
+        Bound(f"crashed {label}: seconds until a failover works again", "crash", label, "s", 5)
+        for label in crashes.LINES
+    ),
     Bound("lease: % of 4 KiB reads lost", "lease", DEFAULT_LEASE, "IOPS_lost_%", 3, True),
     Bound("saturated: takeovers", "saturated", DEFAULT_LEASE, "takeovers", 0),
     Bound("saturated: peer left behind", "saturated", DEFAULT_LEASE, "peer_left_behind", 0),

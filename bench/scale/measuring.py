@@ -17,7 +17,6 @@ import click
 from bench import machine, runner
 from bench.contenders.ours import build_of, commit_of, product_root
 from bench.processes import ContenderBroke
-from bench.scale import crashes
 from bench.scale.curves import CURVES, Figures
 from bench.scale.tables import Point, ScaleRun, Table, save
 from bench.scale.times import EVENTS, idle, resync
@@ -65,20 +64,6 @@ def plan(runtime_s: int) -> list[Planned]:
             "what",
             "Volumes of 256 MiB; `peer_timeout_s` = 5, `reconnect_grace_s` = 1.",
             {event.label: event.sample for event in EVENTS},
-        )
-    )
-    tables.append(
-        Planned(
-            "crash",
-            "Killed primary, started again",
-            "volume, hot extents",
-            "From its start until both copies are in sync, and until a client has read and "
-            "written, which waits for that. One block of each hot extent holds data, the rest is a "
-            "hole, most of which need not be read: comparing full extents takes longer.",
-            {
-                label: partial(crashes.recovery, size_bytes=size_bytes, hot=hot)
-                for label, (size_bytes, hot) in crashes.LINES.items()
-            },
         )
     )
     tables.append(

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from bench import __main__ as commands
 from bench import machine
-from bench.failover import cluster, plan, saturation, targets
+from bench.failover import cluster, crashes, plan, saturation, targets
 from bench.failover.clients import Writer
 from bench.scale.measuring import Measuring, Planned
 from bench.scale.tables import Point
@@ -86,11 +86,13 @@ def test_a_user_who_is_not_root_is_told_before_anything_starts(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("key", ["cut", "switch", "lease", "saturated", "pacemaker", "monitor"])
+@pytest.mark.parametrize("key", [each.key for each in plan.plan(1)])
 def test_every_table_is_measured_on_a_real_cluster(key, tmp_path, monkeypatch):
     monkeypatch.setattr(commands, "prepare", lambda: None)
     monkeypatch.setattr(machine, "LOOK_S", 0.1)
     monkeypatch.setattr(saturation, "FILE_BYTES", 8 << 20)
+    for name, value in {"SIZE_BYTES": 1 << 30, "COLD_BYTES": 16 << 20, "WRITES": 1000}.items():
+        monkeypatch.setattr(crashes, name, value)
     path = tmp_path / "failover.json"
     options = [f"--only={key}", "--repetitions=1", "--saturated-seconds=2", f"--output={path}"]
     result = CliRunner().invoke(commands.main, ["failover", *options])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench.processes import ContenderBroke
-from bench.scale import crashes, curves, tables, times
+from bench.scale import curves, tables, times
 from bench.scale.measuring import Measuring, Planned, plan
 from bench.scale.tables import Point
 from tests.bench.runs import scale_run_of
@@ -46,28 +46,12 @@ def test_a_sample_that_breaks_is_told_and_the_others_go_on(tmp_path: Path) -> No
 
 def test_every_table_of_the_plan_has_lines() -> None:
     keys = [planned.key for planned in plan(1)]
-    assert keys == ["size", "volumes", "clients", "dirty", "resync", "times", "crash", "idle"]
+    assert keys == ["size", "volumes", "clients", "dirty", "resync", "times", "idle"]
     assert all(len(planned.lines) >= 1 for planned in plan(1))
 
 
 def test_a_switch_is_timed_on_real_nodes(tmp_path: Path) -> None:
     assert 0 < times.switch(tmp_path)["s"] < 60
-
-
-def test_a_crash_that_compared_more_or_less_than_was_hot_is_no_sample() -> None:
-    other = {"code": "PEER_IN_SYNC", "fields": {"peer": "beta"}}
-    copy = {"code": "RESYNC_STARTED", "fields": {"peer": "beta", "bytes": 3 << 20}}
-    crashes.check_compared([other, copy], 3 << 20)
-    for events in ([other], [copy, copy], [copy | {"fields": {"bytes": 2 << 20}}]):
-        with pytest.raises(ContenderBroke, match="3145728 bytes were hot"):
-            crashes.check_compared(events, 3 << 20)
-
-
-@pytest.mark.slow
-def test_a_crash_of_the_primary_is_timed_on_real_nodes(tmp_path: Path) -> None:
-    figures = crashes.recovery(tmp_path, curves.GIB, 3)
-    assert figures["in_sync_s"] > 0
-    assert figures["served_s"] > 0
 
 
 @pytest.mark.slow
