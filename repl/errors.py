@@ -59,6 +59,7 @@ CODES: dict[str, str] = {
     "METADATA_MISMATCH": "The metadata belongs to another volume, or has too many peers.",
     "GROW_SMALLER": "The size is below the volume's. A volume never shrinks.",
     "GROW_NO_ROOM": "A node's backing or state directory cannot hold the new size.",
+    "GROW_NOT_BLANK": "A backing holds data behind the volume's end, or cannot be read there.",
     "GROW_INCOMPLETE": "A grow was interrupted, or its device or filesystem could not follow.",
     "DISK_FAILED": "The local replica has failed: a read, a write or a sync returned an error.",
     "PROMOTE_NO_EVIDENCE": "This node cannot rule out that another node is primary.",

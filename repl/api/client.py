@@ -173,7 +173,7 @@ class Client:
         try:
             return self._decode(status, data)
         except errors.UsageError as refusal:
-            if _UNKNOWN_REQUEST.fullmatch(refusal.what):
+            if _UNKNOWN_REQUEST.fullmatch(refusal.what) or refusal.why.startswith("unknown key"):
                 self._refuse_other_release()
             raise
 

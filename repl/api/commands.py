@@ -133,7 +133,18 @@ VERBS: Final[Mapping[str, Verb]] = {
         "adopt", 60.0, {"discard": Field(bool, False, "true or false")}, needs_caller=True
     ),
     # It returns with `done: false` while the grow runs. The caller then repeats the request.
-    "grow": Verb("grow", 20.0, {"size_bytes": Field(int, 0, "the new size in bytes")}),
+    "grow": Verb(
+        "grow",
+        20.0,
+        {
+            "size_bytes": Field(int, 0, "the new size in bytes"),
+            "overwrite": Field(
+                str, "", "the nodes whose new space may be zeroed, joined by commas"
+            ),
+            "strict": Field(bool, False, "true to refuse if a peer cannot check its new space"),
+        },
+    ),
+    "grow-stop": Verb("grow-stop", 10.0),
     "continue": Verb("continue", 30.0, needs_caller=True),
     "failover-pause": Verb("failover-pause", 15.0),
     "failover-resume": Verb("failover-resume", 15.0),

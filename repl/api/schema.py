@@ -445,7 +445,8 @@ class GrowthStatus(TypedDict):
     """A change of the volume's size that has not ended."""
 
     size_bytes: Annotated[int, "The new size."]
-    remaining_bytes: Annotated[int, "The new space that this node or its peer has yet to zero."]
+    remaining_bytes: Annotated[int, "The new space that either node has yet to check or zero."]
+    checking: NotRequired[Annotated[bool, "Whether the new space is only being read so far."]]
     waits_for: Annotated[str | None, "A member that has not stored the size that this node has."]
     problem: Annotated[GrowthProblemStatus | None, "Set while that stops the replication."]
 

@@ -235,6 +235,7 @@ class Growth:
 
     size_bytes: int
     remaining_bytes: int
+    is_checking: bool
     #: The peer that has not stored the new size yet; else "".
     waits_for: str
     problem: Blocker | None
@@ -413,6 +414,7 @@ def _growth(volume: VolumeStatus) -> Growth | None:
     return Growth(
         size_bytes=found.get("size_bytes", 0),
         remaining_bytes=found.get("remaining_bytes", 0),
+        is_checking=found.get("checking", False),
         waits_for=found.get("waits_for") or "",
         problem=_reason(problem) if (problem := found.get("problem")) else None,
     )

@@ -154,7 +154,8 @@ def growth(volume: Volume) -> str:
     if found.problem is not None:
         parts.append(f"not possible here  [{found.problem.code}]")
     if found.remaining_bytes:
-        parts.append(f"{units.format_size(found.remaining_bytes)} left to zero")
+        work = "check" if found.is_checking else "zero"
+        parts.append(f"{units.format_size(found.remaining_bytes)} left to {work}")
     if found.waits_for:
         parts.append(f"waiting for {found.waits_for}")
     return ", ".join(parts)

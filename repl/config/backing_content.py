@@ -5,7 +5,8 @@ Two things show where the data ends: DRBD's internal metadata at the end of the 
 header of a filesystem, physical volume or partition table at its start. DRBD's metadata also shows
 whether this replica is the one to keep.
 
-`replctl config check` and the store share these checks. They only read.
+`replctl config check` and the store share these checks. They only read. A grow uses the
+same headers to name what lies behind a volume's end.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ BLOCK_BYTES = 4096
 SECTOR_BYTES = 512
 #: The headers that `_declared_ends` knows lie in this many bytes.
 HEAD_BYTES = 68 << 10
+DRBD_KIND = "DRBD's metadata"
 
 #: DRBD's superblock is big-endian, and has these fields at the same places in versions 8 and 9: the
 #: size of /dev/drbdN in sectors, the flags, the magic number, and the bitmap's offset in sectors.
@@ -121,6 +123,29 @@ def read_content(path: str) -> Content:
     fitting = [(end, kind) for end, kind in _declared_ends(head) if end <= backing_bytes]
     end_bytes, kind = max(fitting, default=(0, ""))
     return Content(path, backing_bytes, _drbd_metadata(last, last_block), kind, end_bytes)
+
+
+def name_content(path: str, start_bytes: int, found_bytes: int) -> tuple[str, int]:
+    """Return what the first data after `start_bytes` belongs to, and where that begins.
+
+    `found_bytes` is the offset of that data. Blocks. Raises OSError.
+    """
+    sector = found_bytes - found_bytes % SECTOR_BYTES
+    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        # The known headers follow this many unused bytes.
+        for unused_bytes in (0, 512, 1024, 0x10000):
+            if (origin := sector - unused_bytes) >= start_bytes:
+                for _, kind in _declared_ends(_read(fd, origin, HEAD_BYTES)):
+                    return kind, origin
+        # On a backing that was enlarged, DRBD's superblock is no longer the last block.
+        first = sector - sector % BLOCK_BYTES
+        for block in range(first, first + HEAD_BYTES, BLOCK_BYTES):
+            if (drbd := _drbd_metadata(_read(fd, block, BLOCK_BYTES), block)) is not None:
+                return DRBD_KIND, drbd.start_bytes
+    finally:
+        os.close(fd)
+    return "data", found_bytes
 
 
 def _read(fd: int, offset: int, length: int) -> bytes:

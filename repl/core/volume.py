@@ -28,6 +28,7 @@ from repl.core.model.failover import (
     FailoverPolicy,
     RegisterResult,
 )
+from repl.core.model.growth import GrowOrder
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.record import Bitmaps, VolumeRecord
@@ -276,9 +277,9 @@ class Volume:
         """Report the end of the `GrowthJob` with this number."""
         self.parts.growth.local.on_done(number, verdict)
 
-    def growth_progress(self, remaining_bytes: int) -> None:
-        """Report what the running `Step.PREPARE` has left to do. This needs no turn."""
-        self.parts.growth.local.remaining_bytes = remaining_bytes
+    def growth_progress(self, remaining_bytes: int) -> bool:
+        """Report how much the running `GrowthJob` has left. Return whether it is to go on."""
+        return self.parts.growth.local.on_progress(remaining_bytes)
 
     def disk_failed(self, reason: str) -> None:
         """Mark the replica as failed, permanently, after a read, write or sync error.
@@ -520,9 +521,13 @@ class Volume:
         """Hand over to `source` and invalidate this replica, so that all of it is compared."""
         full_resync.start(self.state, self.parts.roles, number, source, by)
 
-    def grow(self, number: int, size_bytes: int) -> None:
-        """Grow both replicas to this size, and then the primary's device."""
-        self.parts.growth.grow(number, size_bytes)
+    def grow(self, number: int, order: GrowOrder) -> None:
+        """Grow both replicas to the ordered size, and then the primary's device."""
+        self.parts.growth.grow(number, order)
+
+    def stop_grow(self, number: int) -> None:
+        """Stop a grow that is still checking the new space."""
+        self.parts.growth.stop(number)
 
     def keep_version(self, cause: Cause) -> None:
         """Keep the replica's content as an undo version, before a resync overwrites it."""

@@ -103,7 +103,7 @@ def larger_backing(
     """Return the warning for an adopted backing that extends beyond the volume."""
     return (
         f"{path} has {found_bytes} bytes, and only the first {size_bytes} belong to the volume. "
-        "If the rest holds data, do not grow the volume: that zeroes it. Instead, set "
+        "If the rest holds data of the volume, a grow cannot take it in. Instead, set "
         f"volumes.{name}.size to {found_bytes - found_bytes % 4096} on both nodes, and run here:  "
         f"replctl volume stop {name} && {_move_away(metadata_path)} && replctl config reload;  "
         f"replctl volume start {name};  replctl volume adopt {name}"

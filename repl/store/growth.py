@@ -16,10 +16,11 @@ from shlex import quote
 from typing import Final
 
 from nbdserver.linux import fallocate
+from nbdserver.linux.holes import next_data
 from nbdserver.linux.zeroing import FALLOCATE_STEP_BYTES, Zeroing, ZeroMode
 from repl.config import kinds
-from repl.config.backing_content import read_content
-from repl.store.backing import Backing
+from repl.config.backing_content import DRBD_KIND, name_content, read_content
+from repl.store.backing import Backing, is_bad_sector
 from repl.store.metadata.file import RESERVE_BYTES_MAX
 from repl.store.metadata.format import Layout
 from repl.store.open import Store
@@ -30,6 +31,9 @@ from repl.store.stamp import BackingKind
 PIECE_BYTES_MIN: Final = 4 << 20
 PIECE_S: Final = 0.025
 _SCAN_BYTES: Final = 1 << 20
+#: A scan reports its progress whenever it has read this much. So it cannot be stopped before it has
+#: seen the start of the new space, and one refusal names both nodes if both have data there.
+REPORT_BYTES: Final = 16 << 20
 
 #: Gets the number of bytes that are left. It may raise to stop the work.
 Progress = Callable[[int], None]
@@ -42,6 +46,20 @@ class NoRoom(Exception):
         super().__init__(why)
         self.why = why
         self.next_step = next_step
+
+
+class NotBlank(Exception):
+    """The new space holds data, or cannot be read. Both texts are clauses for an operator."""
+
+    def __init__(self, backing: Backing, finding: str, found_bytes: int) -> None:
+        path, end = backing.path, backing.size_bytes
+        self.why = f"the volume ends at byte {end} of {path}, and the new space {finding}"
+        self.next_step = (
+            "use another backing, or save what follows the volume: "
+            f"dd if={quote(path)} of=FILE bs=1M iflag=skip_bytes skip={end}"
+        )
+        self.found_bytes = found_bytes
+        super().__init__(self.why)
 
 
 def check_room(store: Store, size_bytes: int) -> None:
@@ -65,6 +83,39 @@ def check_room(store: Store, size_bytes: int) -> None:
     _check_free(folder, os.statvfs(folder), needed_bytes)
 
 
+def check_blank(
+    backing: Backing, size_bytes: int, progress: Progress, suspect_bytes: int = 0
+) -> None:
+    """Raise NotBlank unless all between the volume's end and `size_bytes` reads as zeroes.
+
+    `suspect_bytes` is the `found_bytes` of an earlier refusal. That place is read first, so that a
+    repeated check need not scan up to it. Changes nothing. Raises OSError.
+    """
+    start, end = backing.size_bytes, min(size_bytes, os.lseek(backing.fileno(), 0, os.SEEK_END))
+    if end <= start:
+        return
+    drbd = None
+    with contextlib.suppress(OSError):  # a bad sector elsewhere says nothing about the new space
+        drbd = read_content(backing.path).drbd
+    # DRBD's metadata begins with its bitmap, which is all zeroes if the replicas were in sync.
+    if drbd is not None and drbd.start_bytes < end:
+        raise NotBlank(backing, f"holds {DRBD_KIND} at byte {drbd.start_bytes}", start)
+    found = None
+    if start <= suspect_bytes < end:
+        block = suspect_bytes - suspect_bytes % kinds.BLOCK_BYTES
+        found = _first_data(backing, block, min(end, block + kinds.BLOCK_BYTES), progress)
+    if found is None and (found := _first_data(backing, start, end, progress)) is None:
+        return
+    found_bytes, error = found
+    if error is not None:
+        finding = f"cannot be read at byte {found_bytes} ({error.strerror}), so it may hold data"
+        raise NotBlank(backing, finding, found_bytes)
+    kind, origin = "data", found_bytes
+    with contextlib.suppress(OSError):  # the name is only a help
+        kind, origin = name_content(backing.path, start, found_bytes)
+    raise NotBlank(backing, f"holds {kind} at byte {origin}", found_bytes)
+
+
 def check_no_data_is_cut(store: Store, name: str, size_bytes: int, progress: Progress) -> None:
     """Raise NoRoom if a replica whose size is still open may have data beyond `size_bytes`.
 
@@ -82,30 +133,53 @@ def check_no_data_is_cut(store: Store, name: str, size_bytes: int, progress: Pro
         raise NoRoom(objection.cause, advice)
     if content.end_bytes:
         return
-    with open(path, "rb", buffering=0) as file:
-        fd = file.fileno()
-        if not (
-            _is_blank(fd, 0, _SCAN_BYTES, progress) and _is_blank(fd, size_bytes, end, progress)
-        ):
+    for start, stop in ((0, _SCAN_BYTES), (size_bytes, end)):
+        if _first_data(store.backing, start, stop, progress) is not None:
             raise NoRoom(
                 f"{path} holds data that may reach beyond the peer's {size_bytes} bytes",
                 f"{advice}; or, if nobody needs that data, run this command here",
             )
 
 
-def _is_blank(fd: int, start: int, end: int, progress: Progress) -> bool:
-    while start < end:
-        progress(end - start)
-        try:
-            start = os.lseek(fd, start, os.SEEK_DATA)
-        except OSError as error:  # a block device cannot tell
-            if error.errno == errno.ENXIO:
-                break
-        data = os.pread(fd, max(0, min(_SCAN_BYTES, end - start)), start)
-        if data.count(0) != len(data):
-            return False
-        start += _SCAN_BYTES
-    return True
+def _first_data(
+    backing: Backing, start: int, end: int, progress: Progress, piece_bytes: int = _SCAN_BYTES
+) -> tuple[int, OSError | None] | None:
+    """Return the offset of the first byte that is not zero, or of a bad block with its error."""
+    fd, buffer, read_bytes = backing.fileno(), bytearray(piece_bytes), 0
+    zeroes = bytes(piece_bytes)
+    while start < end and (data := next_data(fd, end, start)) is not None:
+        stop = min(data[1], end)
+        for at in range(data[0], stop, piece_bytes):
+            view = memoryview(buffer)[: stop - at]
+            try:
+                _read_from_disk(backing, view, at)
+            except OSError as error:
+                if not is_bad_sector(error):
+                    raise
+                if len(view) <= kinds.BLOCK_BYTES:
+                    return at, error
+                if found := _first_data(backing, at, at + len(view), progress, kinds.BLOCK_BYTES):
+                    return found
+                buffer[:] = zeroes
+            if buffer != zeroes:
+                return at + piece_bytes - len(buffer.lstrip(b"\0")), None
+            if (read_bytes := read_bytes + len(view)) >= REPORT_BYTES:
+                progress(end - at - len(view))
+                read_bytes = 0
+        start = data[1]
+    return None
+
+
+def _read_from_disk(backing: Backing, view: memoryview, offset: int) -> None:
+    """Fill `view`, up to the end of the backing. Trust no cached page, and leave none."""
+    if backing.direct is not None:
+        backing.direct.read(view, offset)
+        return
+    fd, done = backing.fileno(), 0
+    os.posix_fadvise(fd, offset, len(view), os.POSIX_FADV_DONTNEED)
+    while done < len(view) and (count := os.preadv(fd, [view[done:]], offset + done)):
+        done += count
+    os.posix_fadvise(fd, offset, len(view), os.POSIX_FADV_DONTNEED)
 
 
 def _check_file(backing: Backing, size_bytes: int) -> None:
@@ -143,6 +217,7 @@ def _check_free(path: str, filesystem: os.statvfs_result, needed_bytes: int) -> 
 def prepare(store: Store, size_bytes: int, progress: Progress, *, needs_zeroes: bool) -> None:
     """Make the space up to `size_bytes` exist and read as zeroes, durably. Raises OSError.
 
+    Without `needs_zeroes`, `check_blank` must have passed, and nothing is overwritten.
     After a failure, a file has its former length again.
     """
     backing = store.backing

@@ -308,7 +308,7 @@ NAMES = {
     Type.RESOLVE_ASK: ["number", "keep_me", "generation"],
     Type.RESOLVE_ANSWER: ["number", "agree", "code", "reason", "next"],
     Type.VERIFY_STATE: ["number", "revision", "runs", "differences", "verified_s"],
-    Type.GROW: ["step", "size_bytes"],
+    Type.GROW: ["step", "size_bytes", "overwrite"],
     Type.GROW_ANSWER: ["code", "reason", "next", "remaining_bytes"],
 }
 VALUES: st.SearchStrategy[Any] = (

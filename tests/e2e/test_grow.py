@@ -32,8 +32,9 @@ def ledger():
     return Ledger(GROWN_BYTES // BLOCK_BYTES, seed=31, block_bytes=BLOCK_BYTES)
 
 
-def grow(node, size):
-    return json.loads(node.ctl_ok("--json", "volume", "grow", "r0", str(size)))
+def grow(node, size, overwrite=""):
+    options = ("--overwrite", overwrite, "--confirm", "r0") if overwrite else ()
+    return json.loads(node.ctl_ok("--json", "volume", "grow", "r0", str(size), *options))
 
 
 def connect(node):
@@ -69,7 +70,7 @@ def test_a_volume_grows_under_writes_and_keeps_its_connections(small_pair, ledge
     disconnections = alpha.ctl_ok("events").count("PEER_DISCONNECTED")
     with LedgerClient(ledger, alpha.uri(), region=OLD_SPACE, flush_every=20) as client:
         client.wait_acknowledged(200)
-        reply = grow(getattr(pair, leader), "+16M")
+        reply = grow(getattr(pair, leader), "+16M", overwrite="beta")
         client.wait_acknowledged(200)
     assert (reply["before_bytes"], reply["size_bytes"]) == (SMALL_BYTES, GROWN_BYTES)
     assert (client.connections, client.error_replies) == (1, [])
@@ -89,7 +90,7 @@ def test_a_peer_that_was_away_catches_up_and_the_size_outlives_a_restart(small_p
     pair, (alpha, beta) = small_pair, small_pair.nodes
     pair.start_in_sync(primary=alpha)
     beta.kill()
-    append_old_bytes(beta.backing())
+    os.truncate(beta.backing(), GROWN_BYTES - MIB)
     assert grow(alpha, GROWN_BYTES)["size_bytes"] == GROWN_BYTES
     write_everywhere(alpha, ledger)
     alpha.kill()
@@ -187,7 +188,7 @@ def test_a_device_must_hold_the_size_and_its_old_bytes_are_zeroed(small_pair, le
     assert alpha.backing().read_bytes() == before
 
     alpha.ctl_ok("disconnect", "r0")
-    grow(alpha, "32M")
+    grow(alpha, "32M", overwrite="alpha")
     write_everywhere(alpha, ledger)
     alpha.ctl_ok("connect", "r0")
     found = beta.wait_volume(lambda v: (v.get("growth") or {}).get("problem"), "cannot grow")
@@ -196,6 +197,8 @@ def test_a_device_must_hold_the_size_and_its_old_bytes_are_zeroed(small_pair, le
 
     append_old_bytes(images[1])
     subprocess.run(["losetup", "--set-capacity", beta.backing()], check=True)
+    beta.wait_volume(lambda v: v["growth"]["problem"]["code"] == "GROW_NOT_BLANK", "finds data")
+    grow(beta, "32M", overwrite="beta")
     pair.wait_in_sync()
     ledger.judge_file(beta.backing())
     assert alpha.backing().read_bytes() == beta.backing().read_bytes()

@@ -1,6 +1,6 @@
-"""The source tree of the last release, unpacked from the git history into `.cache/`.
+"""The source trees of the releases, unpacked from the git history into `.cache/`.
 
-A `Node` whose `root` is this tree runs the released `repld` and `replctl`.
+A `Node` whose `root` is such a tree runs the released `repld` and `replctl`.
 """
 
 import io
@@ -12,21 +12,22 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "5d933ce"
+#: The commit of each release.
+RELEASE_0_1, RELEASE_0_2 = "5d933ce", "d5ec730"
 
 
-def released_tree() -> Path:
-    """Return the folder with the release's packages; unpack it on first use.
+def released_tree(release: str = RELEASE_0_1) -> Path:
+    """Return the folder with a release's packages, by default the oldest. Unpack it on first use.
 
     Fails in a shallow clone, which lacks the commit: run `git fetch --unshallow`.
     """
     cache = (ROOT / ".cache").resolve()
-    tree = cache / f"release-{RELEASE}"
+    tree = cache / f"release-{release}"
     if tree.exists():
         return tree
     # `build/compiled` is a copy of the tree inside the checkout; `archive` needs the top folder.
     top = _git(ROOT, "rev-parse", "--show-toplevel").decode().strip()
-    archive = _git(top, "archive", RELEASE, "repl", "nbdserver")
+    archive = _git(top, "archive", release, "repl", "nbdserver", "deploy/systemd")
     cache.mkdir(exist_ok=True)
     unpacked = tempfile.mkdtemp(prefix="unpacking-", dir=cache)
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
@@ -37,6 +38,12 @@ def released_tree() -> Path:
     except OSError:  # a parallel test process finished first
         shutil.rmtree(unpacked)
     return tree
+
+
+def is_running(node, release):
+    """Return whether the node's worker runs the code of this release."""
+    with open(f"/proc/{node.worker_pid()}/environ") as file:
+        return f"PYTHONPATH={released_tree(release)}" in file.read()
 
 
 def _git(folder, *arguments):

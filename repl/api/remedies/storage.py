@@ -22,8 +22,8 @@ REMEDIES = {
     "`/dev/disk/by-id`.",
     "BACKING_DRBD": "After the adoption, and before the first write, erase DRBD's signature with "
     "the `wipefs` command in the text.",
-    "BACKING_LARGER": "If the rest of the backing holds data, do not grow the volume, because a "
-    "grow zeroes it. Adopt the backing again with its whole size, as the text describes. "
+    "BACKING_LARGER": "If the rest of the backing holds data of the volume, a grow cannot take "
+    "it in. Adopt the backing again with its whole size, as the text describes. "
     "Otherwise nothing needs to be done.",
     "METADATA_CORRUPT": f"If the peer has every write, run {_OVERWRITE}. If only this replica has "
     "the data, follow `replctl status VOL`.",

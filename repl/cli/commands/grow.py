@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +13,7 @@ import click
 from repl import units
 from repl.attach.growth_request import grow_attachment
 from repl.cli import names, sizes
+from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.errors import DaemonUnreachable, ReplError, UsageError, from_json
 from repl.sanitize import one_line
@@ -25,25 +27,62 @@ CLIENTS: Final = (
 
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("name", metavar="VOL", type=names.VOLUME)
-@click.argument("size", metavar="SIZE")
+@click.argument("size", metavar="SIZE", required=False)
+@click.option(
+    "--overwrite",
+    metavar="NODE",
+    type=names.NODE,
+    multiple=True,
+    help="Zero what NODE's backing holds between the old and the new size. Can be repeated.",
+)
+@click.option("--confirm", metavar="VOL", help="With --overwrite: the volume's name, repeated.")
+@click.option("--stop", is_flag=True, help="Without SIZE: stop a grow that is still checking.")
 @pass_session
-def grow(session: Session, name: str, size: str) -> None:
+def grow(
+    session: Session,
+    name: str,
+    size: str | None,
+    overwrite: tuple[str, ...],
+    confirm: str | None,
+    stop: bool,
+) -> None:
     """Grow VOL to SIZE, or by +SIZE, while it is in use. Run it on either node.
 
     It grows both replicas, then the primary's device and a mounted ext4 or XFS. To finish a grow
     that was interrupted, repeat the command with the total size.
 
-    It zeroes whatever the backings hold beyond the old size.
+    It first checks that the backings are blank between the old and the new size. If one is not,
+    it refuses and changes nothing.
     """
+    if stop and (size is not None or overwrite or confirm is not None):
+        raise click.UsageError("--stop goes without SIZE and the other options.")
+    if stop:
+        session.done(session.client.act(name, "grow-stop", {}), "")
+        return
+    if size is None:
+        raise click.UsageError("Missing argument 'SIZE'.")
+    if confirm is not None and not overwrite:
+        raise UsageError(
+            "--confirm goes with --overwrite NODE.",
+            "growing into blank space loses nothing and needs no confirmation",
+            f"replctl volume grow {name} {one_line(size)}",
+        )
     before = session.client.volume(name)
     if isinstance(before.get("problem"), dict):
         raise from_json(before["problem"])
     before_bytes = int(before["size_bytes"])
     size_bytes = _total_bytes(name, size.strip(), before_bytes)
+    request: dict[str, Any] = {"size_bytes": size_bytes}
+    if overwrite:
+        _confirm(name, overwrite, confirm, before_bytes, size_bytes)
+        request["overwrite"] = ",".join(overwrite)
+    elif sys.stdin.isatty() and sys.stderr.isatty():
+        # Only a terminal is refused beside a peer of release 0.2: scripts must keep working.
+        request["strict"] = True
     if size_bytes > before_bytes:
         old, new = units.format_size(before_bytes), units.format_size(size_bytes)
         session.say(f"Growing {name} from {old} to {new} ({size_bytes} bytes).")
-    reply = _await_grown(session, name, size_bytes)
+    reply = _await_grown(session, name, request)
     sentences = [reply["reason"]]
     if reply["volume"]["role"] == "primary" and not _has_attachment(session, name):
         # A daemon that does not run as root cannot see the device.
@@ -66,6 +105,16 @@ def grow(session: Session, name: str, size: str) -> None:
         )
 
 
+def _confirm(name: str, nodes: tuple[str, ...], given: str | None, start: int, end: int) -> None:
+    options = "".join(f" --overwrite {node}" for node in nodes)
+    stake = (
+        f"On {' and '.join(nodes)}, whatever the backing of {name} holds from byte {start} to byte "
+        f"{end} is zeroed. No undo version keeps it."
+    )
+    command = f"replctl volume grow {name} {end}{options} --confirm {name}"
+    confirm_by_name(name, given, command, lambda: stake)
+
+
 def _total_bytes(name: str, size: str, before_bytes: int) -> int:
     if size.startswith("-"):
         raise UsageError(
@@ -86,12 +135,12 @@ def _total_bytes(name: str, size: str, before_bytes: int) -> int:
         raise
 
 
-def _await_grown(session: Session, name: str, size_bytes: int) -> dict[str, Any]:
+def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[str, Any]:
     """Repeat the request until the daemon is done, and show the progress meanwhile."""
-    shown_s = 0.0
+    shown_s, size_bytes = 0.0, request["size_bytes"]
     while True:
         try:
-            reply = session.client.act(name, "grow", {"size_bytes": size_bytes})
+            reply = session.client.act(name, "grow", request)
         except ReplError as error:
             if isinstance(error, DaemonUnreachable) or error.code == "WORKER_SILENT":
                 # With +SIZE, the same command would grow the volume a second time.
@@ -103,7 +152,8 @@ def _await_grown(session: Session, name: str, size_bytes: int) -> dict[str, Any]
         if time.monotonic() - shown_s >= PROGRESS_INTERVAL_S:
             if growth.get("remaining_bytes"):
                 left = units.format_size(growth["remaining_bytes"])
-                session.say(f"Zeroing the new space: {left} left.")
+                work = "Checking" if growth.get("checking") else "Zeroing"
+                session.say(f"{work} the new space: {left} left.")
                 shown_s = time.monotonic()
             elif growth.get("waits_for"):
                 session.say(f"Waiting for {one_line(growth['waits_for'])}.")

@@ -11,7 +11,7 @@ from typing import Any
 
 from repl.core.cluster import identity, peer_names, replacement
 from repl.core.cluster.generations import Generations
-from repl.core.cluster.growth import Growth
+from repl.core.cluster.growth import HELLO_FIELDS, Growth
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.rollback import discard_unacknowledged
@@ -111,7 +111,7 @@ class Session:
             volume.commits.request(self.send_hello)
             return
         peer.my_hello = self._build_hello()
-        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello))
+        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello) | HELLO_FIELDS)
         self._try_decide()
 
     def down(self, reason: str, *, broken: bool = False) -> None:
@@ -222,6 +222,7 @@ class Session:
         theirs = peer.their_hello
         peer_names.on_hello(peer, theirs.node_id)
         peer.cannot_grow = not theirs.can_grow
+        self._growth.on_hello(peer, Fields("HELLO", body))
         # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
         if not self._volume.is_changing_generation and replacement.needs_confirmation(
             peer, theirs, decide(self._build_hello(), theirs)

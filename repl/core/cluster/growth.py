@@ -5,17 +5,21 @@ The other node follows, as it would after an absence. So a crash at any point ne
 its own.
 
 The served-size rule: clients get a size only when every member has stored it. Any member may be
-promoted, and a client must never find the volume smaller. See docs/internals/growth.md.
+promoted, and a client must never find the volume smaller.
+
+A confirmation to overwrite names its nodes, and ends with its command. So a node that follows never
+has one. See docs/internals/growth.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Set
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final
 
 from repl.core.cluster.resizing import Resizing, Then
-from repl.core.model.growth import Step
+from repl.core.model.growth import NOT_BLANK, GrowOrder, Step
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
@@ -28,7 +32,9 @@ from repl.units import format_size
 #: replica has grown, because the peer cannot be promoted during a handshake.
 FOLLOW_WAIT_S: Final = 1.0
 #: The codes with which a peer refuses a step. Any other is shown as the first.
-_PEER_CODES: Final = ("GROW_INCOMPLETE", "GROW_NO_ROOM", "VOLUME_BUSY", "DISK_FAILED")
+_PEER_CODES: Final = ("GROW_INCOMPLETE", "GROW_NO_ROOM", "VOLUME_BUSY", "DISK_FAILED", NOT_BLANK)
+#: What HELLO says about a node that keeps the blank-space rule. Release 0.2 zeroes without a check.
+HELLO_FIELDS: Final = {"checks_blank": True}
 _TEXT_CHARACTERS_MAX: Final = 2000
 
 
@@ -37,13 +43,18 @@ class _Command:
     """The `volume grow` in progress on this node."""
 
     size_bytes: int
+    #: The nodes whose new space may be zeroed.
+    overwrite: frozenset[str]
     #: The numbers to answer. A repeated command joins the running one.
     numbers: list[int]
     #: The peers that were connected at its start.
     peers: list[Peer]
+    step: Step = Step.CHECK
+    #: The first refusal of this step, or an operator's stop. The other checks then end early.
+    refusal: Verdict | None = None
     #: Since when the size is stored here and the command waits for a peer; else None.
     waits_since_s: float | None = None
-    #: What each peer has left to zero.
+    #: What each peer has left to check or zero.
     remaining_bytes: dict[str, int] = field(default_factory=dict)
 
 
@@ -59,6 +70,8 @@ class Growth:
         self._asked: dict[str, Then] = {}
         #: The peers whose GROW this node is working on.
         self._asking: set[str] = set()
+        #: The peers whose last HELLO was from a release that zeroes its new space unchecked.
+        self._unchecking: set[str] = set()
         #: The peer's size that this replica is taking, or 0; and since when.
         self._following_bytes = 0
         self._following_since_s = 0.0
@@ -67,18 +80,18 @@ class Growth:
 
     # The command.
 
-    def grow(self, number: int, size_bytes: int) -> None:
+    def grow(self, number: int, order: GrowOrder) -> None:
         """Grow the volume. A size that it has already only repeats the last steps."""
-        volume, running = self._volume, self._command
-        if running is not None and running.size_bytes == size_bytes:
+        volume, running, size_bytes = self._volume, self._command, order.size_bytes
+        if running and running.size_bytes == size_bytes and order.overwrite <= running.overwrite:
             running.numbers.append(number)
             return
-        refusal = self._refusal(size_bytes)
+        refusal = self._refusal(size_bytes) or self._refusal_of_overwriting(order)
         if refusal is not None:
             volume.answer(number, refusal)
             return
         peers = [peer for peer in volume.peers.values() if peer.phase in AGREED]
-        command = self._command = _Command(size_bytes, [number], peers)
+        command = self._command = _Command(size_bytes, order.overwrite, [number], peers)
         volume.outbox.changed = True
 
         def prepare() -> None:
@@ -88,6 +101,24 @@ class Growth:
             self.local.store(size_bytes, self._on_stored)
 
         self._everywhere(command, Step.CHECK, prepare)
+
+    def stop(self, number: int) -> None:
+        """Stop a command of either node that is still in its check."""
+        volume, command, job = self._volume, self._command, self.local.running
+        status = f"replctl status {volume.name}"
+        verdict = granted(f"The grow of {volume.name} stops. Nothing has changed.")
+        if command is not None and command.step is Step.CHECK:
+            command.refusal = self._incomplete(
+                "an operator has stopped it, and nothing has changed"
+            )
+        elif self._asking and job is not None and job.step is Step.CHECK:
+            self.local.stop_check()
+        elif command is not None or job is not None:
+            why = "only the check of a command can be stopped, and the grow is past that"
+            verdict = refused("VOLUME_BUSY", why, f"wait until it has ended: {status}")
+        else:
+            verdict = refused("ALREADY", f"{volume.node} is not working on a grow", status)
+        volume.answer(number, verdict)
 
     def _refusal(self, size_bytes: int) -> Verdict | None:
         volume, record = self._volume, self._volume.record
@@ -99,6 +130,8 @@ class Growth:
         if self._command is not None:
             why = f"it is growing to {self._command.size_bytes} bytes"
             return refused("VOLUME_BUSY", why, f"wait until that has ended: {status}")
+        if self._problem and self._problem[0] == size_bytes and self._problem[1].code == NOT_BLANK:
+            return None  # the peer has this size, and this replica only waits for a confirmation
         for peer in volume.peers.values():
             if (refusal := _refusal_by_peer(peer, size_bytes)) is not None:
                 return refusal
@@ -110,28 +143,83 @@ class Growth:
             return refused("PEER_NOT_IN_SYNC", why, next_step)
         return None
 
+    def _refusal_of_overwriting(self, order: GrowOrder) -> Verdict | None:
+        """Refuse a confirmation that cannot reach its node, and a peer that would need none."""
+        volume, size_bytes = self._volume, order.size_bytes
+        for name in sorted(order.overwrite - {volume.node}):
+            if name not in volume.peers:
+                why = f"its nodes are {', '.join([volume.node, *volume.peers])}, not {name!r}"
+                return refused("NO_SUCH_PEER", why)
+            if volume.peers[name].phase not in AGREED and name not in self._unchecking:
+                why = f"{name} is not connected, and a confirmation is not kept for later"
+                next_step = (
+                    f"leave out --overwrite {name}. If {name} finds data behind the volume's end, "
+                    f"it keeps it; then see on {name}: replctl status {volume.name}"
+                )
+                return refused("PEER_NOT_IN_SYNC", why, next_step)
+        if (order.strict or order.overwrite) and size_bytes > volume.size_bytes:
+            for name in sorted(self._unchecking - order.overwrite):
+                why = f"{name} runs a version of repld that zeroes the new space without a check"
+                next_step = (
+                    f"upgrade {name}, then repeat the command; or, if its backing holds nothing of "
+                    f"value behind byte {volume.size_bytes}: "
+                    + self._confirming_command(size_bytes, order.overwrite | {name})
+                )
+                return refused("PEER_TOO_OLD", why, next_step)
+        return None
+
+    def _confirming_command(self, size_bytes: int, nodes: Iterable[str]) -> str:
+        name, options = self._volume.name, "".join(f" --overwrite {n}" for n in sorted(nodes))
+        return f"replctl volume grow {name} {size_bytes}{options} --confirm {name}"
+
+    def _offer_confirmation(self, verdict: Verdict, size_bytes: int, nodes: Set[str]) -> Verdict:
+        """Add the confirming command to a refusal for data in the new space."""
+        if verdict.code != NOT_BLANK:
+            return verdict
+        command = self._confirming_command(size_bytes, nodes)
+        offer = f"to zero it for good, run on {self._volume.node}: {command}"
+        return replace(verdict, next_step=f"{verdict.next_step}; {offer}")
+
     def _everywhere(self, command: _Command, step: Step, then: Callable[[], None]) -> None:
         """Run a step here and on the connected peers. End the command unless all succeed."""
-        peers = [peer for peer in command.peers if peer.size_bytes < command.size_bytes]
-        verdicts: list[Verdict] = []
+        node, size_bytes, command.step = self._volume.node, command.size_bytes, step
+        peers = [peer for peer in command.peers if peer.size_bytes < size_bytes]
+        verdicts: dict[str, Verdict] = {}
 
-        def done(verdict: Verdict) -> None:
-            verdicts.append(verdict)
+        def done(name: str, verdict: Verdict) -> None:
+            verdicts[name] = verdict
+            if command.refusal is None and not verdict.ok:
+                command.refusal = verdict
             if len(verdicts) <= len(peers):
                 return
-            refusal = next((each for each in verdicts if not each.ok), None)
-            if refusal is None:
+            if command.refusal is None:
                 then()
             else:
-                self._end(refusal)
+                self._end(self._refusal_of_step(command, verdicts))
 
         for peer in peers:
-            self._ask(peer, step, command.size_bytes, done)
-        self.local.run(step, command.size_bytes, done)
+            self._ask(peer, step, size_bytes, partial(done, peer.name))
+        self.local.run(
+            step, size_bytes, partial(done, node), is_confirmed=node in command.overwrite
+        )
+
+    def _refusal_of_step(self, command: _Command, verdicts: dict[str, Verdict]) -> Verdict:
+        """Return one refusal for all nodes. It asks for no confirmation while one lacks room."""
+        assert command.refusal is not None
+        if command.refusal.code != NOT_BLANK:
+            return command.refusal
+        if lack := next((each for each in verdicts.values() if each.code == "GROW_NO_ROOM"), None):
+            return lack
+        found = {name: each for name, each in sorted(verdicts.items()) if each.code == NOT_BLANK}
+        why = "; ".join(each.reason for each in found.values())
+        verdict = refused(NOT_BLANK, why, "; ".join(each.next_step for each in found.values()))
+        return self._offer_confirmation(verdict, command.size_bytes, command.overwrite.union(found))
 
     def _on_stored(self, verdict: Verdict) -> None:
         assert self._command is not None
         if verdict.ok:
+            if self._problem and self._problem[0] == self._volume.size_bytes:
+                self._problem = None
             self._command.waits_since_s = self._volume.now
             self.update()
         else:
@@ -170,13 +258,18 @@ class Growth:
                 if peer.phase is Phase.SPLIT_BRAIN:
                     state = "is in a split-brain with this node. Its replica grows all the same"
                 sentences.append(
-                    f"{peer.name} {state}, if its backing can hold {command.size_bytes} bytes."
+                    f"{peer.name} {state}, if its backing can hold {command.size_bytes} bytes"
+                    + ("." if peer.name in self._unchecking else " and is blank in the new space.")
                 )
+            if peer.name in self._unchecking:
+                sentences.append(f"The release on {peer.name} zeroes new space without a check.")
         self._end(granted(" ".join(filter(None, sentences))) if verdict.ok else verdict)
 
     def _end(self, verdict: Verdict) -> None:
         command, self._command = self._command, None
         assert command is not None
+        if not verdict.ok:
+            self.local.forget()
         for number in command.numbers:
             self._volume.answer(number, verdict)
 
@@ -191,8 +284,18 @@ class Growth:
         if peer.phase not in AGREED or peer.cannot_grow:
             then(self._incomplete(f"the connection to {peer.name} was lost"))
             return
+        assert self._command is not None
         self._asked[peer.name] = then
-        peer.send_control(Type.GROW, {"step": step.value, "size_bytes": size_bytes})
+        overwrite = peer.name in self._command.overwrite
+        body = {"step": step.value, "size_bytes": size_bytes, "overwrite": overwrite}
+        peer.send_control(Type.GROW, body)
+
+    def on_hello(self, peer: Peer, fields: Fields) -> None:
+        """Note whether the peer keeps the blank-space rule."""
+        if peer.cannot_grow or (fields.has("checks_blank") and fields.flag("checks_blank")):
+            self._unchecking.discard(peer.name)
+        else:
+            self._unchecking.add(peer.name)
 
     def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle GROW_ANSWER: the progress or the result of the step that the peer was asked."""
@@ -212,6 +315,11 @@ class Growth:
         """Handle GROW: carry out a step of the peer's command, and answer."""
         volume = self._volume
         name, size_bytes = fields.text("step", 40), fields.number("size_bytes")
+        if name == "stop":  # it may have crossed the answer
+            if peer.name in self._asking:
+                self.local.stop_check()
+            return
+        is_confirmed = fields.has("overwrite") and fields.flag("overwrite")
         step = next((each for each in Step if each.value == name), None)
         if step is None or peer.their_hello is None or peer.name in self._asking:
             raise PeerError("GROW: not expected now")
@@ -219,8 +327,12 @@ class Growth:
         connection = peer.connection_number
 
         def answer(verdict: Verdict) -> None:
-            if peer.connection_number == connection:
+            if peer.connection_number != connection:
+                self.local.forget()
+            else:
                 self._asking.discard(peer.name)
+                if peer.name in self._unchecking:  # its replctl cannot confirm
+                    verdict = self._offer_confirmation(verdict, size_bytes, {volume.node})
                 reason = verdict.reason[:_TEXT_CHARACTERS_MAX]
                 next_step = verdict.next_step[:_TEXT_CHARACTERS_MAX]
                 body = {"code": verdict.code, "reason": reason, "next": next_step}
@@ -231,11 +343,14 @@ class Growth:
         elif step is Step.CHECK and (refusal := _refusal_by_peer(peer, size_bytes)) is not None:
             answer(refusal)
         else:
-            self.local.run(step, size_bytes, answer)
+            self.local.run(step, size_bytes, answer, is_confirmed=is_confirmed)
 
     def connection_ended(self, peer: Peer) -> None:
-        """Give up the step that the peer was asked."""
-        self._asking.discard(peer.name)
+        """Give up the steps that either node was asked, and what they have found."""
+        self.local.forget()
+        if peer.name in self._asking:
+            self._asking.remove(peer.name)
+            self.local.stop_check()
         if (then := self._asked.pop(peer.name, None)) is not None:
             then(self._incomplete(f"the connection to {peer.name} was lost"))
 
@@ -260,13 +375,16 @@ class Growth:
     def _followed(self, peer: Peer, verdict: Verdict) -> None:
         volume = self._volume
         size_bytes, self._following_bytes = self._following_bytes, 0
-        if not verdict.ok and self._problem is None:
+        verdict = self._offer_confirmation(verdict, size_bytes, {volume.node})
+        if not verdict.ok and (self._problem is None or self._problem[1].code != verdict.code):
             text = f"{volume.node} cannot take the size of {peer.name}'s replica: {verdict.reason}"
             volume.emit("GROW_FAILED", text, peer=peer.name, size_bytes=size_bytes)
         self._problem = None if verdict.ok else (size_bytes, verdict)
         volume.outbox.changed = True
         if not verdict.ok and not volume.failed and self._wanted_by(peer):
-            _refuse(peer, verdict.code, f"{verdict.reason}; {verdict.next_step}")
+            # GOODBYE would cut these commands short. The peer has advice of its own for the code.
+            advice = "" if verdict.code == NOT_BLANK else f"; {verdict.next_step}"
+            _refuse(peer, verdict.code, verdict.reason + advice)
 
     def _wanted_by(self, peer: Peer) -> int:
         """Return the size that this replica must take for the connected peer, or 0."""
@@ -313,21 +431,30 @@ class Growth:
             # A flush needs the member too, and so starts the peer-loss rule.
             self._writes.barrier(Waiter.FLUSH, lambda: None)
         command, timeouts = self._command, volume.timeouts
+        if command is not None and command.refusal is not None and command.step is Step.CHECK:
+            self._stop_checks(command)
         if command is not None and command.waits_since_s is not None:
             awaited = self._awaited(command)
             limit_s = timeouts.meeting_s + 3 * timeouts.peer_timeout_s
             if awaited is not None and volume.now - command.waits_since_s > limit_s:
-                self._give_up(f"{volume.node} has stored the size, but {awaited.name} has not")
+                why = f"{volume.node} has stored the size, but {awaited.name} has not reported it"
+                self._give_up(why)
+
+    def _stop_checks(self, command: _Command) -> None:
+        self.local.stop_check()
+        for peer in command.peers:
+            if peer.name in self._asked and peer.name not in self._unchecking:
+                peer.send_control(Type.GROW, {"step": "stop", "size_bytes": command.size_bytes})
 
     def _tick_peer(self, peer: Peer) -> None:
         volume, local = self._volume, self.local
-        if peer.name in self._asking and local.preparing_bytes:
+        if peer.name in self._asking and local.running:
             peer.send_control(Type.GROW_ANSWER, {"remaining_bytes": local.remaining_bytes})
         if not (wanted := self._wanted_by(peer)):
             return
         if not self._following_bytes:
             self.follow(peer, wanted)
-        is_slow = local.preparing_bytes and volume.now - self._following_since_s > FOLLOW_WAIT_S
+        is_slow = local.running and volume.now - self._following_since_s > FOLLOW_WAIT_S
         if is_slow and peer.phase is Phase.HANDSHAKE:
             sentence = f"its replica is growing to {wanted} bytes, and it returns by itself"
             _refuse(peer, "VOLUME_BUSY", sentence)
@@ -338,13 +465,16 @@ class Growth:
 
     def status(self) -> dict[str, Any] | None:
         """Return the `growth` object of the status; None unless the size is changing."""
-        volume, command = self._volume, self._command
+        volume, command, job = self._volume, self._command, self.local.running
         member = self._smaller_peer()
         failed_bytes, problem = self._problem or (0, None)
+        if problem is not None and problem.code == NOT_BLANK and self.local.remaining_bytes:
+            problem = None  # the data is gone, or is being zeroed
+        work = job or command
         size_bytes = (
             (command.size_bytes if command is not None else 0)
             or self._following_bytes
-            or self.local.preparing_bytes
+            or (job.size_bytes if job is not None else 0)
             or failed_bytes
             or (volume.size_bytes if member is not None else 0)
         )
@@ -354,6 +484,7 @@ class Growth:
         return {
             "size_bytes": size_bytes,
             "remaining_bytes": max([self.local.remaining_bytes, *on_peers]),
+            "checking": work is not None and work.step is Step.CHECK,
             "waits_for": None if member is None else member.name,
             "problem": problem
             and {"code": problem.code, "why": problem.reason, "next": problem.next_step},

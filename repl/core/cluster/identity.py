@@ -40,6 +40,11 @@ _FIXES = {
         "--lose-data {volume}"
     ),
     "GROW_NO_ROOM": "see what the backing of {peer} needs, on {peer}: replctl status {volume}",
+    "GROW_NOT_BLANK": (
+        "save that data, or give {peer} another backing (see on {peer}: replctl status {volume}); "
+        "to zero it for good, run on {peer}: replctl volume grow {volume} {size} "
+        "--overwrite {peer} --confirm {volume}"
+    ),
     "VOLUME_BUSY": "wait; to see the progress, on {peer}: replctl status {volume}",
     "disconnected": "on {peer}: replctl connect {volume}",
     "stopped": "see how to start it, on {peer}: replctl status {volume}",
@@ -53,7 +58,9 @@ def refusal_and_fix(peer: Peer) -> tuple[str, str]:
     volume, peer_name = peer.volume, peer.name
     fix = _FIXES.get(peer.refusal_code, _FIX_OTHERWISE)
     why = f"{peer_name} refuses the connection: {peer.refusal}"
-    return why, fix.format(volume=volume.name, node=volume.node, peer=peer_name)
+    return why, fix.format(
+        volume=volume.name, node=volume.node, peer=peer_name, size=volume.size_bytes
+    )
 
 
 #: Origins of single-member generations that an operator forced and is responsible for.

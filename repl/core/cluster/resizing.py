@@ -2,7 +2,10 @@
 
 The zero-first rule: the new space reads as zeroes durably before the new size is stored. Two
 replicas that were equal are then equal again once both have grown, whichever grows first. So a new
-size needs neither a generation nor a resync. See docs/internals/growth.md.
+size needs neither a generation nor a resync.
+
+The blank-space rule: the new space is zeroed only if the step carries an operator's confirmation.
+Otherwise a CHECK must have found it blank. See docs/internals/growth.md.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ Then = Callable[[Verdict], None]
 class Resizing:
     """The steps on the local replica. All but FINISH run one at a time, in their order.
 
-    A PREPARE zeroes everything beyond the stored size, so it must never overlap a change of it.
+    A PREPARE may zero everything beyond the stored size, so it must never overlap a change of it.
     """
 
     def __init__(self, volume: VolumeState) -> None:
@@ -31,21 +34,27 @@ class Resizing:
         self._is_busy = False
         self._number = 0
         self._jobs: dict[int, Then] = {}
-        #: The size for which the last PREPARE succeeded, and whether it zeroed the new space.
-        self._prepared: tuple[int, bool] | None = None
-        #: The size that the running PREPARE works towards, or 0; and what it has left to do.
-        self.preparing_bytes = self.remaining_bytes = 0
+        #: The size up to which the new space is known to be blank, and the step that showed it.
+        self._blank: tuple[int, Step] | None = None
+        #: The CHECK or PREPARE that is running, and what it has left to do.
+        self.running: GrowthJob | None = None
+        self.remaining_bytes = 0
+        self._is_stoppable = self._is_stopping = False
 
-    def run(self, step: Step, size_bytes: int, then: Then) -> None:
-        """Carry out a step of a grow, and call `then` with the result."""
+    def run(self, step: Step, size_bytes: int, then: Then, *, is_confirmed: bool = False) -> None:
+        """Carry out a step of a command, and call `then` with the result.
+
+        `is_confirmed` means that an operator has given up what this node's new space holds.
+        """
         if step is Step.FINISH:
             self._start(step, size_bytes, then)
         else:
-            self._queue(lambda: self._grow_step(step, size_bytes, self._ending(then)))
+            self._queue(lambda: self._grow_step(step, size_bytes, is_confirmed, self._ending(then)))
 
     def store(self, size_bytes: int, then: Then, *, may_shrink: bool = False) -> None:
         """Prepare the size unless that is done, store it, and call `then` with the result.
 
+        It refuses new space that is not blank.
         A replica that is larger already stays so, unless `may_shrink` and its size is still open.
         """
         self._queue(lambda: self._store(size_bytes, may_shrink, self._ending(then)))
@@ -53,6 +62,20 @@ class Resizing:
     def on_done(self, number: int, verdict: Verdict) -> None:
         """Take the result of a job."""
         self._jobs.pop(number)(verdict)
+
+    def on_progress(self, remaining_bytes: int) -> bool:
+        """Take the progress of the running job, and return whether it is to go on."""
+        if self.running is not None:
+            self.remaining_bytes = remaining_bytes
+        return not self._is_stopping
+
+    def stop_check(self) -> None:
+        """End the CHECK of a command early, if one is running."""
+        self._is_stopping = self._is_stoppable
+
+    def forget(self) -> None:
+        """Stop relying on earlier steps: another program may write to the space from now on."""
+        self._blank = None
 
     def _queue(self, work: Callable[[], None]) -> None:
         self._waiting.append(work)
@@ -71,30 +94,25 @@ class Resizing:
 
         return end
 
-    def _start(self, step: Step, size_bytes: int, then: Then) -> None:
+    def _start(
+        self, step: Step, size_bytes: int, then: Then, overwrites: bool = False
+    ) -> GrowthJob:
         self._number += 1
         self._jobs[self._number] = then
-        self._volume.outbox.add_growth(
-            GrowthJob(self._number, step, size_bytes, self._needs_zeroes)
-        )
+        job = GrowthJob(self._number, step, size_bytes, overwrites)
+        self._volume.outbox.add_growth(job)
+        return job
 
-    @property
-    def _needs_zeroes(self) -> bool:
-        record = self._volume.record
-        return not record.fresh or record.known_zeroes
-
-    def _is_prepared(self, size_bytes: int) -> bool:
-        return self._prepared in ((size_bytes, True), (size_bytes, self._needs_zeroes))
-
-    def _grow_step(self, step: Step, size_bytes: int, then: Then) -> None:
+    def _grow_step(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:
         if size_bytes <= self._volume.size_bytes:
             then(granted(""))
         elif (refusal := self._refusal()) is not None:
             then(refusal)
         elif step is Step.CHECK:
-            self._start(step, size_bytes, then)
+            self._is_stoppable = True
+            self._work(step, size_bytes, is_confirmed, then)
         else:
-            self._prepare(size_bytes, then)
+            self._prepare(size_bytes, is_confirmed, then)
 
     def _refusal(self) -> Verdict | None:
         volume = self._volume
@@ -105,17 +123,39 @@ class Resizing:
             return refused("VOLUME_BUSY", f"{volume.node} is being stopped", "repeat the command")
         return None
 
-    def _prepare(self, size_bytes: int, then: Then) -> None:
-        volume, is_zeroed = self._volume, self._needs_zeroes
+    def _may_take(self, size_bytes: int) -> bool:
+        """Return whether this size is known to cover no data behind the volume's end."""
+        is_blank = self._blank is not None and self._blank[0] == size_bytes
+        return is_blank or size_bytes < self._volume.size_bytes
 
-        def prepared(verdict: Verdict) -> None:
-            self._prepared = (size_bytes, is_zeroed) if verdict.ok else None
-            self.preparing_bytes = self.remaining_bytes = 0
+    def _is_prepared(self, size_bytes: int) -> bool:
+        return self._blank == (size_bytes, Step.PREPARE)
+
+    def _prepare(self, size_bytes: int, is_confirmed: bool, then: Then) -> None:
+        def checked(verdict: Verdict) -> None:
+            if verdict.ok:
+                self._grow_step(Step.PREPARE, size_bytes, False, then)
+            else:
+                then(verdict)
+
+        if is_confirmed or self._may_take(size_bytes):
+            self._work(Step.PREPARE, size_bytes, is_confirmed, then)
+        else:
+            self._work(Step.CHECK, size_bytes, False, checked)
+
+    def _work(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:
+        is_check = step is Step.CHECK
+        assert is_check or is_confirmed or self._may_take(size_bytes), "blank-space rule"
+
+        def done(verdict: Verdict) -> None:
+            has_looked = not (is_check and is_confirmed)
+            self._blank = (size_bytes, step) if verdict.ok and has_looked else None
+            self.running, self.remaining_bytes = None, 0
+            self._is_stoppable = self._is_stopping = False
             then(verdict)
 
-        self._prepared, self.preparing_bytes = None, size_bytes
-        self.remaining_bytes = max(0, size_bytes - volume.size_bytes)
-        self._start(Step.PREPARE, size_bytes, prepared)
+        self._blank = None
+        self.running = self._start(step, size_bytes, done, is_confirmed)
 
     def _store(self, size_bytes: int, may_shrink: bool, then: Then) -> None:
         volume = self._volume
@@ -132,14 +172,14 @@ class Resizing:
         elif (refusal := self._refusal()) is not None:
             then(refusal)
         elif not self._is_prepared(size_bytes):
-            self._prepare(size_bytes, prepared)
+            self._prepare(size_bytes, False, prepared)
         else:
             self._commit(size_bytes, then)
 
     def _commit(self, size_bytes: int, then: Then) -> None:
         volume, before_bytes = self._volume, self._volume.size_bytes
         assert self._is_prepared(size_bytes), "zero-first rule: the new space is not prepared"
-        self._prepared = None
+        self._blank = None
         for peer in volume.peers.values():
             if not _survives_resize(peer):
                 peer.drop("this replica's size changes: the handshake begins anew")

@@ -1,17 +1,32 @@
-"""The work that a change of size asks of the core's caller."""
+"""An operator's order to grow, and the work that a change of size asks of the core's caller."""
 
 from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from typing import Final
+
+#: The code of a CHECK that has found data in the new space, or could not read it.
+NOT_BLANK: Final = "GROW_NOT_BLANK"
+
+
+@dataclass(frozen=True, slots=True)
+class GrowOrder:
+    """What `replctl volume grow` asks for."""
+
+    size_bytes: int
+    #: The nodes on which the operator gives up whatever the new space holds.
+    overwrite: frozenset[str] = frozenset()
+    #: Refuse if a peer would zero its new space unchecked. Any name in `overwrite` implies it.
+    strict: bool = False
 
 
 class Step(enum.Enum):
     """A step of a grow on one node. The values appear in GROW frames."""
 
-    #: Find out whether the node has room for the size. Change nothing.
+    #: Find out whether the node has room for the size, and the new space is blank. Change nothing.
     CHECK = "check"
-    #: Check again, then make the new space exist and read as zeroes, durably.
+    #: Check the room again, then make the new space exist and read as zeroes, durably.
     PREPARE = "prepare"
     #: Grow the device that is attached on the primary, and its filesystem.
     FINISH = "finish"
@@ -27,5 +42,6 @@ class GrowthJob:
     number: int
     step: Step
     size_bytes: int
-    #: False for a replica that a full resync will overwrite anyway.
-    needs_zeroes: bool = True
+    #: If true, CHECK does not read the new space, and PREPARE zeroes it. Otherwise CHECK refuses
+    #: space that is not blank, and PREPARE writes nothing there.
+    overwrites: bool = False

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from nbdserver.connection import Connection
 from repl.config import kinds
+from repl.core.model.growth import GrowOrder
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.errors import UsageError
@@ -26,17 +27,19 @@ class GrowCommand:
 
     def __init__(self, data_path: DataPath) -> None:
         self._data_path = data_path
-        self._tasks: dict[int, asyncio.Task[Verdict]] = {}
+        self._tasks: dict[GrowOrder, asyncio.Task[Verdict]] = {}
 
     async def request(self, args: commands.Args) -> dict[str, Any]:
         """Start or continue to wait for the grow to `size_bytes`. Raises ReplError."""
         volume, size_bytes = self._data_path.volume, int(args["size_bytes"])
         _check_size(volume.name, size_bytes)
-        task = self._tasks.get(size_bytes) or self._start(size_bytes)
+        nodes = frozenset(filter(None, str(args.get("overwrite", "")).split(",")))
+        order = GrowOrder(size_bytes, nodes, bool(args.get("strict")))
+        task = self._tasks.get(order) or self._start(order)
         await asyncio.wait([task], timeout=WAIT_S)
         if not task.done():
             return {"done": False, "size_bytes": volume.served_bytes, "reason": ""}
-        self._forget(size_bytes, task)
+        self._forget(order, task)
         verdict = task.result()
         what = f"Cannot grow {volume.name} to {size_bytes} bytes"
         if volume.size_bytes == size_bytes:
@@ -44,20 +47,27 @@ class GrowCommand:
         commands.require_granted(what, verdict)
         return {"done": True, "size_bytes": volume.served_bytes, "reason": verdict.reason}
 
-    def _start(self, size_bytes: int) -> asyncio.Task[Verdict]:
+    async def stop(self) -> dict[str, Any]:
+        """Stop a grow that is still checking. Raises ReplError."""
+        volume = self._data_path.volume
+        verdict = await commands.ask(lambda answer: self._data_path.ask(volume.stop_grow, answer))
+        commands.require_granted(f"Cannot stop a grow of {volume.name}", verdict)
+        return {"reason": verdict.reason}
+
+    def _start(self, order: GrowOrder) -> asyncio.Task[Verdict]:
         data_path, loop = self._data_path, asyncio.get_running_loop()
 
         def ask(answer: commands.Answer) -> None:
-            data_path.ask(lambda number: data_path.volume.grow(number, size_bytes), answer)
+            data_path.ask(lambda number: data_path.volume.grow(number, order), answer)
 
         task = loop.create_task(commands.ask_with_retries(ask))
-        task.add_done_callback(lambda _: loop.call_later(KEPT_S, self._forget, size_bytes, task))
-        self._tasks[size_bytes] = task
+        task.add_done_callback(lambda _: loop.call_later(KEPT_S, self._forget, order, task))
+        self._tasks[order] = task
         return task
 
-    def _forget(self, size_bytes: int, task: asyncio.Task[Verdict]) -> None:
-        if self._tasks.get(size_bytes) is task:
-            del self._tasks[size_bytes]
+    def _forget(self, order: GrowOrder, task: asyncio.Task[Verdict]) -> None:
+        if self._tasks.get(order) is task:
+            del self._tasks[order]
 
 
 def _check_size(name: str, size_bytes: int) -> None:

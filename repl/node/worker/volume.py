@@ -373,9 +373,10 @@ class ServedVolume:
             return {"reason": verdict.reason, "volume": self.status()}
         if verb in VERIFY_COMMANDS:
             return await VERIFY_COMMANDS[verb](engine, args)
-        if verb == "grow":
+        if verb in ("grow", "grow-stop"):
             assert self._grow is not None
-            return await self._grow.request(args) | {"volume": self.status()}
+            reply = await (self._grow.request(args) if verb == "grow" else self._grow.stop())
+            return reply | {"volume": self.status()}
         if verb in undo_commands.UNDO_VERBS:
             assert self._store is not None
             return await undo_commands.request(engine, self._store, verb, args)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from nbdserver.disk.threads import IoThreads
-from repl.core.model.growth import GrowthJob, Step
+from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.errors import ReplError
 from repl.store import growth
@@ -22,11 +23,11 @@ class Core(Protocol):
     node: str
 
     def growth_done(self, number: int, verdict: Verdict) -> None: ...
-    def growth_progress(self, remaining_bytes: int) -> None: ...
+    def growth_progress(self, remaining_bytes: int) -> bool: ...
 
 
-class _Closed(Exception):
-    """The volume is being closed, so the job stops."""
+class _Stopped(Exception):
+    """The volume is being closed, or the core no longer wants the job."""
 
 
 class Grower:
@@ -48,6 +49,9 @@ class Grower:
         self._thread: IoThreads | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_closed = False
+        self._unwanted: GrowthJob | None = None
+        #: Where the last check found data. A node that keeps it checks again in every handshake.
+        self._found_bytes = 0
 
     def start(self, job: GrowthJob) -> None:
         """Begin a job. The core hears of its end in a later turn."""
@@ -68,16 +72,22 @@ class Grower:
             self._thread.close()
 
     def _work(self, job: GrowthJob) -> None:
-        store, size_bytes, progress = self._store, job.size_bytes, self._on_progress
+        store, size_bytes, progress = self._store, job.size_bytes, partial(self._on_progress, job)
         growth.check_room(store, size_bytes)
         if job.step is Step.PREPARE:
             growth.check_no_data_is_cut(store, self._volume.name, size_bytes, progress)
-            growth.prepare(store, size_bytes, progress, needs_zeroes=job.needs_zeroes)
+            growth.prepare(store, size_bytes, progress, needs_zeroes=job.overwrites)
+        elif not job.overwrites:
+            growth.check_blank(store.backing, size_bytes, progress, self._found_bytes)
 
-    def _on_progress(self, remaining_bytes: int) -> None:
-        if self._is_closed:
-            raise _Closed
-        self._loop.call_soon_threadsafe(self._volume.growth_progress, remaining_bytes)
+    def _on_progress(self, job: GrowthJob, remaining_bytes: int) -> None:
+        if self._is_closed or job is self._unwanted:
+            raise _Stopped
+        self._loop.call_soon_threadsafe(self._report_progress, job, remaining_bytes)
+
+    def _report_progress(self, job: GrowthJob, remaining_bytes: int) -> None:
+        if not self._volume.growth_progress(remaining_bytes):
+            self._unwanted = job
 
     def _on_worked(self, job: GrowthJob, error: Exception | None) -> None:
         if self._is_closed:
@@ -86,6 +96,13 @@ class Grower:
         if isinstance(error, growth.NoRoom):
             why, next_step = f"on {node}, {error.why}", f"on {node}, {error.next_step}"
             verdict = refused("GROW_NO_ROOM", why, next_step)
+        elif isinstance(error, growth.NotBlank):
+            self._found_bytes = error.found_bytes
+            verdict = refused(NOT_BLANK, f"on {node}, {error.why}", f"on {node}, {error.next_step}")
+        elif isinstance(error, _Stopped):
+            why = f"on {node}, the check was stopped, and nothing has changed"
+            repeat = f"replctl volume grow {self._volume.name} {job.size_bytes}"
+            verdict = refused("GROW_INCOMPLETE", why, f"to begin again: {repeat}")
         elif isinstance(error, OSError):
             path = error.filename or self._store.backing.path
             why = f"on {node}, the new space cannot be prepared: {path}: {error.strerror or error}"
