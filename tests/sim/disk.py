@@ -161,8 +161,9 @@ class DataDisk(SectorDisk):
     def __init__(self, size_bytes: int) -> None:
         super().__init__(size_bytes)
         self.allocated = bytearray((size_bytes + BLOCK_BYTES - 1) // BLOCK_BYTES)
-        #: Beyond this offset the disk holds old bytes; see `growth_work.py`.
-        self.zeroed_bytes = size_bytes
+        #: The sectors behind the volume's end that hold data, by offset, and whether an operator
+        #: has given each up; see `growth_work.py`.
+        self.old_sectors: dict[int, bool] = {}
 
     def write(self, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Write data; its blocks are holes no more."""

@@ -228,7 +228,7 @@ class DiskWork:
                 return
             node.effect()
             node.meta = successor
-            growth_work.show_new_space(node.data, record.size_bytes)
+            growth_work.show_new_space(node, record.size_bytes)
             node.effect()
             for look in node.world.on_record:
                 look()

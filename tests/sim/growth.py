@@ -6,10 +6,12 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.model.verdict import Verdict
+from repl.core.model.growth import GrowOrder
+from repl.core.model.states import Phase
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.disk import SECTOR_BYTES
+from tests.sim.growth_work import order
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.violation import Rule, Violation
 
@@ -44,6 +46,9 @@ def with_growth(plan: Plan) -> Plan:
             name = choice.choice(("grow", "grow", "grow", "no-room"))
             wait_s = choice.choice((0.0, 0.001, 0.01, 0.05, 0.5, 3.0)) * choice.random()
             group = [Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))]
+            # Old data has many grows refused, so half of the seeds go without it.
+            if plan.seed in SEEDS and plan.seed % 2:
+                group = _with_old_data(group[0], choice)
             if choice.random() < 0.5:
                 strike = choice.choice(STRIKES)
                 values = ACTIONS[strike].draw(choice)
@@ -54,13 +59,40 @@ def with_growth(plan: Plan) -> Plan:
     return replace(plan, geometry=geometry, rounds=tuple(rounds), image_on=())
 
 
-@action("grow", lambda choice: (choice.choice((0.0, 0.002, 0.05, 0.15)),), own_seeds=True)
+def _with_old_data(step: Step, choice: random.Random) -> list[Step]:
+    """Return the step, perhaps after data behind a node's end, and perhaps with a confirmation."""
+    if step.action == "grow":
+        nodes = choice.choice(("", "", *NODE_NAMES, " ".join(NODE_NAMES)))
+        step = replace(step, values=(step.values[0], nodes))
+    before = Step("old-data", choice.choice(NODE_NAMES), 0.0, ACTIONS["old-data"].draw(choice))
+    return [before, step] if choice.random() < 0.7 else [step]
+
+
+@action("grow", lambda choice: (choice.choice((0.0, 0.002, 0.05, 0.15)), ""), own_seeds=True)
 def grow(scenario: Scenario, node: Node, values: Values) -> None:
-    """`replctl volume grow`, by this part of the largest size."""
+    """`replctl volume grow`, by this part of the largest size, and confirmed for these nodes."""
     if node.running and not node.stopping:
         most_bytes = scenario.plan.geometry.size_bytes
         more_bytes = int(most_bytes * cast(float, values[0])) // SECTOR_BYTES * SECTOR_BYTES
-        _order(node, min(node.core.served_bytes + more_bytes, most_bytes))
+        size_bytes = min(node.core.served_bytes + more_bytes, most_bytes)
+        order(node, GrowOrder(size_bytes, frozenset(cast(str, values[1]).split())))
+
+
+@action("old-data", lambda choice: (choice.choice((0.0, 0.0, 0.04, 0.2)),), own_seeds=True)
+def old_data(scenario: Scenario, node: Node, values: Values) -> None:
+    """Another program writes this far behind the volume's end, unless a grow is under way there."""
+    world, most_bytes = scenario.world, scenario.plan.geometry.size_bytes
+    if node.running:
+        is_apart = node.core.state.peers[node.peer].phase is Phase.DOWN
+        if not (is_apart or world.established()):
+            return
+        for each in (node,) if is_apart else world.nodes.values():
+            if each.core.parts.growth.status() is not None:
+                return
+    gap_bytes = int(most_bytes * cast(float, values[0])) // SECTOR_BYTES * SECTOR_BYTES
+    if (place := node.stored_facts().size_bytes + gap_bytes) < most_bytes:
+        node.say(f"gets data at {place}, behind the volume's end")
+        node.data.old_sectors[place] = False
 
 
 @action("no-room", lambda choice: (choice.choice((0.5, 3.0, 10.0)),), own_seeds=True)
@@ -69,19 +101,6 @@ def no_room(scenario: Scenario, node: Node, values: Values) -> None:
     scenario.world.fault(node.name, "has no room to grow")
     node.has_no_room = True
     scenario.world.clock.after(cast(float, values[0]), lambda: setattr(node, "has_no_room", False))
-
-
-def _order(node: Node, size_bytes: int) -> list[Verdict]:
-    verdicts: list[Verdict] = []
-
-    def answered(verdict: Verdict) -> None:
-        if verdict.ok and node.core.served_bytes < size_bytes:
-            raise Violation(Rule.SIZE, f"{node.name} reports a grow that its clients do not get")
-        verdicts.append(verdict)
-
-    node.say(f"volume grow {size_bytes}")
-    node.admin(lambda number: node.core.grow(number, size_bytes), answered)
-    return verdicts
 
 
 def drill(scenario: Scenario) -> None:
@@ -96,7 +115,8 @@ def drill(scenario: Scenario) -> None:
         return [node.core.state.peers[node.peer].connection_number for node in nodes]
 
     before = connections()
-    verdicts = _order(world.dice.world.choice(nodes), size_bytes)
+    holders = frozenset(node.name for node in nodes if node.data.old_sectors)
+    verdicts = order(world.dice.world.choice(nodes), GrowOrder(size_bytes, holders))
     scenario.run_until(GROW_S, lambda: bool(verdicts))
     scenario.run(0.5)
     served = [node.core.served_bytes for node in nodes]

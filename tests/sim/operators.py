@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from repl.core.cluster import replacement
 from repl.core.cluster.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
+from tests.sim import growth_work
 from tests.sim.node import Node
 from tests.sim.splits import is_unheard
 from tests.sim.violation import Rule, Violation
@@ -81,6 +82,7 @@ class Operators:
             if not node.running:
                 node.say("starts")
                 node.start()
+            growth_work.confirm_if_asked(node)
         nodes = self._world.nodes.values()
         if self._world.excuses or any(map(_awaits_confirmation, nodes)):
             self._resolve()

@@ -55,6 +55,8 @@ class Rule(enum.Enum):
     KEPT_REQUESTS = "kept-requests"
     #: Clients get a size that a member lacks, or a grow without faults fails or reconnects.
     SIZE = "served-size"
+    #: A grow takes space that holds data, and no operator has given up that data.
+    BLANK = "blank-space"
     #: A verify lists a block in which the replicas were always equal.
     FALSE_DIFFERENCE = "false-difference"
     #: A verify passes a damaged block, or findings drop one that is not durably repaired.

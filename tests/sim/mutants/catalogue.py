@@ -922,10 +922,27 @@ MUTANTS: tuple[Mutant, ...] = (
     # Growing.
     _mutant(
         "grow-without-zeroing",
-        "Resizing._needs_zeroes",
-        "not record.fresh or record.known_zeroes",
-        "False",
+        "Resizing._work",
+        "done, is_confirmed)",
+        "done, is_confirmed and is_check)",
         Rule.LEDGER,
+        Rule.EQUAL,
+        first_seed=4_000_100,
+    ),
+    _mutant(
+        "follow-a-size-without-a-check",
+        "Resizing._prepare",
+        "is_confirmed or self._may_take(size_bytes)",
+        "True",
+        Rule.BLANK,
+        first_seed=4_000_100,
+    ),
+    _mutant(
+        "take-a-confirmation-for-both-nodes",
+        "Growth._ask",
+        "peer.name in self._command.overwrite",
+        "bool(self._command.overwrite)",
+        Rule.BLANK,
         first_seed=4_000_100,
     ),
     _mutant(
