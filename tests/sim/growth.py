@@ -40,14 +40,14 @@ def with_growth(plan: Plan) -> Plan:
         coarse_from_bytes=choice.randrange(first_bytes, (first_bytes + size_bytes) // 2),
         block_shift=min(plan.geometry.block_shift, 13),
     )
-    rounds = []
+    # Old data has many grows refused, so half of the seeds go without it.
+    has_old_data, rounds = plan.seed in SEEDS and plan.seed % 2 == 1, []
     for steps in map(list, plan.rounds):
         for _ in range(choice.randint(2, 5)):
             name = choice.choice(("grow", "grow", "grow", "no-room"))
             wait_s = choice.choice((0.0, 0.001, 0.01, 0.05, 0.5, 3.0)) * choice.random()
             group = [Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))]
-            # Old data has many grows refused, so half of the seeds go without it.
-            if plan.seed in SEEDS and plan.seed % 2:
+            if has_old_data:
                 group = _with_old_data(group[0], choice)
             if choice.random() < 0.5:
                 strike = choice.choice(STRIKES)
@@ -55,8 +55,19 @@ def with_growth(plan: Plan) -> Plan:
                 group.append(Step(strike, choice.choice(NODE_NAMES), choice.random(), values))
             place = choice.randint(0, len(steps))
             steps[place:place] = group
-        rounds.append(tuple(steps))
+        rounds.append((*_unconfirmed(choice), *steps) if has_old_data else tuple(steps))
     return replace(plan, geometry=geometry, rounds=tuple(rounds), image_on=())
+
+
+def _unconfirmed(choice: random.Random) -> list[Step]:
+    """Return grows without a confirmation for a node with old data: beside it, and without it."""
+    leader, holder = choice.sample(NODE_NAMES, 2)
+    return [
+        Step("old-data", holder, 0.0, (0.0,)),
+        Step("grow", leader, 3.0, (0.002, leader)),
+        Step("crash", holder, 0.0, ()),
+        Step("grow", leader, 3.0, (0.002, "")),
+    ]
 
 
 def _with_old_data(step: Step, choice: random.Random) -> list[Step]:
@@ -64,8 +75,9 @@ def _with_old_data(step: Step, choice: random.Random) -> list[Step]:
     if step.action == "grow":
         nodes = choice.choice(("", "", *NODE_NAMES, " ".join(NODE_NAMES)))
         step = replace(step, values=(step.values[0], nodes))
-    before = Step("old-data", choice.choice(NODE_NAMES), 0.0, ACTIONS["old-data"].draw(choice))
-    return [before, step] if choice.random() < 0.7 else [step]
+    holder = choice.choice(NODE_NAMES)
+    names = choice.choice(((), ("old-data",), ("old-data",), ("crash", "old-data")))
+    return [*(Step(name, holder, 0.0, ACTIONS[name].draw(choice)) for name in names), step]
 
 
 @action("grow", lambda choice: (choice.choice((0.0, 0.002, 0.05, 0.15)), ""), own_seeds=True)

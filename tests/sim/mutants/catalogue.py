@@ -926,6 +926,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "done, is_confirmed)",
         "done, is_confirmed and is_check)",
         Rule.LEDGER,
+        Rule.DIRTY,
         Rule.EQUAL,
         first_seed=4_000_100,
     ),
