@@ -969,7 +969,7 @@ MUTANTS: tuple[Mutant, ...] = (
         " and not self._is_resizing",
         "",
         Rule.ORDER,
-        first_seed=4_000_100,
+        first_seed=4_000_225,
     ),
     # The metadata file.
     _mutant(
