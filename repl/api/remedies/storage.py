@@ -24,8 +24,8 @@ REMEDIES = {
     "restored or replaced, check its disk.",
     "BACKING_DRBD": "After the adoption, and before the first write, erase DRBD's signature with "
     "the `wipefs` command in the text.",
-    "BACKING_LARGER": "If the rest of the backing holds data, do not grow the volume, because a "
-    "grow zeroes it. Adopt the backing again with its whole size, as the text describes. "
+    "BACKING_LARGER": "If the rest of the backing holds data of the volume, a grow cannot take "
+    "it in. Adopt the backing again with its whole size, as the text describes. "
     "Otherwise nothing needs to be done.",
     "METADATA_CORRUPT": "If only this replica has the data, keep it as `replctl status VOL` says. "
     f"If the peer has every write, overwrite this replica with {_OVERWRITE}.",
