@@ -77,7 +77,7 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
     elif kind in _VERIFY:
         parts.verification.on_frame(frame)
     elif kind is Type.PINNED:
-        session.on_pinned(seq, offset)
+        session.on_pinned(seq, offset, flags)
     elif kind is Type.RESIZED:
         session.on_peer_resized(offset)
     elif kind in _BARE:

@@ -26,6 +26,8 @@ ZERO_BYTES_MAX = 64 << 20
 FLAG_PUNCH = 1
 #: On ZERO frames: the range was a hole on the sender, so a replica in sync does not change.
 FLAG_HOLE = 2
+#: On PINNED frames: a write of an earlier connection has yet to reach the sender's disk.
+FLAG_UNLOGGED = 4
 HEADER: Final = struct.Struct(">2sBBIQQQQII")
 HEADER_BYTES: Final = 48
 assert HEADER.size == HEADER_BYTES

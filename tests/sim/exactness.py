@@ -33,6 +33,7 @@ class Exactness:
         self._crashed: set[str] = set()
         #: Why write intents may have to be compared; empty if they must not be.
         self._excuse = "the replicas were never in sync"
+        self._has_unlogged_write = False
         #: How many frames of resyncs were held against the rule.
         self.checked = 0
 
@@ -40,6 +41,10 @@ class Exactness:
         self.written.update(range(offset >> _SHIFT, ((offset + length - 1) >> _SHIFT) + 1))
 
     def on_in_sync(self) -> None:
+        nodes = self._world.nodes.values()
+        self._has_unlogged_write = not all(
+            n.core.parts.sessions[n.peer]._is_log_complete for n in nodes
+        )
         self._crashed.clear()
         self._excuse = ""
         for node in self._world.nodes.values():
@@ -57,6 +62,8 @@ class Exactness:
             theirs = other.stored_facts() if other.started else None
             if theirs is None or theirs.inconsistent or theirs.fresh:
                 self._excuse = f"{node.name} crashed beside an inconsistent replica"
+            elif other.running and self._has_unlogged_write:
+                self._excuse = f"a write of {node.name} outlasted a resync"
         if trust is not Trust.PROVEN:
             self._excuse = f"the backing of {node.name} is {trust.value}"
         self.on_stored(node)

@@ -40,7 +40,7 @@ from repl.core.resync.source import Source
 from repl.core.resync.target import Target
 from repl.core.state import events
 from repl.core.state.volume_state import Peer
-from repl.core.wire import Fields, PeerError, Type
+from repl.core.wire import FLAG_UNLOGGED, Fields, PeerError, Type
 
 
 class Session:
@@ -67,6 +67,8 @@ class Session:
     def _create_parts(self) -> None:
         self._decided = False
         self._decision_sent = False
+        #: False while the peer has a write pending that this connection has not carried.
+        self._is_log_complete = True
         self._their_decision: tuple[str, int] | None = None
         #: What the peer would add to a resync as its target; None if it allows no long recovery.
         self._their_bytes: int | None = None
@@ -161,7 +163,7 @@ class Session:
         self.source = None
         peer.source = None
         peer.confirmed = True
-        peer.set_exact(peer.keeps_log)
+        peer.set_exact(peer.keeps_log and self._is_log_complete)
         peer.missed = None
         identity.on_in_sync(peer)
         self._writes.release_waiting(peer)
@@ -184,13 +186,19 @@ class Session:
             self._volume.outbox.add_message(Notice(self.peer.name, text))
         self._volume.outbox.changed = True
 
-    def on_pinned(self, sent_seq: int, received_seq: int) -> None:
+    def on_pinned(self, sent_seq: int, received_seq: int, flags: int) -> None:
         """Handle PINNED: the peer has evidence of the writes that it has sent and received."""
         peer = self.peer
         if not peer.keeps_log or received_seq > peer.sent_seq:
             raise PeerError("PINNED: not expected now, or it names a frame that was not sent")
         self.receiver.on_pinned(sent_seq)
         peer.on_pinned(received_seq)
+        if flags & FLAG_UNLOGGED:
+            self._is_log_complete = False
+        elif sent_seq and not self._is_log_complete:
+            # The peer reports no frame of this connection while an older write is pending.
+            self._is_log_complete = True
+            peer.set_exact(peer.is_exact or peer.is_established)
 
     def on_goodbye(self, fields: Fields) -> None:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""

@@ -198,6 +198,11 @@ class ClientWrites:
         ]
         return min(waiting) - 1 if waiting else self.number
 
+    @property
+    def has_unlogged_write(self) -> bool:
+        """Whether a write from an earlier connection has yet to reach the local disk."""
+        return any(write.needs_local_sync for write in self._applying.values())
+
     def written_seq(self, peer: Peer) -> int:
         """Return the frame up to which all writes sent to the peer are in the local backing."""
         return min((write.after_seq for write in self._applying.values()), default=peer.sent_seq)
@@ -314,6 +319,9 @@ class ClientWrites:
         volume = self._volume
         for peer in volume.peers.values():
             peer.forget_waiters()
+            for write in self._applying.values():
+                # The peer may have reported a write that now never reaches the local disk.
+                peer.mark_dirty(write.intent_offset, write.intent_bytes)
         # Writes that the local disk is still working on are released later, in `disk_done`.
         volume.abandon_writes(op for op, write in self._applying.items() if write.is_issued)
         volume.abandon_writes(self._surveyed)

@@ -28,7 +28,7 @@ from repl.core.resync import listed, recovery
 from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
 from repl.core.state.volume_state import Peer
-from repl.core.wire import FLAG_PUNCH, PAYLOAD_BYTES_MAX, Fields, PeerError, Type
+from repl.core.wire import FLAG_PUNCH, FLAG_UNLOGGED, PAYLOAD_BYTES_MAX, Fields, PeerError, Type
 
 #: Bytes that may be read or sent and not yet acknowledged.
 WINDOW_BYTES = 4 << 20
@@ -507,6 +507,8 @@ class Source:
         peer = self._peer
         self._target_durable = peer.sent_seq
         self._here_durable = False
+        if peer.keeps_log and self._writes.has_unlogged_write:
+            peer.send(Type.PINNED, flags=FLAG_UNLOGGED)
         if peer.durable_seq < peer.sent_seq:
             peer.ask_sync()
         self._volume.syncs.request(self._synced_here)

@@ -259,6 +259,22 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         Rule.EXACT,
     ),
+    _mutant(
+        "be-exact-beside-an-unlogged-write",
+        "Source._finish",
+        "if peer.keeps_log and",
+        "if False and",
+        Rule.LIVENESS,
+        script="write-waits-for-room-through-a-recovery",
+    ),
+    _mutant(
+        "forget-an-abandoned-write",
+        "ClientWrites.abandon",
+        "peer.mark_dirty(write.intent_offset, write.intent_bytes)",
+        "pass",
+        Rule.LIVENESS,
+        script="write-waits-for-room-through-a-recovery",
+    ),
     # The backing's identity.
     _mutant("write-to-a-pinned-block", "Pins._release", "is_free = False", "pass", Rule.IDENTITY),
     _mutant(
