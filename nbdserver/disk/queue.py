@@ -227,7 +227,7 @@ class DiskQueue:
             self._begin(io)
 
     def submit(self) -> None:
-        """Hand the queued operations to the kernel. Call it once at the end of each turn."""
+        """Hand the queued operations to the kernel. Call it at the end of each turn."""
         ring, ready = self._ring, self._ready
         if ring is None or self._closed:
             return

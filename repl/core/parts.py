@@ -21,6 +21,7 @@ from repl.core.failover.readiness import Readiness
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
+from repl.core.replication.eager import Eagerness
 from repl.core.replication.pinning import Pinning
 from repl.core.replication.writes import ClientWrites
 from repl.core.state import events
@@ -38,6 +39,7 @@ class Parts:
         self.state = state
         self.writes = ClientWrites(state)
         self.checkpoints = Checkpoints(state, self.writes)
+        self.eagerness = Eagerness(state)
         self.verification = Verification(state, self.writes)
         self.process_pause = ProcessPause(state, self.writes)
         self.permits = Permits(state, provider, self.writes)

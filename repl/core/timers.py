@@ -42,6 +42,7 @@ class Timers:
             parts.readiness.tick()
         parts.checkpoints.tick()
         parts.pinning.tick()
+        parts.eagerness.tick()
         parts.verification.tick()
 
     def _tick_peer(self, session: Session) -> None:

@@ -118,15 +118,16 @@ class Volume:
 
     def _open(self, boot_id: str, trust: Trust) -> None:
         state = self.state
+        was_eager = state.record.is_eager
         state.record = state.record.open(boot_id, state.peers)
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers.values():
             if not peer.is_member and state.record.lineage:
                 peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
-            elif peer.is_member and trust in (Trust.DATED, Trust.UNPROVEN):
+            elif peer.is_member and (was_eager or trust in (Trust.DATED, Trust.UNPROVEN)):
                 # These blocks are compared whichever node is the source, and whatever it knows.
-                state.intents.mark_suspects_in(state.maps.remaining)
+                peer.mark_intents_in(state.maps.remaining, hot=False)
                 if trust is Trust.UNPROVEN:
                     state.maps.remaining.mark_all()
         if trust is Trust.REFUTED:
@@ -178,6 +179,8 @@ class Volume:
             self.parts.checkpoints.free_slots()
         if state.syncs.unsynced.is_sync_due:
             state.syncs.request_background()
+        if state.commits.is_due:
+            self.parts.eagerness.check()
         box = state.outbox
         box.commit = state.commits.take(state.record)
         if state.failed:

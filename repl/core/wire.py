@@ -28,6 +28,8 @@ FLAG_PUNCH = 1
 FLAG_HOLE = 2
 #: On PINNED frames: a write of an earlier connection has yet to reach the sender's disk.
 FLAG_UNLOGGED = 4
+#: On WRITE and ZERO frames: the sender's local write waits for the receipt.
+FLAG_RECEIPT: Final = 8
 HEADER: Final = struct.Struct(">2sBBIQQQQII")
 HEADER_BYTES: Final = 48
 assert HEADER.size == HEADER_BYTES

@@ -31,6 +31,8 @@ class Exactness:
         #: The 4 KiB blocks that a client has ever asked to change.
         self.written: set[int] = set()
         self._crashed: set[str] = set()
+        #: The blocks under the intents of a primary that crashed while it wrote eagerly.
+        self._eager: set[int] = set()
         #: Why write intents may have to be compared; empty if they must not be.
         self._excuse = "the replicas were never in sync"
         self._has_unlogged_write = False
@@ -46,6 +48,7 @@ class Exactness:
             n.core.parts.sessions[n.peer]._is_log_complete for n in nodes
         )
         self._crashed.clear()
+        self._eager.clear()
         self._excuse = ""
         for node in self._world.nodes.values():
             if node.is_tampered:
@@ -64,6 +67,11 @@ class Exactness:
                 self._excuse = f"{node.name} crashed beside an inconsistent replica"
             elif other.running and self._has_unlogged_write:
                 self._excuse = f"a write of {node.name} outlasted a resync"
+        if node.laws.record.is_eager:
+            intents = node.stored().maps.intents
+            shift = intents.block_shift - _SHIFT
+            for first, end in intents.runs():
+                self._eager.update(range(first << shift, end << shift))
         if trust is not Trust.PROVEN:
             self._excuse = f"the backing of {node.name} is {trust.value}"
         self.on_stored(node)
@@ -100,7 +108,7 @@ class Exactness:
                 raise Violation(Rule.EXACT, text)
             for block in range(offset >> shift, ((offset + length - 1) >> shift) + 1):
                 first, end = block << shift >> _SHIFT, (block + 1) << shift >> _SHIFT
-                if self.written.isdisjoint(range(first, end)):
+                if all(each.isdisjoint(range(first, end)) for each in (self.written, self._eager)):
                     text = f"{kind.name} covers byte {block << shift} of {target.name}, which no "
                     text += f"client has written; crashed: {sorted(self._crashed)}"
                     raise Violation(Rule.EXACT, text)

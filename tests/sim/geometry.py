@@ -15,7 +15,7 @@ from types import ModuleType
 from repl.core import timers, wire
 from repl.core.cluster import connect
 from repl.core.model import intents, record, write_log
-from repl.core.replication import checkpoint, pinning, receiver, writes
+from repl.core.replication import checkpoint, eager, pinning, receiver, writes
 from repl.core.resync import recovery, source
 from repl.core.state import durability
 from repl.link import connection
@@ -54,6 +54,11 @@ class Geometry:
     #: blocks double and its extents quadruple.
     first_bytes: int = 0
     coarse_from_bytes: int = 1 << 40
+
+    @property
+    def eager_bytes(self) -> int:
+        """How much may be marked on an eager primary: nothing, a few extents, or a quarter."""
+        return min(2 * self.long_recovery_bytes, self.size_bytes // 4)
 
     def __post_init__(self) -> None:
         assert self.size_bytes % 512 == 0 and (self.page_bytes + 64) % 512 == 0
@@ -123,6 +128,7 @@ def applied(geometry: Geometry) -> Iterator[None]:
         (pinning, "ROUND_INTERVAL_S", geometry.checkpoint_interval_s),
         (pinning, "ROUND_WRITES", geometry.remembered_writes // 4),
         (write_log, "ENTRIES_MAX", geometry.remembered_writes),
+        (eager, "EAGER_BYTES_MAX", geometry.eager_bytes),
         (recovery, "LONG_RECOVERY_BYTES", geometry.long_recovery_bytes),
         *((module, "PAYLOAD_BYTES_MAX", geometry.frame_bytes) for module in _FRAME_LIMITED),
         (connection, "_FRAME_BYTES_MAX", frame_max),

@@ -88,6 +88,8 @@ class VolumeRecord:
     #: No size was configured, so `size_bytes` is the backing's. It yields to the peer's size until
     #: the first agreed handshake or promotion.
     size_is_open: bool = False
+    #: The primary may write without a receipt, so after a crash its write intents count.
+    is_eager: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -145,6 +147,7 @@ class VolumeRecord:
         return replace(
             self,
             clean=False,
+            is_eager=False,
             boot_id=boot_id,
             cache_lost=self.cache_lost or (rebooted and not self.clean),
             crashed=self.crashed or not (self.clean or self.fresh),
@@ -228,6 +231,10 @@ class VolumeRecord:
     def become_secondary(self) -> VolumeRecord:
         """Give up the primary role, and with it the right to resume that role."""
         return replace(self, is_primary=False)
+
+    def set_eager(self, is_eager: bool) -> VolumeRecord:
+        """Record whether writes may reach the local disk before the member knows of them."""
+        return replace(self, is_eager=is_eager)
 
     def give_grant(self, *, outdated: bool) -> VolumeRecord:
         """Hand over: this node will not be promoted before its next contact with the peer."""

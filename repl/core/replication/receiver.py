@@ -23,7 +23,15 @@ from repl.core.model.states import Phase
 from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Unsynced
 from repl.core.state.volume_state import Peer
-from repl.core.wire import DIGEST_BYTES, FLAG_HOLE, PAYLOAD_BYTES_MAX, Frame, PeerError, Type
+from repl.core.wire import (
+    DIGEST_BYTES,
+    FLAG_HOLE,
+    FLAG_RECEIPT,
+    PAYLOAD_BYTES_MAX,
+    Frame,
+    PeerError,
+    Type,
+)
 
 #: Start a background sync after this many unsynced frames, whatever their size. The sender
 #: remembers each frame until it is durable here, and this many take 20 MiB of its memory.
@@ -61,7 +69,7 @@ class Receiver:
         self._sync_seq = 0
         self.applied_seq = 0
         self._durable_seq = 0
-        #: The last client write in the log. The ACK carries it as the receipt.
+        #: The last frame that has asked for a receipt. The ACK carries it.
         self._received_seq = 0
         self._acked: tuple[int, int, int] = (0, 0, 0)
         self._unsynced = Unsynced()
@@ -119,7 +127,8 @@ class Receiver:
             seq = number
             index += 1
             log.append((seq, offset, length))
-            self._received_seq = seq
+            if flags & FLAG_RECEIPT:
+                self._received_seq = seq
             job = (name, _WRITE, seq, offset, length, flags, payload)
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
@@ -193,8 +202,7 @@ class Receiver:
             self._forget_reported()
         # While frames are about to be applied, the receipt waits for the next outbox of this turn.
         # If they are applied within the turn, one ACK then says both.
-        has_receipt = self._peer.keeps_log and not self._volume.outbox.apply
-        received_seq = self._received_seq if has_receipt else self._acked[2]
+        received_seq = self._acked[2] if self._volume.outbox.apply else self._received_seq
         news = (self.applied_seq, self._durable_seq, received_seq)
         if news != self._acked:
             self._acked = news
@@ -282,9 +290,9 @@ class Receiver:
         self._check_range(frame)
         self._last_seq = seq
         job = (peer.name, kind, seq, offset, length, flags, payload)
-        if kind not in _RESYNC:
+        if flags & FLAG_RECEIPT:
             self._received_seq = seq
-        elif not self._volume.record.inconsistent:
+        if kind in _RESYNC and not self._volume.record.inconsistent:
             # The source may lose what it sends or compares, until the end of the resync.
             peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):

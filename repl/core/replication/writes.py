@@ -6,6 +6,7 @@ A write passes through four stages:
    its range surveyed, because its holes need neither intents nor dirty bits.
 2. Launched: the write intents of its extents are durable, so it goes to the peers. It goes to the
    local disk when every member has received it, or has stored dirty bits for it (the receipt rule).
+   An eager primary does not wait for that.
 3. Complete: this node and every member of the in-sync set have applied it.
 4. Acknowledged: its generation's `answered` mark is durable. A FUA write must also be durable on
    every member.
@@ -30,7 +31,15 @@ from repl.core.model.record import VolumeRecord
 from repl.core.model.write import Write
 from repl.core.state.durability import Barrier, Waiter
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import FLAG_HOLE, FLAG_PUNCH, PAYLOAD_BYTES_MAX, ZERO_BYTES_MAX, PeerError, Type
+from repl.core.wire import (
+    FLAG_HOLE,
+    FLAG_PUNCH,
+    FLAG_RECEIPT,
+    PAYLOAD_BYTES_MAX,
+    ZERO_BYTES_MAX,
+    PeerError,
+    Type,
+)
 
 #: Aliases for use in every write: looking up an enum member is several times slower.
 _WRITE: Final = WriteKind.WRITE
@@ -551,13 +560,12 @@ class ClientWrites:
         write.waiting = 1
         for peer in volume.peers.values():
             write.after_seq = peer.sent_seq
-            replicate(peer, write)
-            if not peer.is_member:
-                continue
-            if not peer.mirroring:
+            must_know = not volume.is_eager and peer.is_member
+            replicate(peer, write, FLAG_RECEIPT if must_know else 0)
+            if must_know and not peer.mirroring:
                 write.holds += 1
                 self._await_dirty_bits(write)
-            elif peer.keeps_log:
+            elif must_know and peer.keeps_log:
                 write.holds += 1
                 peer.unreceived.append((peer.sent_seq, write))
         assert write.waiting >= len(volume.record.lineage[0].members), (
@@ -742,19 +750,19 @@ class ClientWrites:
             self._volume.outbox.replies += unanswered
 
 
-def replicate(peer: Peer, write: Write) -> None:
+def replicate(peer: Peer, write: Write, flags: int) -> None:
     """Send a launched write to a peer, or mark it dirty if the peer does not receive it."""
     if not peer.mirroring:
         _mark_for_absent(peer, write)
         return
     if write.changes is not None:
-        _replicate_changes(peer, write, write.changes)
+        _replicate_changes(peer, write, write.changes, flags | FLAG_PUNCH)
         return
     offset, length = write.offset, write.length
     if write.kind is _WRITE and length <= PAYLOAD_BYTES_MAX:
-        seq = peer.send_numbered(_WRITE_FRAME, offset, length, 0, write.op)
+        seq = peer.send_numbered(_WRITE_FRAME, offset, length, flags, write.op)
     else:
-        seq = _send_pieces(peer, write)
+        seq = _send_pieces(peer, write, flags)
     peer.recent.append((seq, offset, length))
     if peer.source is not None:
         peer.source.write_launched(offset, length)
@@ -781,7 +789,9 @@ def _mark_for_absent(peer: Peer, write: Write) -> None:
         peer.note_needed()
 
 
-def _replicate_changes(peer: Peer, write: Write, changes: list[tuple[int, int]]) -> None:
+def _replicate_changes(
+    peer: Peer, write: Write, changes: list[tuple[int, int]], flags: int
+) -> None:
     """Send a trim of a range with holes. Only `changes` become dirty if the connection ends.
 
     A member gets the holes too. It may have space to free there, and its acknowledgement shows that
@@ -791,9 +801,9 @@ def _replicate_changes(peer: Peer, write: Write, changes: list[tuple[int, int]])
     position = write.offset
     for offset, length in [*changes, (write.offset + write.length, 0)]:
         if position < offset and peer.is_member:
-            send_zeroes(peer, Type.ZERO, position, offset - position, FLAG_PUNCH | FLAG_HOLE)
+            send_zeroes(peer, Type.ZERO, position, offset - position, flags | FLAG_HOLE)
         if length:
-            seq = send_zeroes(peer, Type.ZERO, offset, length, FLAG_PUNCH)
+            seq = send_zeroes(peer, Type.ZERO, offset, length, flags)
             peer.recent.append((seq, offset, length))
             if peer.source is not None:
                 peer.source.write_launched(offset, length)
@@ -803,16 +813,16 @@ def _replicate_changes(peer: Peer, write: Write, changes: list[tuple[int, int]])
         peer.awaiting.append((peer.sent_seq, write))
 
 
-def _send_pieces(peer: Peer, write: Write) -> int:
+def _send_pieces(peer: Peer, write: Write, flags: int) -> int:
     """Send a trim, a zeroing or a write too large for one frame. Return the last frame's number."""
     if write.kind is not _WRITE:
-        flags = FLAG_PUNCH if write.kind is WriteKind.TRIM else 0
+        flags |= FLAG_PUNCH if write.kind is WriteKind.TRIM else 0
         return send_zeroes(peer, Type.ZERO, write.offset, write.length, flags)
     op, offset, end = write.op, write.offset, write.offset + write.length
     while end - offset > PAYLOAD_BYTES_MAX:
         peer.send_numbered(_WRITE_FRAME, offset, PAYLOAD_BYTES_MAX, 0, op)
         offset += PAYLOAD_BYTES_MAX
-    return peer.send_numbered(_WRITE_FRAME, offset, end - offset, 0, op)
+    return peer.send_numbered(_WRITE_FRAME, offset, end - offset, flags, op)
 
 
 def send_zeroes(peer: Peer, kind: Type, offset: int, length: int, flags: int) -> int:

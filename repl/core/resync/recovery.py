@@ -90,7 +90,7 @@ def choose(target: Peer, their_bytes: int | None) -> Form:
     ):
         return Form.ORDINARY
     if is_exact(target):
-        # The writes that were not durable are few. Only a backing without evidence adds more.
+        # The writes that were not durable are few. Only the target's own doubts add more.
         total_bytes = their_bytes if theirs.crashed else 0
     else:
         own = [volume.maps.dirty[target.name], *owed_by_source(target)]

@@ -127,10 +127,12 @@ class Source:
         """Start the resync, at once or after a sync."""
         peer, theirs = self._peer, self._peer.their_hello
         assert theirs is not None
-        if peer.missed is None and self._is_recovery:
+        is_known = (
+            peer.is_exact and not theirs.inconsistent and self.action is not Action.FULL_SOURCE
+        )
+        if peer.missed is None and (self._is_recovery or is_known):
             peer.missed = self._dirty.copy()
-            has_all = self._volume.record.cache_lost or not theirs.cache_lost
-            peer.missed_is_all = has_all and not recovery.is_exact(peer)
+            peer.missed_is_all = is_known or self._volume.record.cache_lost or not theirs.cache_lost
         if self._form is Form.AS_RESYNC:
             # Only the target may have a write on stable storage, and it becomes inconsistent next.
             self._volume.syncs.request(self._peer.on_this_connection(self._send_start))

@@ -58,6 +58,11 @@ class Commits:
         """Whether no commit is running or requested."""
         return self._in_flight is None and not self._wanted
 
+    @property
+    def is_due(self) -> bool:
+        """Whether `take` would begin a commit."""
+        return self._wanted and self._in_flight is None
+
     def request(self, then: Then | None = None, *, with_maps: bool = False) -> None:
         """Request a commit of the state in memory, and call `then` when it is durable.
 
@@ -88,7 +93,7 @@ class Commits:
 
     def take(self, record: VolumeRecord) -> Commit | None:
         """Build the next commit if one is requested and none is running."""
-        if not self._wanted or self._in_flight is not None:
+        if not self.is_due:
             return None
         self._number += 1
         commit = Commit(self._number)

@@ -177,6 +177,8 @@ class VolumeState:
         self.abandoned_writes: set[Op] = set()
 
         self.is_primary = False
+        #: Whether local writes start without a receipt; see `Eagerness`.
+        self.is_eager = False
         #: The generation change in progress. Hellos and further changes wait until it ends.
         self.generation_change: ChangeKind | None = None
         #: The role change in progress.
@@ -352,6 +354,11 @@ class VolumeState:
         """Switch the role in memory. Only `Roles` does that."""
         self.is_primary = role is Role.PRIMARY
         self.syncs.unsynced.add_unknown()  # a former process, or the peer, may have written
+
+    def set_eager(self, is_eager: bool) -> None:
+        """Let local writes start without a receipt, or end that."""
+        assert self.commits.stored.is_eager or not is_eager, "receipt rule: it is not stored"
+        self.is_eager = is_eager
 
     @property
     def role_text(self) -> str:
@@ -534,9 +541,9 @@ class Peer:
         self.allows_wide = False
         #: See `is_exact`.
         self._is_exact = any(known.is_exact for known in volume.record.peers if known.name == name)
-        #: From the start of a crash-recovery resync until the replicas are in sync: the dirty
-        #: blocks that a write is known to have changed. In the other ones, which are dirty only
-        #: because of write intents, the peer has every flushed write. None at other times.
+        #: From the start of a resync until the replicas are in sync: the dirty blocks that a write
+        #: is known to have changed. In the other ones, which are dirty only because of write
+        #: intents, the peer has every flushed write. None if this node cannot tell them apart.
         self.missed: Bitmap | None = None
         #: In those other blocks, the peer also has every acknowledged write that this node has.
         self.missed_is_all = False

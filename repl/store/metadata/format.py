@@ -246,13 +246,15 @@ def _migrate(fields: Any, version: int) -> None:
         record["size_is_open"] = False
         _add_to_peers(record, {"heir_of": 0})
     if version < 4:
-        _add_to_peers(fields.get("facts"), {"is_exact": False})
+        if isinstance(record := fields.get("facts"), dict):
+            record["is_eager"] = False
+            _add_to_peers(record, {"is_exact": False})
         if isinstance(samples := fields.get("samples"), dict):
             samples |= {"pins": [], "newest": [], "spent": [], "exhausted": False}
 
 
-def _add_to_peers(record: Any, keys: dict[str, Any]) -> None:
-    peers = record.get("peers") if isinstance(record, dict) else None
+def _add_to_peers(record: dict[str, Any], keys: dict[str, Any]) -> None:
+    peers = record.get("peers")
     for peer in peers if isinstance(peers, list) else ():
         if isinstance(peer, dict):
             peer |= keys

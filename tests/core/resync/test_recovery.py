@@ -9,6 +9,7 @@ from repl.core.model import intents, write_log
 from repl.core.model.differences import Difference
 from repl.core.model.states import Phase
 from repl.core.model.undo import Cause
+from repl.core.replication import eager
 from repl.core.resync import recovery
 from repl.core.wire import Type
 from tests.core.pair_of_cores import BLOCK, EXTENT, SIZE, Node, Pair, data, established_pair
@@ -20,6 +21,7 @@ COLD, ROT = 3 * EXTENT + 8 * BLOCK, 0xEE
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LONG_RECOVERY_BYTES", EXTENT)
+    monkeypatch.setattr(eager, "EAGER_BYTES_MAX", EXTENT)
     monkeypatch.setattr(intents, "SCATTER_COMMITS", 1)
     monkeypatch.setattr(intents, "SCATTER_REGIONS", 0)
 
@@ -91,6 +93,20 @@ def test_crashed_primary_gets_only_its_last_writes_and_overwrites_nothing(
     assert pair.beta.disk == before and "RESYNC_STARTED" in pair.alpha.codes
     assert pair.alpha.durable[BLOCK : 2 * BLOCK] == data(2)
     assert pair.alpha.volume.serving and pair.alpha.peer_state.is_established
+
+
+def test_write_that_never_left_an_eager_primary_is_undone_from_the_survivor() -> None:
+    pair = established_pair()
+    pair.advance(0.5)
+    pair.beta.hold_incoming = True
+    pair.alpha.write(BLOCK, data(1))
+    pair.run()
+    assert pair.alpha.disk[BLOCK] == 1
+    pair.restart(pair.alpha)
+    pair.beta.hold_incoming = False
+    meet(pair)
+    assert compared_bytes(pair.beta) and not compared_bytes(pair.alpha)
+    assert pair.alpha.volume.serving and not any(pair.alpha.disk)
 
 
 def test_takeover_leaves_only_the_last_writes_to_resync() -> None:

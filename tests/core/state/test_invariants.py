@@ -52,7 +52,7 @@ def test_a_generation_never_changes_its_set() -> None:
 
 def test_no_write_goes_out_that_a_member_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     pair = established_pair()
-    monkeypatch.setattr("repl.core.replication.writes.replicate", lambda _session, _write: None)
+    monkeypatch.setattr("repl.core.replication.writes.replicate", lambda *_: None)
     with pytest.raises(AssertionError, match="all-members rule"):
         write(pair)
 

@@ -200,7 +200,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "write-before-the-receipt",
         "ClientWrites._launch",
-        "elif peer.keeps_log:",
+        "elif must_know and peer.keeps_log:",
         "elif False:",
         *_DATA,
     ),
@@ -274,6 +274,20 @@ MUTANTS: tuple[Mutant, ...] = (
         "pass",
         Rule.LIVENESS,
         script="write-waits-for-room-through-a-recovery",
+    ),
+    _mutant(
+        "ignore-the-intents-of-an-eager-primary",
+        "Volume._open",
+        "(was_eager or trust",
+        "(trust",
+        *_DATA,
+    ),
+    _mutant(
+        "end-eagerness-before-the-member-knows",
+        "Eagerness.check",
+        "peer.acked_seq < seq",
+        "False",
+        *_DATA,
     ),
     # The backing's identity.
     _mutant("write-to-a-pinned-block", "Pins._release", "is_free = False", "pass", Rule.IDENTITY),

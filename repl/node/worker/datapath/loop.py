@@ -512,6 +512,7 @@ class DataPath:
             self._writer.write(box.disk)
         if box.apply:
             self._applier.apply(box.apply)
+            self.disk.submit()  # so that the disk works while the receipt is sent
         if box.copies:
             self._resync_reader.read(box.copies)
             self.spin.stop()
