@@ -593,9 +593,9 @@ class Volume:
         if then is not None:
             # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
             resume = state.record.is_primary or state.resume_pending
-            # Logs and pending writes become dirty bits only when they end.
-            ended = [p for p in state.peers.values() if not (p.connected or self._writes.in_flight)]
-            exact = [peer.name for peer in ended if peer.is_exact]
+            self._writes.mark_unwritten()
+            # A connection's logs become dirty bits only when it ends.
+            exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
             state.record = state.record.close(resume=resume, exact_peers=exact)
             state.commits.request(then, with_maps=True)
 

@@ -31,8 +31,8 @@ class Pin(enum.Enum):
     DATA = "data"
     #: Zeroes. They reveal an older image, but not a blank disk.
     BLANK = "blank"
-    #: Data that has been overwritten since, which only a zeroing must wait for. A pin is kept in
-    #: this state if it was the last with data. It reveals a blank disk, and nothing else.
+    #: Data that has been overwritten since, which only a zeroing must wait for. It reveals a blank
+    #: disk when no other evidence is left.
     SPENT = "spent"
 
 
@@ -97,20 +97,13 @@ class Pins:
             if pin is not None and _holds_back(pin, is_zeroing):
                 del self._wanted[block]
                 self._is_changed = True
-                is_proof = pin is Pin.DATA and self._stored.get(block) is Pin.DATA
-                if is_proof and not is_zeroing and not self._has_stored_data():
+                if pin is Pin.DATA and self._stored.get(block) is Pin.DATA and not is_zeroing:
                     self._wanted[block] = Pin.SPENT
             for table in (self._stored, self._storing):
                 if block in table and _holds_back(table[block], is_zeroing):
                     is_free = False
         self._index()
         return is_free
-
-    def _has_stored_data(self) -> bool:
-        return any(
-            pin is Pin.DATA and self._stored.get(block) is Pin.DATA
-            for block, pin in self._wanted.items()
-        )
 
     def note(self, offset: int) -> None:
         """Record a write that the next sync covers."""
@@ -140,8 +133,8 @@ class Pins:
             self._is_changed = True
         while len(self._wanted) > PINS_MAX:
             older = list(self._wanted)[:-ROUND_PINS]
-            blank = [block for block in older if self._wanted[block] is Pin.BLANK]
-            del self._wanted[blank[0] if blank else older[ROUND_PINS]]
+            weak = [block for block in older if self._wanted[block] is not Pin.DATA]
+            del self._wanted[weak[0] if weak else older[ROUND_PINS]]
         self._index()
         return candidates
 
@@ -171,10 +164,6 @@ class Pins:
         for block, pin in self._stored.items():
             if self._wanted.get(block) is given.get(block):
                 self._wanted[block] = pin
-        if self._has_stored_data():
-            for block in [block for block, pin in self._wanted.items() if pin is Pin.SPENT]:
-                del self._wanted[block]
-                self._is_changed = True
         self._index()
 
     def _index(self) -> None:

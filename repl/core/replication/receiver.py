@@ -380,7 +380,8 @@ class Receiver:
         _name, kind, seq, offset, length, _flags, _payload = job
         if kind is not Type.DIGEST:
             pins = self._volume.pins
-            if not pins.admits(offset, length, kind in _ZEROING):
+            # The data of a resync often includes blocks of zeroes.
+            if not pins.admits(offset, length, kind is not _WRITE):
                 self._hold_for_pin(job)
                 return False
             pins.note(offset)

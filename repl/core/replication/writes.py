@@ -323,14 +323,21 @@ class ClientWrites:
         self._held.clear()
         self._awaiting_lease.clear()
 
+    def mark_unwritten(self) -> None:
+        """Make the launched writes dirty that may now never reach the local disk.
+
+        A peer may have reported them already, so no log has them.
+        """
+        for peer in self._volume.peers.values():
+            for write in self._applying.values():
+                peer.mark_dirty(write.intent_offset, write.intent_bytes)
+
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
         volume = self._volume
         for peer in volume.peers.values():
             peer.forget_waiters()
-            for write in self._applying.values():
-                # The peer may have reported a write that now never reaches the local disk.
-                peer.mark_dirty(write.intent_offset, write.intent_bytes)
+        self.mark_unwritten()
         # Writes that the local disk is still working on are released later, in `disk_done`.
         volume.abandon_writes(op for op, write in self._applying.items() if write.is_issued)
         volume.abandon_writes(self._surveyed)

@@ -270,7 +270,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "forget-an-abandoned-write",
         "ClientWrites.abandon",
-        "peer.mark_dirty(write.intent_offset, write.intent_bytes)",
+        "self.mark_unwritten()",
         "pass",
         Rule.LIVENESS,
         script="write-waits-for-room-through-a-recovery",
