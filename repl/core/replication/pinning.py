@@ -19,7 +19,7 @@ ROUND_INTERVAL_S = 2.0
 #: The same while no block with data is pinned.
 URGENT_INTERVAL_S = 0.2
 #: While more than this is hot, the primary does not wait for a client's flush. It syncs for a round
-#: in each interval, and after `ROUND_WRITES` writes. That bounds what its crash leaves to compare.
+#: after `ROUND_WRITES` writes. That bounds what its crash leaves to compare.
 SPREAD_BYTES = 256 << 20
 ROUND_WRITES = 8192
 
@@ -39,21 +39,21 @@ class Pinning:
         self._seen_s = volume.now
 
     def tick(self) -> None:
-        """Request a sync if a round is due, and clients have gone quiet or spread their writes."""
+        """Request a sync if a round is due, and clients have gone quiet or written much."""
         volume = self._volume
         if volume.pins.writes != self._seen:
             self._seen, self._seen_s = volume.pins.writes, volume.now
         is_quiet = volume.now - self._seen_s >= ROUND_INTERVAL_S / 2
-        if self._is_due() and (is_quiet or self._is_spread()) and not volume.syncs.is_running:
+        if self._is_due() and (is_quiet or self._has_many_writes()) and not volume.syncs.is_running:
             volume.syncs.request_background()
             for receiver in map(self._receiver_of, volume.peers.values()):
                 if receiver.unsynced:
                     receiver.sync()  # so that the same sync moves the durable watermark
 
-    def _is_spread(self) -> bool:
+    def _has_many_writes(self) -> bool:
         volume, intents = self._volume, self._volume.intents
         is_wide = intents.doublings > 0 or len(intents.hot) << intents.shift > SPREAD_BYTES
-        return is_wide and volume.is_primary
+        return is_wide and volume.is_primary and volume.pins.writes >= ROUND_WRITES
 
     def _is_due(self) -> bool:
         volume, pins = self._volume, self._volume.pins
@@ -62,8 +62,7 @@ class Pinning:
         waited_s = volume.now - self._began_s
         if waited_s < URGENT_INTERVAL_S:
             return False
-        is_many = pins.writes >= ROUND_WRITES and self._is_spread()
-        return waited_s >= ROUND_INTERVAL_S or is_many or not pins.has_data
+        return waited_s >= ROUND_INTERVAL_S or self._has_many_writes() or not pins.has_data
 
     def on_sync_begins(self) -> None:
         """Begin a round with the sync that is being issued, if one is due."""
