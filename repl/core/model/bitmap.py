@@ -250,6 +250,15 @@ class Bitmap:
         `other` may be from before the volume grew.
         """
         assert other.size_bytes <= self.size_bytes
+        if (other.bits, other.block_shift, other.page_bytes) == (
+            self.bits,
+            self.block_shift,
+            self.page_bytes,
+        ):
+            before = self.count
+            for page_no in other.set_pages():  # scattered bits make far more runs than pages
+                self.load_page(page_no, other.page(page_no))
+            return self.count - before
         added = 0
         for first, last in other.runs():
             start = first << other.block_shift

@@ -21,7 +21,7 @@ URGENT_INTERVAL_S = 0.2
 #: While more than this is hot, the primary does not wait for a client's flush. It syncs for a round
 #: after `ROUND_WRITES` writes. That bounds what its crash leaves to compare.
 SPREAD_BYTES = 256 << 20
-ROUND_WRITES = 8192
+ROUND_WRITES = 4096
 
 
 class Pinning:
