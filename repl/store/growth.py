@@ -125,7 +125,7 @@ def check_no_data_is_cut(store: Store, name: str, size_bytes: int, progress: Pro
     if size_bytes >= end or store.metadata.record.fresh:
         return
     advice = (
-        f"give the peer a backing of {end} bytes, and run there: "
+        f"to keep this data, give the peer a backing of {end} bytes, and overwrite that there: "
         f"replctl volume adopt {name} --discard"
     )
     content = read_content(path)
@@ -137,7 +137,7 @@ def check_no_data_is_cut(store: Store, name: str, size_bytes: int, progress: Pro
         if _first_data(store.backing, start, stop, progress) is not None:
             raise NoRoom(
                 f"{path} holds data that may reach beyond the peer's {size_bytes} bytes",
-                f"{advice}; or, if nobody needs that data, run this command here",
+                f"{advice}; or, to lose this data instead, run that command here",
             )
 
 

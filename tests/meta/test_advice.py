@@ -96,7 +96,7 @@ EXCUSED = {
     ),
     "repl/attach/mount/mount.py:_undo_mkfs": "The volume was blank before this mkfs.",
     "repl/cluster/voter.py:": "It is a script, and removes its own marker.",
-    "repl/store/growth.py:check_no_data_is_cut": "The replica to overwrite is on a new backing.",
+    "repl/store/growth.py:__init__": "This dd is the harmless way: it only reads the backing.",
 }
 
 

@@ -84,7 +84,6 @@ class Exactness:
         if record.lineage and record.generation.origin is Origin.DATA_LOST:
             self._excuse = f"{node.name} was promoted as it was"
 
-    # covers: field/activity-log-off
     def check(self, target: Node, jobs: list[ApplyJob]) -> None:
         """Hold the frames that a node is about to apply against the rule."""
         source = self._world.other(target)
