@@ -52,6 +52,8 @@ _DOWN: Final = Phase.DOWN
 #: The time between two ticks, unless a short lease needs more of them.
 TICK_S: Final = 0.2
 TICKS_PER_LEASE: Final = 8
+#: The most that is compared because a backing is `Trust.DATED`.
+DATED_BYTES_MAX: Final = 256 << 20
 #: The first version of the peer protocol that carries notices.
 _NOTICES_SINCE: Final = 3
 
@@ -118,14 +120,18 @@ class Volume:
 
     def _open(self, boot_id: str, trust: Trust) -> None:
         state = self.state
-        was_eager = state.record.is_eager
+        was_eager, state.trust = state.record.is_eager, trust
+        # A few blocks that are rewritten all the time make the right disk dated too. That must not
+        # cost a comparison of wide intents.
+        is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
+        is_few_and_dated = is_few and trust is Trust.DATED
         state.record = state.record.open(boot_id, state.peers)
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers.values():
             if not peer.is_member and state.record.lineage:
                 peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
-            elif peer.is_member and (was_eager or trust in (Trust.DATED, Trust.UNPROVEN)):
+            elif peer.is_member and (was_eager or trust is Trust.UNPROVEN or is_few_and_dated):
                 # These blocks are compared whichever node is the source, and whatever it knows.
                 peer.mark_intents_in(state.maps.remaining, hot=False)
                 if trust is Trust.UNPROVEN:
@@ -262,6 +268,10 @@ class Volume:
         it between the approval and the sending. The requests are then checked again.
         """
         self._writes.resubmit(replies, reads)
+
+    def set_zeroes_test(self, is_zeroes: Callable[[object, int, int], bool]) -> None:
+        """Tell the core how to find out whether a write zeroes a pinned block (`Pins.admits`)."""
+        self.state.pins.is_zeroes = is_zeroes
 
     def set_clients(self, names: list[str]) -> None:
         """Report the export's current clients."""

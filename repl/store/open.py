@@ -40,6 +40,7 @@ from repl.store.renaming import take_metadata
 from repl.store.samples import Sampler
 from repl.store.stamp import BackingKind, Stamp, difference
 from repl.store.undo import UndoArea
+from repl.undo.file import State as UndoState
 from repl.undo.file import folder_of
 
 RandomId = Callable[[], int]
@@ -387,8 +388,9 @@ def _open_with(
     sampler, trust = _check_content(request, loaded, backing, found, warnings)
     record = configure_peers(loaded.record, loaded.maps, request.peer_names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
-    trusted = trusted and trust is not Trust.REFUTED
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)
+    if trust is Trust.REFUTED:
+        area.give_up(UndoState.DISK_ERROR, "the backing has changed")
     return Store(
         record,
         loaded.maps,
@@ -482,8 +484,6 @@ def _check_content(
             )
         elif trust is Trust.UNPROVEN and not has_source:
             reason = f"the device has no serial number, no peer can confirm it, and {why}"
-        elif trust is Trust.UNPROVEN:
-            trust = Trust.REFUTED  # it may be any disk
     if reason:
         raise errors.foreign_backing(request.name, path, request.metadata_path, reason)
     if trust is Trust.REFUTED:

@@ -109,7 +109,7 @@ class Node:
         self._numbers = count(1)
         self.boot("boot-1")
 
-    def boot(self, boot_id: str, peers: Container[str] | None = None, *, discarded_id=0) -> None:
+    def boot(self, boot_id: str, peers: Container[str] | None = None, **options) -> None:
         """Open the volume from what is stored, as after any kind of stop; `peers` are configured
         now, all that were ever met unless given."""
         self.commit: Commit | None = None
@@ -130,7 +130,7 @@ class Node:
             now_s=self.pair.now_s,
             wall_clock_s=1000,
             timeouts=Timeouts(),
-            discarded_id=discarded_id,
+            **options,
         )
 
     # What tests ask.

@@ -45,7 +45,7 @@ class Replica:
     def write(self, offset, data):
         if self.store.maps.intents.mark(offset, len(data)):
             self.commit()
-        while not self.pins.admits(offset, len(data), not any(data)):
+        while not self.pins.admits(offset, len(data), data if any(data) else None):
             self.commit()
         self.store.backing.pwrite(data, offset)
         self.pins.note(offset)
@@ -264,6 +264,20 @@ def test_a_crash_with_everything_marked_leaves_evidence(tmp_path, found, use, ri
     else:
         with contextlib.closing(open_store(*replica.arguments)) as store:
             assert store.trust is expected
+
+
+def test_a_refuted_backing_ends_its_whole_undo_version(tmp_path):
+    image = blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image, ("beta",))
+    replica.store.undo.bytes_max = MIB
+    replica.store.undo.begin("full-resync")
+    pinned_twice(replica)
+    assert replica.store.undo.has_whole_version
+    replica.mark_everything()
+    replica.end(clean=False)
+    overwrite(image, 0, bytes(SIZE_BYTES))
+    with contextlib.closing(open_store(*replica.arguments)) as store:
+        assert store.trust is Trust.REFUTED and not store.undo.has_whole_version
 
 
 def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):

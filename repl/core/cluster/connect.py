@@ -31,6 +31,7 @@ from repl.core.handshake.decision import (
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle, undo
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
+from repl.core.model.pins import Trust
 from repl.core.model.record import block_shift_for
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
@@ -164,7 +165,7 @@ class Session:
         peer.source = None
         peer.confirmed = True
         peer.set_exact(peer.keeps_log and self._is_log_complete)
-        peer.missed = None
+        peer.missed, volume.trust = None, Trust.PROVEN
         identity.on_in_sync(peer)
         self._writes.release_waiting(peer)
         volume.end_agreement(peer)
@@ -228,6 +229,7 @@ class Session:
             forwards=volume.forwards,
             verifies=volume.verifies,
             is_exact=self.peer.is_exact,
+            doubt=volume.trust.doubt,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

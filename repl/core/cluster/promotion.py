@@ -282,7 +282,7 @@ def _record_refusal(volume: VolumeState) -> Verdict | None:
     if record.inconsistent:
         return refused(
             "PROMOTE_INCONSISTENT",
-            "this replica is inconsistent: a resync did not finish, or its disk failed",
+            "this replica is inconsistent: a resync did not finish, or its disk failed or changed",
             f"connect the node with the consistent replica, then: {wait}   (if none is left, "
             f"accept the loss of writes and damaged files:  {last_resort(volume)})",
         )

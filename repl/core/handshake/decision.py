@@ -374,6 +374,8 @@ def _is_recovery_source(mine: Hello, theirs: Hello) -> bool:
     if None not in (mine.crashed, theirs.crashed) and mine.crashed != theirs.crashed:
         # The crashed node may have lost data in a failed sync that the other node still has.
         return not mine.crashed
+    if None not in (mine.is_exact, theirs.is_exact) and mine.doubt != theirs.doubt:
+        return mine.doubt < theirs.doubt
     last_primary = mine.lineage[0].primary
     if last_primary in (mine.node_id, theirs.node_id):
         return last_primary == mine.node_id

@@ -70,6 +70,8 @@ class Hello:
     #: Whether the sender knows every block in which the replicas can differ (`Peer.is_exact`). None
     #: if its version sends no receipts and keeps no log of writes.
     is_exact: bool | None = None
+    #: How much evidence the sender's backing lacks (`Trust.doubt`).
+    doubt: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -92,6 +94,7 @@ def build(
     forwards: bool = False,
     verifies: bool = False,
     is_exact: bool = False,
+    doubt: int = 0,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -124,6 +127,7 @@ def build(
         size_is_open=record.size_is_open,
         verifies=verifies,
         is_exact=is_exact,
+        doubt=doubt,
     )
 
 
@@ -214,6 +218,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["verifies"] = True
     if hello.is_exact is not None:
         body["exact"] = hello.is_exact
+    if hello.doubt:
+        body["doubt"] = hello.doubt
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -249,6 +255,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         size_is_open=fields.has("size_is_open") and fields.flag("size_is_open"),
         verifies=fields.has("verifies") and fields.flag("verifies"),
         is_exact=fields.flag("exact") if fields.has("exact") else None,
+        doubt=fields.number("doubt") if fields.has("doubt") else 0,
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

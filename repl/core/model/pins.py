@@ -31,7 +31,7 @@ class Pin(enum.Enum):
     DATA = "data"
     #: Zeroes. They reveal an older image, but not a blank disk.
     BLANK = "blank"
-    #: Data that has been overwritten since, which only a zeroing must wait for. It reveals a blank
+    #: Data that has been overwritten since, which only zeroes must wait for. It reveals a blank
     #: disk when no other evidence is left.
     SPENT = "spent"
 
@@ -44,13 +44,18 @@ class Trust(enum.Enum):
     """What the check at a start has shown of the backing."""
 
     PROVEN = "proven"
-    #: It is this volume's disk, but the pins of the newest writes have been overwritten. Only the
-    #: write intents tell what an older image of it would lack.
+    #: It is this volume's disk, but the pins of the newest writes have been overwritten. An older
+    #: image of it may pass.
     DATED = "dated"
     #: It is this volume's disk, but no evidence is left of how old its content is.
     UNPROVEN = "unproven"
     #: It lacks data that this node has made durable on it.
     REFUTED = "refuted"
+
+    @property
+    def doubt(self) -> int:
+        """The rank in a HELLO. 0 means no doubt."""
+        return list(Trust).index(self)
 
 
 class Pins:
@@ -65,11 +70,14 @@ class Pins:
         self._storing: PinTable = {}
         #: The candidates of the running round, oldest first. A write to one withdraws it.
         self._candidates: list[int] = []
-        #: The offsets in all four, ascending.
+        #: The offsets in all four, ascending. It may lag behind a removal.
         self._guarded: list[int] = []
         #: The offsets of the writes since the last round began, and their number.
         self._noted: deque[int] = deque(maxlen=_NOTED_MAX)
         self.writes = 0
+        #: Tells whether the bytes start..end of a write's data are all zeroes. The data path sets
+        #: it, because the core sees no data.
+        self.is_zeroes: Callable[[object, int, int], bool] = lambda _source, _start, _end: False
 
     @property
     def has_data(self) -> bool:
@@ -78,32 +86,34 @@ class Pins:
 
     # Writes.
 
-    def admits(self, offset: int, length: int, is_zeroing: bool) -> bool:
-        """Return whether a write may go to the disk now. If not, ask again after a commit."""
+    def admits(self, offset: int, length: int, source: object) -> bool:
+        """Return whether a write may go to the disk now. If not, ask again after a commit.
+
+        `source` is the write's request or payload, for `is_zeroes`. None stands for a zeroing.
+        """
         guarded = self._guarded
         first = bisect_right(guarded, offset - PIN_BYTES)
         if first == len(guarded) or guarded[first] >= offset + length:
             return True
-        return self._release(
-            guarded[first : bisect_right(guarded, offset + length - 1)], is_zeroing
-        )
-
-    def _release(self, blocks: list[int], is_zeroing: bool) -> bool:
         is_free = True
-        for block in blocks:
-            if block in self._candidates:
-                self._candidates.remove(block)
-            pin = self._wanted.get(block)
-            if pin is not None and _holds_back(pin, is_zeroing):
-                del self._wanted[block]
-                self._is_changed = True
-                if pin is Pin.DATA and self._stored.get(block) is Pin.DATA and not is_zeroing:
-                    self._wanted[block] = Pin.SPENT
-            for table in (self._stored, self._storing):
-                if block in table and _holds_back(table[block], is_zeroing):
-                    is_free = False
-        self._index()
+        for block in guarded[first : bisect_right(guarded, offset + length - 1)]:
+            start, end = max(block - offset, 0), min(block + PIN_BYTES - offset, length)
+            is_zeroing = source is None or self.is_zeroes(source, start, end)
+            is_free = self._release(block, is_zeroing) and is_free
         return is_free
+
+    def _release(self, block: int, is_zeroing: bool) -> bool:
+        """Give up a block for a write. Return whether no stored pin holds that write back."""
+        if block in self._candidates:
+            self._candidates.remove(block)
+        pin = self._wanted.get(block)
+        if _holds_back(pin, is_zeroing):
+            del self._wanted[block]
+            self._is_changed = True
+            if pin is Pin.DATA and self._stored.get(block) is Pin.DATA and not is_zeroing:
+                self._wanted[block] = Pin.SPENT
+        is_stored = _holds_back(self._stored.get(block), is_zeroing)
+        return not (is_stored or _holds_back(self._storing.get(block), is_zeroing))
 
     def note(self, offset: int) -> None:
         """Record a write that the next sync covers."""
@@ -170,5 +180,5 @@ class Pins:
         self._guarded = sorted({*self._wanted, *self._stored, *self._storing, *self._candidates})
 
 
-def _holds_back(pin: Pin, is_zeroing: bool) -> bool:
-    return is_zeroing or pin is not Pin.SPENT
+def _holds_back(pin: Pin | None, is_zeroing: bool) -> bool:
+    return pin is not None and (is_zeroing or pin is not Pin.SPENT)

@@ -133,7 +133,7 @@ class Receiver:
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
                 break
-            if not pins.admits(offset, length, False):
+            if not pins.admits(offset, length, payload):
                 self._hold_for_pin(job)
                 break
             pins.note(offset)
@@ -377,11 +377,10 @@ class Receiver:
 
     def _queue(self, job: ApplyJob) -> bool:
         """Give a frame to the data path, and return True. Hold it instead if it touches a pin."""
-        _name, kind, seq, offset, length, _flags, _payload = job
+        _name, kind, seq, offset, length, _flags, payload = job
         if kind is not Type.DIGEST:
             pins = self._volume.pins
-            # The data of a resync often includes blocks of zeroes.
-            if not pins.admits(offset, length, kind is not _WRITE):
+            if not pins.admits(offset, length, payload if kind is _WRITE else None):
                 self._hold_for_pin(job)
                 return False
             pins.note(offset)

@@ -600,7 +600,9 @@ class ClientWrites:
         """Send a launched write to the local disk, once it touches no pin."""
         assert not write.holds, "receipt rule: a member does not know of this write"
         volume = self._volume
-        if volume.pins.admits(write.offset, write.length, write.kind is not _WRITE):
+        if volume.pins.admits(
+            write.offset, write.length, write.op if write.kind is _WRITE else None
+        ):
             write.is_issued = True
             volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
         else:

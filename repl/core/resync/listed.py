@@ -8,7 +8,7 @@ be copied, because a client may have written it. The target then keeps an undo v
 from __future__ import annotations
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.state.undo import Cause, keep_version
+from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
 
@@ -52,7 +52,5 @@ def spare(target: Peer, work: list[Bitmap]) -> None:
 def keep_if_overwritten(volume: VolumeState, start: Fields) -> None:
     """Keep an undo version on the target if the resync that is starting may copy a listed block."""
     spares, copies = (start.has(k) and start.flag(k) for k in ("spares_listed", "copies_listed"))
-    is_at_risk = copies or (not spares and _touches(volume, volume.maps.remaining))
-    # A whole version saves those blocks already, and a new one would make it partial.
-    if is_at_risk and not (volume.undo_room is not None and volume.undo_room.has_whole):
-        keep_version(volume, Cause.RESYNC)
+    if copies or (not spares and _touches(volume, volume.maps.remaining)):
+        keep_listed(volume)

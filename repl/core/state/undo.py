@@ -5,7 +5,7 @@ from __future__ import annotations
 from repl.core.model.undo import Cause, Room
 from repl.core.state.volume_state import VolumeState
 
-__all__ = ["Cause", "keep_version", "set_room"]
+__all__ = ["Cause", "keep_listed", "keep_version", "set_room"]
 
 
 def keep_version(volume: VolumeState, cause: Cause) -> None:
@@ -16,6 +16,17 @@ def keep_version(volume: VolumeState, cause: Cause) -> None:
     """
     if not volume.record.inconsistent:
         volume.outbox.keep = cause
+        volume.outbox.changed = True
+
+
+def keep_listed(volume: VolumeState) -> None:
+    """Keep the replica's content before a resync overwrites differences that a verify has listed.
+
+    Even an inconsistent replica may hold their only good copy. A whole version saves them already,
+    and a new one would make it partial.
+    """
+    if not (volume.undo_room is not None and volume.undo_room.has_whole):
+        volume.outbox.keep = Cause.RESYNC
         volume.outbox.changed = True
 
 

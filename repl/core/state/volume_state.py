@@ -26,6 +26,7 @@ from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
 from repl.core.model.outbox import Op, Outbox, SendJob
+from repl.core.model.pins import Trust
 from repl.core.model.progress import Progress
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import (
@@ -163,6 +164,8 @@ class VolumeState:
         self.verifies = False
         #: Whether this node allows wide regions of write intents, and long recoveries.
         self.wide_intents = True
+        #: What the check at the start has shown of the backing, until the replicas are in sync.
+        self.trust = Trust.PROVEN
         #: The differences that a verify has listed. No resync overwrites them unasked.
         self.listed: Differences = ()
 

@@ -19,6 +19,7 @@ from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.model.verify_jobs import Keep, Result
 from repl.core.replication.writes import ClientWrites
+from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import orders, pieces, report
 from repl.core.verify.orders import Order
@@ -65,7 +66,7 @@ class Verification:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
         self._volume.verifies = True
         self.findings = self._kept = findings
-        self._volume.listed = findings.differences
+        self._list(findings)
         self._on_new_run()
 
     # Commands.
@@ -152,9 +153,11 @@ class Verification:
             self._work()
 
     def on_handshake_agreed(self, peer: Peer) -> None:
-        """Forget the differences if a full resync begins."""
+        """Forget the differences if a full resync begins. Its target keeps them for an undo."""
         decision = peer.decision
         if decision is not None and decision.action in (Action.FULL_SOURCE, Action.FULL_TARGET):
+            if decision.action is Action.FULL_TARGET and self.findings.differences:
+                keep_listed(self._volume)
             self._change(self.findings.void(self._volume.wall_clock_s))
 
     def on_peer_in_sync(self, peer: Peer) -> None:
@@ -247,7 +250,7 @@ class Verification:
         old, self.findings = self.findings, new
         if new is old:
             return
-        self._volume.listed = new.differences
+        self._list(new)
         if _is_same_run(old, new):
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
@@ -260,6 +263,15 @@ class Verification:
         report.emit_changes(self._volume, old, new)
         self._volume.outbox.changed = True
         self._publish()
+
+    def _list(self, findings: Findings) -> None:
+        """Guard the differences against resyncs. Known damage must not refute the backing."""
+        volume = self._volume
+        if findings.differences is not volume.listed:
+            volume.listed = findings.differences
+            free = [volume.pins.admits(start, end - start, None) for start, end, _ in volume.listed]
+            if not all(free):
+                volume.commits.request()
 
     def _on_new_run(self) -> None:
         run = self.findings.running

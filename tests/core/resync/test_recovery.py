@@ -2,17 +2,32 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model import intents, write_log
 from repl.core.model.differences import Difference
+from repl.core.model.findings import Findings
+from repl.core.model.pins import Trust
+from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.model.undo import Cause
 from repl.core.replication import eager
 from repl.core.resync import recovery
+from repl.core.volume import Volume
 from repl.core.wire import Type
-from tests.core.pair_of_cores import BLOCK, EXTENT, SIZE, Node, Pair, data, established_pair
+from tests.core.pair_of_cores import (
+    BETA_ID,
+    BLOCK,
+    EXTENT,
+    SIZE,
+    Node,
+    Pair,
+    data,
+    established_pair,
+)
 
 #: A byte of old data, and what it turns into.
 COLD, ROT = 3 * EXTENT + 8 * BLOCK, 0xEE
@@ -177,6 +192,37 @@ def test_long_recovery_spares_a_listed_difference_or_keeps_an_undo_version(
     assert pair.beta.disk[COLD] == (1 if is_spared else ROT)
     assert pair.beta.versions == ([] if is_spared else [Cause.RESYNC])
     assert pair.beta.disk[:COLD] == pair.alpha.disk[:COLD]
+
+
+@pytest.mark.parametrize("trust", [Trust.DATED, Trust.UNPROVEN])
+def test_backing_with_less_evidence_is_the_target_after_two_crashes(trust: Trust) -> None:
+    pair = scattered_pair()
+    pair.restart(pair.beta)
+    pair.alpha.boot(pair.alpha.boot_id, trust=trust)
+    pair.alpha.disk[COLD] = ROT
+    meet(pair)
+    pair.advance(1)
+    assert pair.alpha.volume.serving and pair.equal() and pair.beta.disk[COLD] == 1
+
+
+def test_rewritten_pins_cost_no_comparison_of_wide_intents() -> None:
+    record = VolumeRecord(1, 1 << 30, lineage=established_pair().alpha.volume.record.lineage)
+    record = replace(record, clean=False, peers=(PeerRecord("beta", BETA_ID),))
+    for marked_bytes, compared in ((256 << 20, 256 << 20), (1 << 30, 0)):
+        maps = Bitmaps.empty(record.size_bytes, ("beta",))
+        maps.intents.mark(0, marked_bytes)
+        clock = {"now_s": 0.0, "wall_clock_s": 0}
+        Volume("r0", "alpha", record, maps, boot_id="b", random_id=int, trust=Trust.DATED, **clock)
+        assert maps.remaining.set_bytes == compared
+
+
+def test_full_resync_of_a_refuted_backing_keeps_its_listed_blocks_for_an_undo() -> None:
+    pair = scattered_pair()
+    pair.cut()
+    pair.beta.boot("another", trust=Trust.REFUTED)
+    pair.beta.volume.verification.open(Findings(differences=(Difference(0, BLOCK, BLOCK),)))
+    meet(pair)
+    assert pair.beta.versions == [Cause.RESYNC]
 
 
 def test_primary_without_its_member_returns_to_single_extents() -> None:

@@ -290,7 +290,13 @@ MUTANTS: tuple[Mutant, ...] = (
         *_DATA,
     ),
     # The backing's identity.
-    _mutant("write-to-a-pinned-block", "Pins._release", "is_free = False", "pass", Rule.IDENTITY),
+    _mutant(
+        "write-to-a-pinned-block",
+        "Pins._release",
+        "not (is_stored or ",
+        "True or (is_stored or ",
+        Rule.IDENTITY,
+    ),
     _mutant(
         "pin-a-block-that-is-written-meanwhile",
         "Pins._release",
@@ -344,7 +350,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "keep-no-version-of-a-listed-difference",
         "keep_if_overwritten",
-        "keep_version(volume, Cause.RESYNC)",
+        "keep_listed(volume)",
         "pass",
         Rule.LISTED,
         first_seed=7_000_000,

@@ -92,6 +92,7 @@ class DataPath:
         ring_for: OpenRing = open_ring,
     ) -> None:
         self.volume = volume
+        volume.set_zeroes_test(_is_zeroes)
         self._loop = loop
         self._store = store
         self._backing = store.backing
@@ -641,6 +642,12 @@ class DataPath:
         for requests in stalled:
             self._feed(requests)
         self.run()
+
+
+def _is_zeroes(source: Any, start: int, end: int) -> bool:
+    """Return whether a part of a request's or a frame's payload is all zeroes."""
+    payload: Any = source.payload if isinstance(source, Request) else source
+    return bytes(payload[start:end]).count(0) == end - start
 
 
 def _succeeded(_result: object, error: Exception | None) -> None:
