@@ -84,7 +84,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "THAWED": (INFO, "Requests continue after a freeze."),
     "ALONE_PERMITTED": (WARNING, "A primary got a permit to continue without its peer."),
     "ARBITER_UNREACHABLE": (WARNING, "The arbiter cannot be used. Replication continues."),
-    "ARBITER_RESTORED": (WARNING, "etcd was restored or rebuilt, and may have lost a claim."),
+    "ARBITER_RESTORED": (WARNING, "A restored or rebuilt etcd may have lost a claim."),
     "ARBITER_REACHABLE": (INFO, "The arbiter answers again."),
     "VOTER_LOST": (WARNING, "An etcd voter does not answer this node, or has no leader."),
     "VOTER_BACK": (INFO, "An etcd voter that was lost answers again."),

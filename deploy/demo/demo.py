@@ -32,10 +32,10 @@ FILES_BEFORE = 40
 FILES_DURING = 25
 FILES_AFTER = 120
 FILES_MAX = 500
-#: What a resync may cost for each changed byte, and on top of it for what alpha was in the middle
-#: of writing when it was killed.
+#: What a resync may cost for each byte that beta changed, and on top of it for the ranges that
+#: alpha had under write intents when it was killed.
 WIRE_OVERHEAD = 1.05
-IN_FLIGHT_BYTES_MAX = 4 * MIB
+INTENT_BYTES_MAX = 32 * MIB
 BAR_CELLS = 30
 FAILOVER_EVENTS = ("PEER_DISCONNECTED", "CLAIM_GRANTED", "ROLE_PRIMARY", "SERVICE_STARTED")
 
@@ -164,7 +164,7 @@ def bring_back(story: Story, cluster: Cluster) -> None:
     peer = beta.peer()
     behind_bytes = int(peer["out_of_sync_bytes"])
     sent_before = int(peer["resync_sent_bytes_total"])
-    limit_bytes = WIRE_OVERHEAD * behind_bytes + IN_FLIGHT_BYTES_MAX
+    limit_bytes = WIRE_OVERHEAD * behind_bytes + INTENT_BYTES_MAX
     story.tell(f"alpha starts again; it is {mebibytes(behind_bytes)} behind")
     cluster.restart_alpha()
     follow_resync(story, alpha, beta)

@@ -94,15 +94,16 @@ def upgrade_in_a_crash(pair, primary, ledger):
     resume_failover(primary)
 
 
-def case(role, *steps, marks=pytest.mark.slow):
-    return pytest.param(role, steps, id="-".join([role, *(s.__name__ for s in steps)]), marks=marks)
+def case(role, *steps):
+    return pytest.param(role, steps, id="-".join([role, *(s.__name__ for s in steps)]))
 
 
 @pytest.mark.covers("drbd/upgrade")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old_role", "steps"),
     [
-        case("primary", kill_worker, fail_over, marks=()),
+        case("primary", kill_worker, fail_over),
         case("primary", kill_secondary, upgrade, fail_over),
         case("primary", upgrade_in_a_crash, kill_worker),
         case("secondary", kill_worker, kill_secondary, fail_over),

@@ -181,7 +181,7 @@ def is_in_sync(scene: Scene) -> None:
 @pytest.mark.parametrize(
     ("moment", "what", "etcd"),
     [
-        (serves, "machine", False),
+        slow(serves, "machine", False),
         slow(reads_its_disk, "machine", False),
         slow(syncs_its_disk, "machine", False),
         slow(has_connected, "machine", False),

@@ -60,7 +60,7 @@ def promote_beside_a_dead_peer(scene: Scene, node: Node) -> None:
 @pytest.mark.parametrize(
     ("name", "options"),
     [
-        case("beta", "device", is_slow=False),
+        case("beta", "device"),
         case("alpha", "file", is_slow=False),
         case("alpha", "device"),
         case("beta", "file"),
