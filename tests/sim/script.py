@@ -18,6 +18,7 @@
     NODE demote | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare | NODE discard
     ask                         alone = "ask" for processes that start from now on
+    eager BYTES                 a primary writes without receipts while at most so much is marked
     engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
     etcd wipe | etcd save       the arbiter loses its data | a backup is taken
@@ -61,6 +62,7 @@ import repl
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
+from repl.core.replication import eager
 from tests.sim import arbiter, failover
 from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
@@ -173,6 +175,8 @@ class Script:
             world.excuse("the script lets an operator lie")
         elif verb == "ask":
             world.alone_asks = True
+        elif verb == "eager":
+            eager.EAGER_BYTES_MAX = _size(words[0])  # `applied` puts the old value back
         elif verb == "count":
             world.resync_bytes = 0
         elif verb == "cut":

@@ -288,6 +288,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "peer.acked_seq < seq",
         "False",
         *_DATA,
+        Rule.LIVENESS,
+        script="eager-write-outlives-the-eagerness",
     ),
     # The backing's identity.
     _mutant(

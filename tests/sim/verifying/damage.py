@@ -58,7 +58,7 @@ class Damage:
         #: The target of a resync has every acknowledged write, so it must keep its listed blocks.
         self.must_spare = False
         world.on_apply.append(self._check_listed)
-        world.on_seen.append(self._even_out)
+        world.on_change += [partial(self._even_out, node) for node in world.nodes.values()]
         world.on_start.append(lambda node: self._disks[node.name].on_start())
         world.on_verify_jobs = lambda node, jobs: self._disks[node.name].jobs.carry_out(jobs)
 
