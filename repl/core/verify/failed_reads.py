@@ -1,6 +1,6 @@
 """The rule for a read that meets an unreadable sector: a client's, or that of a resync's source.
 
-The node has the range mended from its peer, and then runs the read again from the start. So the
+The node has the range repaired from its peer, then runs the read again from the start. So the
 client gets data from the local disk only, under the usual checks of role and lease. If that cannot
 work, the caller fails the replica, and the client repeats the read on the node that takes over.
 """
