@@ -33,7 +33,7 @@ def block(offset: int) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash", ["worker", "daemon", "both daemons"])
-def test_primary_serves_again_before_its_hot_space_is_compared(crash: str) -> None:
+def test_primary_serves_again_without_a_comparison_of_its_hot_space(crash: str) -> None:
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair:
         alpha, beta = pair.nodes
         pair.start_in_sync(primary=alpha)
@@ -54,13 +54,20 @@ def test_primary_serves_again_before_its_hot_space_is_compared(crash: str) -> No
                 beta.wait_open()
                 beta.ctl_ok("resync", "r0", "pause")
             alpha.start()
-        beta.wait_volume(lambda v: v["disk_state"] == "inconsistent", "has given way")
+        if crash == "both daemons":
+            beta.wait_volume(lambda v: v["disk_state"] == "inconsistent", "is a resync's target")
+        else:
+            # One crash needs no long comparison, so the pause holds nothing up.
+            beta.wait_volume(
+                lambda v: v["peers"][0]["resync_sent_bytes_total"] > 0, "has begun the recovery"
+            )
+            pair.wait_in_sync()
         alpha.wait_primary()
         with client_of(alpha) as client:
             assert all(client.pread(BLOCK_BYTES, offset) == block(offset) for offset in offsets)
             client.pwrite(block(0), 0)
             client.flush()
-        assert alpha.peer_of()["out_of_sync_bytes"] > 4 * GIB
+        assert (alpha.peer_of()["out_of_sync_bytes"] > 4 * GIB) == (crash == "both daemons")
         beta.ctl_ok("resync", "r0", "resume")
         pair.wait_in_sync()
         with beta.backing().open("rb") as replica:
