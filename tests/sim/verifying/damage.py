@@ -57,6 +57,7 @@ class Damage:
         self.guards_listed = False
         #: The target of a resync has every acknowledged write, so it must keep its listed blocks.
         self.must_spare = False
+        self._is_source: dict[str, bool] = {}
         world.on_apply.append(self._check_listed)
         world.on_change += [partial(self._even_out, node) for node in world.nodes.values()]
         world.on_start.append(lambda node: self._disks[node.name].on_start())
@@ -110,8 +111,10 @@ class Damage:
         They may differ there by writes that need not survive. The other checkers compare images,
         and the marks keep the difference itself.
         """
-        if not source.running or source.core.state.peers[source.peer].phase is not Phase.SOURCE:
-            return
+        is_source = source.running and source.core.state.peers[source.peer].phase is Phase.SOURCE
+        was_source, self._is_source[source.name] = self._is_source.get(source.name), is_source
+        if was_source or not is_source:
+            return  # later on, a mirrored write may be in flight without a dirty bit
         target, dirty = self._world.other(source), source.core.maps.dirty[source.peer]
         size_bytes = dirty.size_bytes
         spared = (
