@@ -113,7 +113,9 @@ class Register:
         def arrive() -> None:
             if path is Path.GARBAGE and not is_swap:
                 reply(RegisterResult(request.number, self._choice.choice(GARBAGE)))
-            elif path is Path.DOWN or (is_swap and path in (Path.READ_ONLY, Path.GARBAGE)):
+            elif is_swap and path is Path.READ_ONLY:
+                reply(RegisterResult(request.number, error="full", remedy="compact it"))
+            elif path is Path.DOWN or (is_swap and path is Path.GARBAGE):
                 reply(RegisterResult(request.number, error="refused"))
             elif is_swap and path is Path.LATE_SWAPS:
                 reply(RegisterResult(request.number, error="timed out"))

@@ -33,6 +33,8 @@ REWRITE_INTERVAL_S: Final = 10.0
 REQUEST_TIMEOUT_S: Final = 5.0
 #: The caller gives up on the register sooner than that, so a missing result means that it hangs.
 _NO_RESULT: Final = "the main process of repld does not respond"
+#: How long the cause of a refused write is reported. A write that is still due is repeated sooner.
+REFUSAL_SHOWN_S: Final = 5.0
 PAUSE_TIMEOUT_S: Final = 8.0
 #: Each claim closes the connection. If claims fail, the wait before the next doubles up to this,
 #: so that a peer that has returned can finish its resync.
@@ -111,7 +113,9 @@ class RegisterArbiter:
         #: The value last read or written, and the record in it.
         self._value: str | None = None
         self._record: ArbiterRecord | None = None
-        self._error = ""
+        self._error = self._remedy = ""
+        #: A full register still answers reads. Until this time, they do not clear the error.
+        self._refused_until_s = -math.inf
         self._has_read = False
         self._number = 0
         self._awaited: _Awaited | None = None
@@ -184,7 +188,12 @@ class RegisterArbiter:
         if awaited is None or awaited.number != result.number:
             return
         self._awaited = None
-        self._note_error(result.error)
+        now_s = self._volume.now
+        if awaited.is_swap:
+            self._refused_until_s = now_s + REFUSAL_SHOWN_S if result.remedy else -math.inf
+        if result.error or now_s >= self._refused_until_s:
+            self._note_error(result.error)
+            self._remedy = result.remedy
         awaited.then(result)
 
     def _note_error(self, error: str) -> None:
@@ -512,6 +521,8 @@ class RegisterArbiter:
     @property
     def advice(self) -> str:
         peers = ", ".join(self._volume.peers)
+        if self._remedy:
+            return f"bring {peers} back, or {self._remedy}"
         return f"bring {peers} or {self._name} back"
 
     def blockers(self) -> list[Blocker]:
@@ -522,7 +533,7 @@ class RegisterArbiter:
             why = f"{node} cannot use {name}: {self._error}"
             hangs = self._error == _NO_RESULT
             fix = f"kill repld on {node}" if hangs else f"bring up a majority of {name}"
-            found.append(Blocker("ARBITER_UNREACHABLE", why, fix))
+            found.append(Blocker("ARBITER_UNREACHABLE", why, self._remedy or fix))
         elif self._is_shared:
             why = f"another cluster writes the record of {volume.name} in {name}"
             fix = "give the clone its own [failover] prefix; then restart this pair's secondary"

@@ -70,6 +70,8 @@ class RegisterResult(NamedTuple):
     #: None if the register did not give it. Its measurement is that of an earlier result, or began
     #: after those of all earlier results had ended.
     position: LogPosition | None = None
+    #: What an operator should do about the `error`, if the register has named its cause.
+    remedy: str = ""
 
 
 class ClusterRequest(NamedTuple):

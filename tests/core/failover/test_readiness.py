@@ -60,6 +60,17 @@ def test_a_blocked_takeover_is_critical_unless_the_peer_has_continued(ready, lin
     assert advice in status["next"].partition("--peer-dead")[0]
 
 
+@pytest.mark.parametrize(("dead", "survivor"), [("alpha", "beta"), ("beta", "alpha")])
+def test_a_refused_claim_is_explained_although_reads_work(ready, dead, survivor):
+    node = ready.world.nodes[survivor]
+    ready.play(f"etcd read-only {survivor}", f"crash {dead}", "run 9s")
+    for _ in range(40):
+        ready.play("run 0.013s")
+        assert "compact it" in node.core.status()["next"]
+    ready.play(f"etcd up {survivor}", "run 1s")
+    assert node.core.status()["serving"] and f"{survivor} ARBITER_UNREACHABLE" not in shown(node)
+
+
 def test_a_resync_target_is_named_as_behind_and_is_told_to_wait(ready):
     ready.play("crash beta", "alpha write 0 32k v1", "expect ack v1", "hold alpha reads")
     ready.play("start beta", "expect beta phase target", "run 1s")
