@@ -4,6 +4,7 @@
         ... use files below disk.mount ...
         disk.fail("write")          # from now on EIO for each write
         disk.fail("read", range(0, 1 << 20))
+        disk.slow_down("sync", 1.5)
         disk.heal()
 
 The filesystem is a process of its own, `failing_filesystem.py`. It keeps nothing back: what was
@@ -63,10 +64,17 @@ class FailingDisk:
     def fail(self, kind: str, where: range | None = None) -> None:
         """Let calls of this kind fail with EIO: all, or those that touch these bytes of a file."""
         assert kind in KINDS, kind
-        text = "" if where is None else f"{where.start} {where.stop}"
+        self._set_fault(kind, "" if where is None else f"{where.start} {where.stop}")
+
+    def slow_down(self, kind: str, delay_s: float) -> None:
+        """Let each call of this kind take so long. They queue, as for the one arm of a disk."""
+        assert kind in KINDS, kind
+        self._set_fault(f"slow-{kind}", str(delay_s))
+
+    def _set_fault(self, name: str, text: str) -> None:
         # Renamed into place, so that the filesystem never reads half of it.
         (self._faults / ".new").write_text(text)
-        (self._faults / ".new").rename(self._faults / kind)
+        (self._faults / ".new").rename(self._faults / name)
 
     def spoil(self, where: range) -> None:
         """Make these bytes of a file a bad sector: reads fail until one write covers them all."""
@@ -79,9 +87,10 @@ class FailingDisk:
         return len(list(self._faults.glob("bad/*")))
 
     def heal(self) -> None:
-        """Let all calls succeed again."""
+        """Let all calls succeed again, at full speed."""
         for kind in KINDS:
             (self._faults / kind).unlink(missing_ok=True)
+            (self._faults / f"slow-{kind}").unlink(missing_ok=True)
 
     def hang(self) -> None:
         """Answer nothing until `resume`."""
@@ -118,6 +127,7 @@ class FailingDisk:
         with contextlib.suppress(ProcessLookupError):
             self.resume()
         self.release()
+        self.heal()
         # Lazily: a process that died a moment ago may still hold a file.
         subprocess.run(["fusermount3", "-u", "-z", str(self.mount)], check=False)
         # It would end by itself, but not as long as a mount namespace that another test has made

@@ -7,6 +7,7 @@ of the range for which that is so. Read anew at each call, so that a test needs 
 While FAULTS has a file `hold-read`, `hold-write` or `hold-sync`, such a call waits once it is
 taken, and FAULTS gets a file `held-…`. Where it has a folder `durable`, each sync leaves an image
 there. Each name in its folder `bad` is a range that cannot be read until it is overwritten.
+A file `slow-read`, `slow-write` or `slow-sync` holds the seconds that each such call takes.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from mfusepy import FUSE, FuseOSError, Operations
 
 _TIMES = ("atime", "mtime", "ctime")
 _NUMBERS = ("mode", "nlink", "uid", "gid", "size", "ino", "blocks")
+_SPACE = ("bsize", "frsize", "blocks", "bfree", "bavail", "files", "ffree", "favail", "namemax")
 _END = 1 << 62
 _HELD_PAUSE_S = 0.02
 
@@ -37,6 +39,7 @@ class Passthrough(Operations):  # type: ignore[misc]
         self._shown = shown
         self._faults = faults
         self._imaging = threading.Lock()
+        self._delaying = threading.Lock()
 
     def _path(self, path: str) -> str:
         return self._shown + path
@@ -45,6 +48,11 @@ class Passthrough(Operations):  # type: ignore[misc]
         while os.path.exists(f"{self._faults}/hold-{kind}"):
             Path(self._faults, f"held-{kind}").touch()
             time.sleep(_HELD_PAUSE_S)
+        if self._delay_s(kind):
+            with self._delaying:
+                began_s = time.monotonic()
+                while (left_s := began_s + self._delay_s(kind) - time.monotonic()) > 0:
+                    time.sleep(min(left_s, _HELD_PAUSE_S))
         try:
             with open(f"{self._faults}/{kind}") as fault:
                 text = fault.read()
@@ -54,6 +62,13 @@ class Passthrough(Operations):  # type: ignore[misc]
         if start < last and first < stop:
             raise FuseOSError(errno.EIO)
 
+    def _delay_s(self, kind: str) -> float:
+        try:
+            with open(f"{self._faults}/slow-{kind}") as delay:
+                return float(delay.read())
+        except FileNotFoundError:
+            return 0.0
+
     def _bad_ranges(self) -> list[tuple[Path, int, int]]:
         marks = Path(self._faults).glob("bad/*")
         return [(mark, int(mark.name.split()[0]), int(mark.name.split()[1])) for mark in marks]
@@ -62,6 +77,10 @@ class Passthrough(Operations):  # type: ignore[misc]
         status = os.lstat(self._path(path))
         times = {f"st_{name}": getattr(status, f"st_{name}_ns") for name in _TIMES}
         return {f"st_{name}": getattr(status, f"st_{name}") for name in _NUMBERS} | times
+
+    def statfs(self, path: str) -> dict[str, int]:
+        space = os.statvfs(self._shown)
+        return {f"f_{name}": getattr(space, f"f_{name}") for name in _SPACE}
 
     def readdir(self, path: str, fh: int) -> list[str]:
         return [".", "..", *os.listdir(self._path(path))]

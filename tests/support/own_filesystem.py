@@ -1,0 +1,100 @@
+"""An ext4 that belongs to one test, which may therefore freeze it or fill it up. Needs root."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Self
+
+from tests.support.daemon import MIB, STOP_DEADLINE_S
+
+BLOCK_BYTES = 4096
+#: Keeps the filesystem of descriptor `$1` frozen until its standard input ends. So the filesystem
+#: also thaws if the test is killed. No signal ends a process that waits for a frozen filesystem.
+FREEZER = """
+trap '' INT TERM HUP PIPE
+fsfreeze --freeze "/proc/self/fd/$1" || exit
+echo frozen
+read -r _
+fsfreeze --unfreeze "/proc/self/fd/$1"
+"""
+
+
+class OwnFilesystem:
+    """A mounted ext4. Made by `make`."""
+
+    def __init__(self, mount: Path) -> None:
+        self.mount = mount
+        self._filler = mount / "filler"
+        self._freezer: subprocess.Popen[bytes] | None = None
+
+    @classmethod
+    @contextlib.contextmanager
+    def make(cls, mount: Path, size_bytes: int) -> Iterator[Self]:
+        """Mount an empty filesystem on `mount`, from an image beside it. Unmount it at the end."""
+        mount.mkdir(parents=True, exist_ok=True)
+        image = mount.with_suffix(".ext4")
+        image.touch()
+        os.truncate(image, size_bytes)
+        subprocess.run(["mkfs.ext4", "-q", "-m0", f"-b{BLOCK_BYTES}", image], check=True)
+        subprocess.run(["mount", "-o", "loop", image, mount], check=True)
+        filesystem = cls(mount)
+        try:
+            # The loop device keeps the image for as long as it is needed.
+            image.unlink()
+            (mount / "lost+found").rmdir()
+            yield filesystem
+        finally:
+            filesystem.thaw()
+            subprocess.run(["umount", "--lazy", mount], check=True)
+
+    @property
+    def is_frozen(self) -> bool:
+        return self._freezer is not None
+
+    def freeze(self) -> None:
+        """Let every change wait in the kernel until `thaw`. Reads go on."""
+        assert not self.is_frozen
+        fd = os.open(self.mount, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            # Given a plain folder, `fsfreeze` would freeze the filesystem around it.
+            assert os.fstat(fd).st_dev != self.mount.parent.stat().st_dev, "it is not mounted"
+            self._freezer = subprocess.Popen(
+                ["sh", "-c", FREEZER, "freezer", str(fd)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                pass_fds=[fd],
+                start_new_session=True,
+            )
+        finally:
+            os.close(fd)
+        assert self._freezer.stdout is not None
+        assert self._freezer.stdout.readline() == b"frozen\n", f"{self.mount} did not freeze"
+
+    def thaw(self) -> None:
+        """End `freeze`. Idempotent."""
+        freezer, self._freezer = self._freezer, None
+        if freezer is not None:
+            freezer.communicate(timeout=STOP_DEADLINE_S)
+
+    def fill(self) -> None:
+        """Take all free blocks, until `make_room`. The filesystem must not be frozen."""
+        assert not self.is_frozen and os.path.ismount(self.mount)
+        with self._filler.open("ab", buffering=0) as file:
+            for piece_bytes in (MIB, BLOCK_BYTES):
+                try:
+                    while True:
+                        end = os.fstat(file.fileno()).st_size
+                        os.posix_fallocate(file.fileno(), end, piece_bytes)
+                except OSError as error:
+                    if error.errno != errno.ENOSPC:
+                        raise
+
+    def make_room(self) -> None:
+        """End `fill`. The filesystem must not be frozen."""
+        assert not self.is_frozen
+        self._filler.unlink(missing_ok=True)
