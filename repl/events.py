@@ -105,6 +105,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "MOUNT_HIDES_FILES": (WARNING, "A `mount:` service has mounted over files in its directory."),
     "DEVICE_NOT_SYNCED": (WARNING, "A local device could not be synced before it lost its volume."),
     "MOUNT_FORCED_OFF": (WARNING, "The daemon stops, and has force-detached a mount in use."),
+    "LETTING_GO": (WARNING, "This node may have been replaced, and gives up services and device."),
     "SWITCH_STARTED": (INFO, "This primary has begun to move the volume to its peer."),
     "SWITCHED": (INFO, "The volume and its services have moved to the peer."),
     "SWITCH_FAILED": (ERROR, "A switch did not complete; the text says which node is primary."),

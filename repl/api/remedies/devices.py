@@ -51,6 +51,8 @@ REMEDIES = {
         ("SERVICES_MISSING", "SERVICES_DIFFER"),
         "Give the volume the same `start` list on both nodes.",
     ),
+    "LETTING_GO": "Unsynced writes are lost, as in a failover. If the node serves again, its "
+    "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "
     "If no node is primary, promote one.",
     "SERVICE_STARTED": NOTHING,

@@ -1,28 +1,64 @@
-"""The volume's block device on this node, as a client that a command is about to drop.
+"""The volume's block device on this node, whether a service or an operator has attached it.
 
 The kernel holds writes for the device and its filesystems that the volume has not received. They
-are lost with the device, so the daemon syncs it first.
+are lost with the device, so the daemon syncs it before a command drops it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+import contextlib
+import json
+from typing import Any, Final
 
+from repl import errors
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
-from repl.attach.attachments import SYNC_TIMEOUT_S
+from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
 from repl.attach.host import shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
-from repl.errors import Refused
+from repl.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.site import Site
+from repl.spawn import own_environment, own_program
 
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)
+BUSY_PAUSE_S: Final = 0.3
+
+
+async def replctl(site: Site, *arguments: str) -> dict[str, Any]:
+    """Run a command and return its result. Waits while another one works on the device."""
+    command = [*own_program("repl.cli.main"), "--json", *arguments]
+    variables = site.variables | {"PYTHONPATH": own_environment()["PYTHONPATH"]}
+    while True:
+        ran = await programs.run_on_host(command, variables, site.run)
+        try:
+            # Progress lines may come before the object.
+            start = ("\n" + ran.output).rindex("\n{\n")
+            result: dict[str, Any] = json.JSONDecoder().raw_decode(ran.output, start)[0]
+        except ValueError:
+            raise ReplError(f"replctl {arguments[0]} failed.", ran.last_line) from None
+        if "error" not in result:
+            return result
+        if (error := errors.from_json(result["error"])).code != "ATTACH_BUSY":
+            raise error
+        await asyncio.sleep(BUSY_PAUSE_S)
+
+
+async def force_off(site: Site) -> None:
+    """Make the device fail its requests and go, if there is one. Needs neither disk nor worker."""
+    if (record := site.attachment()) is None:
+        return
+    if record.guardian.alive:
+        record.guardian.signal(record.force_signal)
+    elif attachment_of(site.run, site.volume) is not None:  # it has outlived its monitor
+        with contextlib.suppress(ReplError, TimeoutError):
+            async with asyncio.timeout(FORCE_TIMEOUT_S):
+                await replctl(site, "detach", site.volume, "--force")
 
 
 async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: bool) -> Refused:

@@ -25,6 +25,8 @@ from repl.background import in_thread
 OUTPUT_BYTES_MAX: Final = 16 << 10
 #: The time between SIGTERM and SIGKILL. `replctl mount` uses it to undo its steps.
 TERMINATE_S: Final = 2.0
+#: The longest time that a cancelled call takes to end.
+CANCEL_S: Final = 4 * TERMINATE_S
 CANNOT_RUN: Final = 127
 #: The shell only changes the directory; it does not interpret the arguments. Spawning a program
 #: directly would block this process if the program's file is on a frozen volume.

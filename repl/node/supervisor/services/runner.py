@@ -17,6 +17,7 @@ from typing import Any, Final
 from repl.background import spawn
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
+from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
@@ -58,6 +59,12 @@ class Duty(enum.Enum):
     WAIT = enum.auto()
     #: This node does not serve the volume, so its device answers no request.
     LEAVE = enum.auto()
+    #: This node may have been replaced. It lets go as for `LEAVE`, but the role may return.
+    YIELD = enum.auto()
+
+    @property
+    def lets_go(self) -> bool:
+        return self in (Duty.LEAVE, Duty.YIELD)
 
 
 class Hold(enum.Enum):
@@ -182,6 +189,11 @@ class Runner:
         return bool(self._started)
 
     @property
+    def stop_timeout_s(self) -> float:
+        """How long it may take to stop the services that may be running."""
+        return sum(each.settings.stop_timeout_s + programs.CANCEL_S for each in self._started)
+
+    @property
     def _is_all_running(self) -> bool:
         return bool(self.services) and all(
             self.state_of(service) is State.RUNNING for service in self.services
@@ -192,7 +204,7 @@ class Runner:
         if not self._started or self._stop_error is not None:
             return False
         is_restarting = self._must_restart and self.duty is Duty.RUN
-        return self.duty is Duty.LEAVE or bool(self.holds) or is_restarting
+        return self.duty.lets_go or bool(self.holds) or is_restarting
 
     @property
     def _is_start_due(self) -> bool:
@@ -208,15 +220,20 @@ class Runner:
         self.duty = duty
         if duty is Duty.LEAVE:
             self.holds.discard(Hold.OPERATOR)
+        if duty.lets_go:
             self._has_given_up, self._stop_error = False, None
             if self.error is not None and self.error.code == "UNFORMATTED":
                 self.error = None
             if self._started:
-                self._must_restart = True
-                self._cancel_start()
-                if self._cutting is None or self._cutting.done():
-                    self._cutting = self._spawn(self._cut_off(), "cut off")
+                self.cut_off()
         self._notify()
+
+    def cut_off(self) -> None:
+        """Take the addresses and the device away now. The services stop without their data."""
+        self._must_restart = True
+        self._cancel_start()
+        if self._cutting is None or self._cutting.done():
+            self._cutting = self._spawn(self._cut_off(), "cut off")
 
     async def stop(self, hold: Hold) -> None:
         """Stop the services until `release`. Raises ReplError if one of them does not stop."""
@@ -361,7 +378,7 @@ class Runner:
                 if not (has_failed and self._has_given_up):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
-                    if self.holds == {Hold.DEMOTION} and self.duty is not Duty.LEAVE:
+                    if self.holds == {Hold.DEMOTION} and not self.duty.lets_go:
                         break  # the demotion is called off, and the rest keeps running
                     continue
             else:
@@ -379,8 +396,7 @@ class Runner:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CUT_OFF_TIMEOUT_S):
                 await asyncio.gather(*(service.cut_off() for service in self._started))
-        if (record := self._site.attachment()) is not None:
-            record.guardian.signal(record.force_signal)
+        await local_device.force_off(self._site)
 
     def _enter(self, service: Service, state: State) -> None:
         before = list(self._started)

@@ -28,6 +28,7 @@ from repl.node.supervisor.services.reports import Report
 from repl.node.supervisor.services.runner import Duty, Emit, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch, is_peer_in_sync
+from repl.node.supervisor.services.tenure import Tenure
 from repl.node.supervisor.worker_process import WorkerProcess
 
 #: A status confirms the role for this long. The worker sends one every 0.5 s.
@@ -72,6 +73,8 @@ class VolumeServices:
         self._runner: Runner = Runner(
             volume.start, site, emit, self._on_change, self._was_disturbed
         )
+        has_engine = config.failover.engine != "manual"
+        self._tenure = Tenure(site, self._runner, has_engine, self._on_status)
         self._calls = PeerCalls(volume.name, self._peer, self._send_notice)
         self._switch = Switch(site, self._peer, worker, self._runner, self._calls, emit)
         self._confirmed_until_s: float = 0.0
@@ -106,6 +109,7 @@ class VolumeServices:
         self._worker.resumes_after_stop = bool(self._runner.services) and not self._has_engine()
         self._worker.on_status = lambda: None
         self._worker.on_notice = lambda _peer, _text: None
+        self._tenure.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, self._calls.close(), return_exceptions=True)
@@ -114,6 +118,11 @@ class VolumeServices:
     def has_started(self) -> bool:
         """Whether any service may be running."""
         return self._runner.has_started
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a service or the device is still here, long after this node had to let go."""
+        return self._tenure.is_overdue
 
     def with_services(self, volume: VolumeStatus) -> VolumeStatus:
         """Return the volume's status with `services`, and with their failover blockers."""
@@ -208,15 +217,15 @@ class VolumeServices:
 
     def _on_status(self) -> None:
         status = self._worker.last_volume()
-        duty = _duty_of(status)
         failover = status.get("failover")
-        is_confirmed = duty is Duty.RUN and (failover is None or failover["has_lease"])
+        is_served = status["serving"] and status["problem"] is None
+        is_confirmed = is_served and (failover is None or failover["has_lease"])
         self._confirmed_until_s = volume_now_s() + CONFIRMED_S if is_confirmed else 0.0
         if not is_confirmed or status.get("alone"):
             self._disturbed_s = time.monotonic()
         if not _is_connected(status):
             self._theirs = self._sent = None
-        self._runner.follow(duty)
+        self._tenure.follow(status)
         self._on_change()
 
     async def _was_disturbed(self, since_s: float) -> bool:
@@ -289,15 +298,6 @@ class VolumeServices:
         if error is not None and not isinstance(error, ReplError):
             context = {"message": f"A switch of {self._site.volume} failed", "exception": error}
             task.get_loop().call_exception_handler(context)
-
-
-def _duty_of(status: VolumeStatus) -> Duty:
-    if (problem := status["problem"]) is not None:
-        # A killed worker holds the backing until its last write has ended.
-        return Duty.WAIT if problem["code"] in ("WORKER_SILENT", "BACKING_IN_USE") else Duty.LEAVE
-    if status["serving"]:
-        return Duty.RUN
-    return Duty.WAIT if status.get("resume_pending") else Duty.LEAVE
 
 
 def _is_connected(status: VolumeStatus) -> bool:

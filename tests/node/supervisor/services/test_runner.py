@@ -1,92 +1,12 @@
 """The runner with real programs: order, failures, time limits, holds and leftovers."""
 
-import asyncio
 import contextlib
-import functools
 
 import pytest
 
-from repl.config.services import parse_service
 from repl.errors import ReplError
-from repl.node.supervisor.services import programs, runner
-from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
-from repl.node.supervisor.services.site import Site
-from tests.support.services import Scripted
-
-#: A systemctl that knows one unit, whose properties are files.
-SYSTEMCTL = """#!/bin/sh
-cd "$(dirname "$0")"
-case "$*" in
-*LoadState*app.service) echo loaded;;
-*LoadState*) echo not-found;;
-*ActiveState*) cat ActiveState;;
-*) echo "$*" | sed 's/--no-ask-password //; s/ -- / /' >>calls;;
-esac
-"""
-
-
-class Stage(Scripted):
-    """A runner's surroundings."""
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.events = []
-        self.is_disturbed = False
-
-    def open(self, *entries):
-        """Open a runner. A single letter stands for a scripted service."""
-        settings = [parse_service(self.entry(e) if len(e) == 1 else e) for e in entries]
-        site = Site(
-            "r0",
-            "alpha",
-            self.folder / "repld.sock",
-            3,
-            "",
-            lambda: True,
-            lambda: Hold.CLOSING in opened.holds,
-            self._emit,
-            self.folder / "r0.img",
-        )
-        opened = Runner(settings, site, self._emit, lambda: None, self._was_disturbed)
-        opened.open()
-        return opened
-
-    def _emit(self, code, _text, **_fields):
-        self.events.append(code)
-
-    async def _was_disturbed(self, _since_s):
-        return self.is_disturbed
-
-
-@pytest.fixture
-def stage(tmp_path, monkeypatch):
-    for name in ("WATCH_PAUSE_S", "UNFORMATTED_PAUSE_S", "RETRY_PAUSE_S"):
-        monkeypatch.setattr(runner, name, 0.02)
-    stage = Stage(tmp_path)
-    (stage.folder / "systemctl").write_text(SYSTEMCTL)
-    (stage.folder / "systemctl").chmod(0o755)
-    (stage.folder / "ActiveState").write_text("active\n")
-    monkeypatch.setattr(programs, "SEARCH_PATH", f"{stage.folder}:{programs.SEARCH_PATH}")
-    return stage
-
-
-def in_loop(test):
-    """Run a coroutine test, which fails if one of the runner's tasks does."""
-
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        failures = []
-        with asyncio.Runner() as loop:
-            loop.get_loop().set_exception_handler(lambda _, context: failures.append(context))
-            loop.run(asyncio.wait_for(test(*args, **kwargs), 60))
-        assert not failures
-
-    return run
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.01)
+from repl.node.supervisor.services.runner import Duty, Hold, State
+from tests.node.supervisor.services.stage import in_loop, until
 
 
 async def serve(opened):

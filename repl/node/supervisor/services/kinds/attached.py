@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 from typing import Any, Final
 
-from repl import errors
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
-from repl.node.supervisor.services import programs
+from repl.node.supervisor.services import local_device
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
-from repl.spawn import own_environment, own_program
 
 RETRY_PAUSE_S: Final = 0.3
 #: How long a stop waits for a user of the device. One that was just stopped may still be exiting.
@@ -49,23 +45,7 @@ class AttachedService(Service):
                 record.guardian.signal(record.force_signal)
 
     async def _replctl(self, *arguments: str) -> dict[str, Any]:
-        """Run a command and return its result. Waits while another one works on the device."""
-        site = self._site
-        command = [*own_program("repl.cli.main"), "--json", *arguments]
-        variables = site.variables | {"PYTHONPATH": own_environment()["PYTHONPATH"]}
-        while True:
-            ran = await programs.run_on_host(command, variables, site.run)
-            try:
-                # Progress lines may come before the object.
-                start = ("\n" + ran.output).rindex("\n{\n")
-                result: dict[str, Any] = json.JSONDecoder().raw_decode(ran.output, start)[0]
-            except ValueError:
-                raise ReplError(f"replctl {arguments[0]} failed.", ran.last_line) from None
-            if "error" not in result:
-                return result
-            if (error := errors.from_json(result["error"])).code != "ATTACH_BUSY":
-                raise error
-            await asyncio.sleep(RETRY_PAUSE_S)
+        return await local_device.replctl(self._site, *arguments)
 
     def _failed(self, verb: str, error: ReplError, next_step: str = "") -> ReplError:
         why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
