@@ -167,6 +167,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "CLIENTS_CLOSED": (WARNING, "Clients could not ride through safely, and were closed."),
     "HOOK_FAILED": (WARNING, "The `[hook]` command failed, or was killed after its time limit."),
     "HOOK_OVERLOADED": (WARNING, "Too many events wait for the hook, so it misses some."),
+    "LOG_LINES_LOST": (WARNING, "The log takes no more lines, so the daemon drops them."),
     "WEB_CROWDED": (WARNING, "The web page is at a limit. At most one event a minute."),
     "EVENTS_LOST": (WARNING, "A gap in the stream: events that this client will not receive."),
 }

@@ -303,11 +303,15 @@ def _spawn(settings: str, channel: socket.socket) -> int:
     environment["PYTHONPATH"] = os.pathsep.join(paths)
     command = [sys.executable, "-P", "-m", "nbdserver.tls_proxy"]
     arguments = ["--channel-fd", str(CHANNEL_FD), "--settings", settings]
+    actions = [(os.POSIX_SPAWN_DUP2, channel.fileno(), CHANNEL_FD)]
+    # The embedding program may have replaced `sys.stderr`, or have none.
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        actions[:0] = [(os.POSIX_SPAWN_DUP2, sys.stderr.fileno(), number) for number in (1, 2)]
     return os.posix_spawn(
         sys.executable,
         [*command, *arguments],
         environment,
-        file_actions=[(os.POSIX_SPAWN_DUP2, channel.fileno(), CHANNEL_FD)],
+        file_actions=actions,
         # Keep these signals blocked until the new interpreter has set them to be ignored.
         setsigmask=IGNORED_BY_PROXIES,
     )

@@ -347,5 +347,6 @@ class Relay:
         try:
             callback()
         except Exception as bug:  # a bug in the relay must end only this client
-            traceback.print_exception(bug, file=sys.stderr)
+            with contextlib.suppress(OSError):  # the log may be full or closed
+                traceback.print_exception(bug, file=sys.stderr)
             self.close("internal error in the TLS proxy")

@@ -585,6 +585,7 @@ class EventCounts(TypedDict):
     error: Annotated[int, "Events of this severity."]
     suppressed: Annotated[int, "Events that the rate limit suppressed."]
     unstored: Annotated[int, "Events that could not be stored on disk."]
+    log_lines_dropped: NotRequired[Annotated[int, "Log lines that could not be written."]]
     followers: Annotated[int, "Clients that follow the events now."]
     followers_dropped: Annotated[int, "Followers whose stream ended because they were too slow."]
 

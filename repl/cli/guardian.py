@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from nbdserver.net.event_loop import new_event_loop
+from repl import log_stream
 from repl.api.client import Client
 from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import choose
@@ -56,7 +57,7 @@ def main() -> int:
         folder.remove()
         _answer({"error": error.to_json()})
         return error.exit_status
-    except Exception:  # stderr may be /dev/null, so the trace has to go to the log
+    except Exception:  # a bug: log it with the volume's name
         logging.getLogger("repl.attach").exception("The monitor of %s failed.", settings.volume)
         return ReplError.exit_status
 
@@ -76,14 +77,11 @@ def _answer(answer: dict[str, Any]) -> None:
 
 def _log_to(folder: Folder) -> None:
     if logs_to_journal():
-        logging.basicConfig(level=logging.INFO, format="%(message)s")
+        fd, line_format = sys.stderr.fileno(), "%(message)s"
     else:
-        logging.basicConfig(
-            filename=folder.log_path,
-            filemode="w",
-            level=logging.INFO,
-            format="%(asctime)s %(message)s",
-        )
+        fd = os.open(folder.log_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+        line_format = "%(asctime)s %(message)s"
+    logging.basicConfig(stream=log_stream.install(fd), level=logging.INFO, format=line_format)
 
 
 if __name__ == "__main__":

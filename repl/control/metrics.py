@@ -576,6 +576,11 @@ METRICS: Final = (
         lambda counts: counts["unstored"],
     ),
     _EVENTS.metric(
+        "repl_log_lines_dropped_total",
+        "Log lines that could not be written.",
+        lambda counts: counts.get("log_lines_dropped", 0),
+    ),
+    _EVENTS.metric(
         "repl_event_followers_dropped_total",
         "Followers whose stream ended because they were too slow.",
         lambda counts: counts["followers_dropped"],

@@ -4,7 +4,8 @@ The format is either text, for terminals and the journal, or one JSON object per
 one sentence plus machine-readable fields. It always takes one line, because control characters are
 escaped, in tracebacks too. Repeated messages are rate limited.
 
-Logging must never fail the caller. If the reader of stderr has gone, the lines are simply lost.
+Logging must never fail or block the caller. The daemon's stderr is a `LogStream`, which drops the
+lines that it cannot write.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any, Final, Literal, cast
 
 import structlog
 
+from repl import log_stream
 from repl.sanitize import escaped_strings
 
 LogFormat = Literal["text", "json"]
@@ -65,6 +67,12 @@ def configure(log_format: LogFormat) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.INFO)
+    if (stream := log_stream.installed()) is not None:
+        stream.on_recovery = _log_gap
+
+
+def _log_gap(count: int) -> None:
+    logger("node").warning(log_stream.describe_loss(count), dropped=count)
 
 
 def _escape(_logger: Any, _method: str, record: MutableMapping[str, Any]) -> Any:

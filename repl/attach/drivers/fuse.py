@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from nbdserver.linux.process import die_with_parent
+from repl import log_stream
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.drivers.driver import Availability, permitted
@@ -101,6 +102,7 @@ class FuseDriver:
                 [sys.executable, "-P", "-m", fuse_relay.__name__, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
+                stderr=log_stream.for_children(),
                 pass_fds=(fuse, link.fileno()),
                 env=own_environment(),
                 start_new_session=True,

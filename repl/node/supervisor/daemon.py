@@ -9,13 +9,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import os
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
 import repl
 from nbdserver.linux.process import raise_descriptor_limit
+from repl import log_stream
 from repl.background import spawn
 from repl.config.settings import Config, load_config
 from repl.errors import ReplError, UsageError
@@ -112,6 +112,9 @@ async def _wait_for(stop_asked: asyncio.Event) -> None:
 def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> int:
     """Run the daemon and return its exit status. `signals.IGNORED` must be blocked."""
     open_closed_streams()
+    log_stream.install()
+    # A module that is imported later would be cached on a filesystem that may be frozen by then.
+    sys.dont_write_bytecode = True
     try:
         refuse_without_assertions()
         arguments = parse_arguments(argv)
@@ -121,20 +124,6 @@ def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> in
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run(config, worker_command or WORKER_COMMAND))
     except ReplError as error:
-        with contextlib.suppress(OSError):
-            print(error.lines(), file=sys.stderr)
+        print(error.lines(), file=sys.stderr)
         return error.exit_status
-    finally:
-        _flush_log()
     return 0
-
-
-def _flush_log() -> None:
-    """Flush stderr, and discard the log lines if that fails, as it does on a closed terminal.
-
-    Otherwise Python's own flush at exit would fail and change the exit status to 120.
-    """
-    try:
-        sys.stderr.flush()
-    except OSError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())

@@ -46,6 +46,7 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.monitoring.hook import Hook
+from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener, tls_files_of
 from repl.node.supervisor.pacemaker.link import PacemakerLink
@@ -130,6 +131,7 @@ class Supervisor:
         self._stack.push_async_callback(self._event_file.close)
         self._stack.push_async_callback(self._hook.close)
         self._stack.callback(self._emit_stopped)
+        self._stack.enter_context(reporting_losses(self._emit))
         control = self._own(listen_unix(node.control, OWNER_MODE, "[node] control"))
         nbd_unix = None
         if nbd.socket is not None:
@@ -456,6 +458,7 @@ class Supervisor:
             "error": by_severity[ERROR],
             "suppressed": self.events.suppressed,
             "unstored": self._event_file.lost,
+            "log_lines_dropped": dropped_lines(),
             "followers": streams.followers if streams is not None else 0,
             "followers_dropped": streams.dropped if streams is not None else 0,
         }
@@ -486,12 +489,13 @@ class Supervisor:
 
 async def _stored_metadata(state_dir: str, name: str) -> Message:
     """Answer `metadata-dump` for a volume that has no worker."""
-    from repl.store.metadata.dump import dump_json, dump_text
 
-    return {
-        "text": await file_work.run(dump_text, state_dir, name),
-        "metadata": await file_work.run(dump_json, state_dir, name),
-    }
+    def read() -> Message:
+        from repl.store.metadata.dump import dump_json, dump_text
+
+        return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
+
+    return await file_work.run(read)
 
 
 def _is_waiting(caller_fd: int | None, until_s: float) -> bool:

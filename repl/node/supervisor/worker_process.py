@@ -27,7 +27,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, cast
 
-from repl import errors
+from repl import errors, log_stream
 from repl.api.placeholders import error_status, stopped_volume, unanswered_volume, unknown_volume
 from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.background import in_thread, spawn
@@ -529,6 +529,8 @@ class WorkerProcess:
             return subprocess.Popen(
                 [*self._command, "--channel-fd", str(channel_fd)],
                 stdin=subprocess.DEVNULL,
+                stdout=log_stream.for_children(),
+                stderr=log_stream.for_children(),
                 pass_fds=(channel_fd,),
                 env=environment,
             )
