@@ -125,7 +125,13 @@ def cache(mode):
     [
         *(
             pytest.param(sickness, mode, SHORT, id=f"{sickness}-{mode}")
-            for sickness in ("reads hang", "writes hang", "syncs hang", "backing full")
+            for sickness in (
+                "reads hang",
+                "writes hang",
+                "syncs hang",
+                "device hangs",
+                "backing full",
+            )
             for mode in ("direct", "writeback")
         ),
         pytest.param("state frozen", "direct", SHORT, id="state frozen"),
@@ -195,7 +201,7 @@ def test_secondary_whose_disk_is_stuck_never_claims(make_ward, mode):
     assert ward.assert_recovers() is alpha
 
 
-@pytest.mark.parametrize("sickness", ["disk hangs", "state frozen"])
+@pytest.mark.parametrize("sickness", ["disk hangs", "device hangs", "state frozen"])
 def test_idle_secondary_finds_its_own_sickness_and_tells_the_primary(make_ward, sickness):
     ward = make_ward(beta=sickness)
     ward.faults["beta"].begin()

@@ -38,6 +38,7 @@ class Passthrough(Operations):  # type: ignore[misc]
     def __init__(self, shown: str, faults: str) -> None:
         self._shown = shown
         self._faults = faults
+        self._parent = os.getppid()
         self._imaging = threading.Lock()
         self._delaying = threading.Lock()
 
@@ -45,7 +46,8 @@ class Passthrough(Operations):  # type: ignore[misc]
         return self._shown + path
 
     def _check(self, kind: str, start: int = 0, stop: int = _END) -> None:
-        while os.path.exists(f"{self._faults}/hold-{kind}"):
+        # A test that was killed releases nothing, and no signal ends a process that waits here.
+        while os.path.exists(f"{self._faults}/hold-{kind}") and os.getppid() == self._parent:
             Path(self._faults, f"held-{kind}").touch()
             time.sleep(_HELD_PAUSE_S)
         if self._delay_s(kind):

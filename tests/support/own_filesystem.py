@@ -34,18 +34,19 @@ class OwnFilesystem:
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, mount: Path, size_bytes: int) -> Iterator[Self]:
-        """Mount an empty filesystem on `mount`, from an image beside it. Unmount it at the end."""
+    def make(cls, mount: Path, size_bytes: int, image: Path | None = None) -> Iterator[Self]:
+        """Mount an empty filesystem on `mount`, and unmount it at the end.
+
+        Its loop device uses the new file `image`, or one beside `mount`.
+        """
         mount.mkdir(parents=True, exist_ok=True)
-        image = mount.with_suffix(".ext4")
+        image = image or mount.with_suffix(".ext4")
         image.touch()
         os.truncate(image, size_bytes)
         subprocess.run(["mkfs.ext4", "-q", "-m0", f"-b{BLOCK_BYTES}", image], check=True)
         subprocess.run(["mount", "-o", "loop", image, mount], check=True)
         filesystem = cls(mount)
         try:
-            # The loop device keeps the image for as long as it is needed.
-            image.unlink()
             (mount / "lost+found").rmdir()
             yield filesystem
         finally:

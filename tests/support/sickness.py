@@ -15,6 +15,7 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from tests.support.daemon import MIB, Node
 from tests.support.failing_disk import KINDS, FailingDisk
@@ -51,12 +52,12 @@ def _failing_disk(node: Node, mounts: contextlib.ExitStack) -> FailingDisk:
 
 def _hanging(kinds: tuple[str, ...], node: Node, mounts: contextlib.ExitStack) -> Fault:
     disk = _failing_disk(node, mounts)
+    return Fault(partial(_hold, disk, kinds), disk.release)
 
-    def hold() -> None:
-        for kind in kinds:
-            disk.hold(kind)
 
-    return Fault(hold, disk.release)
+def _hold(disk: FailingDisk, kinds: tuple[str, ...]) -> None:
+    for kind in kinds:
+        disk.hold(kind)
 
 
 def _slow(kind: str, delay_s: float, node: Node, mounts: contextlib.ExitStack) -> Fault:
@@ -64,12 +65,21 @@ def _slow(kind: str, delay_s: float, node: Node, mounts: contextlib.ExitStack) -
     return Fault(partial(disk.slow_down, kind, delay_s), disk.heal)
 
 
-def _filesystem(holds: set[str], node: Node, mounts: contextlib.ExitStack) -> OwnFilesystem:
+def _device_hanging(node: Node, mounts: contextlib.ExitStack) -> Fault:
+    """A block device hangs below an ext4 that holds the state and the backings."""
+    disk = mounts.enter_context(FailingDisk.make(node.folder / "device"))
+    _filesystem({"state", "backing"}, node, mounts, disk.mount / "image")
+    return Fault(partial(_hold, disk, KINDS), disk.release)
+
+
+def _filesystem(
+    holds: set[str], node: Node, mounts: contextlib.ExitStack, image: Path | None = None
+) -> OwnFilesystem:
     mount = node.state_dir if "state" in holds else node.folder / "disk"
     size_bytes = SPARE_BYTES + 2 * sum(volume.size_bytes for volume in node.volumes)
     if "backing" in holds:
         node.disk_folder = mount
-    return mounts.enter_context(OwnFilesystem.make(mount, size_bytes))
+    return mounts.enter_context(OwnFilesystem.make(mount, size_bytes, image))
 
 
 def _frozen(holds: set[str], node: Node, mounts: contextlib.ExitStack) -> Fault:
@@ -87,6 +97,7 @@ SICKNESSES = {
     "writes hang": Sickness(partial(_hanging, ("write",)), "DISK_STUCK"),
     "syncs hang": Sickness(partial(_hanging, ("sync",)), "DISK_STUCK"),
     "disk hangs": Sickness(partial(_hanging, KINDS), "DISK_STUCK"),
+    "device hangs": Sickness(_device_hanging, "DISK_STUCK"),
     "state frozen": Sickness(partial(_frozen, {"state"}), "DISK_STUCK"),
     "state and backing frozen": Sickness(partial(_frozen, {"state", "backing"}), "DISK_STUCK"),
     "backing full": Sickness(partial(_full, {"backing"}), "DISK_FULL"),
