@@ -19,7 +19,7 @@ import select
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -152,6 +152,8 @@ class DiskQueue:
         self._closed = False
         #: The number of operations whose `done` has not been called.
         self.pending = 0
+        #: The number of operations that have ended.
+        self.ended = 0
         self._reap_all = self._reap
         if ring is not None:
             loop.add_reader(ring.fileno(), self._on_readable)
@@ -239,18 +241,13 @@ class DiskQueue:
             if self._unsubmitted and self._retry is None:
                 self._retry = self._loop.call_later(RETRY_S, self._submit_again)
 
-    def running_changes(self) -> set[Claim]:
-        """Return the changes that wait for nothing but the disk, background work excepted."""
+    def running(self) -> dict[Hashable, str]:
+        """Return the operations that wait for nothing but the disk, syncs excepted, in words."""
         return {
-            claim
+            claim: "a write" if claim.changes else "a read"
             for claim in self.order.claims()
-            if claim.changes and claim.holds_sync and not claim.waits
+            if not claim.waits
         }
-
-    def wait_for_any(self) -> None:
-        """Block until an operation has ended. The event loop then delivers it as usual."""
-        while not self._threads.has_results and not self._poll():
-            pass
 
     def close(self) -> None:
         """Wait until the kernel is done with all buffers, and close the ring.
@@ -454,6 +451,7 @@ class DiskQueue:
         io.ended = True
         io.buffers = None
         self.pending -= 1
+        self.ended += 1
         released = None if io.kind == SYNC else self.order.remove(io)
         io.done(io)
         if released is not None:

@@ -53,11 +53,6 @@ class IoThreads:
         self.pending += 1
         self._calls.put((call, args, done))
 
-    @property
-    def has_results(self) -> bool:
-        """Whether a call has ended whose `done` has not been called yet."""
-        return bool(self._finished)
-
     def close(self) -> None:
         """Block until every call has ended, then run the outstanding callbacks.
 

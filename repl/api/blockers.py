@@ -18,6 +18,12 @@ CODES: Final[dict[str, str]] = {
     "`replctl failover status` lists this.",
     "PEER_NOT_IN_SYNC": "The peer is not connected, or a resync has not finished.",
     "NOT_PROMOTABLE": "The secondary's replica may not be promoted.",
+    # A node's ailments.
+    "DISK_STUCK": "A disk operation on the node has taken longer than `disk_timeout_s`.",
+    "DISK_ERRORS": "The node's backing or metadata file has failed its last probe.",
+    "DISK_FULL": "No space is left for the node's replica.",
+    "DISK_SLOW": "The node's disk keeps taking over a second for an operation.",
+    "SUPERVISOR_SILENT": "The main process of the node's daemon does not respond.",
     # The volume's record.
     "NOT_ARMED": "The node may not claim the volume until it has asked the arbiter and then heard "
     "from its peer.",

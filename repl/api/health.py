@@ -1,13 +1,13 @@
 """The health verdict of a volume and of a node: OK, DEGRADED or CRITICAL, with the reason.
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
-frozen or does not serve, a takeover that is due and blocked, services that have failed on the
-primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a stopped
-volume, a silent worker, a slow peer, any other waiting client, services that are held or would not
-start, an automatic failover that would not work, a peer that takes no forwarded requests, replicas
-that differ, or a grow that this node cannot follow. The node is also DEGRADED by a listener that
-waits for its address, a certificate that expires or is unusable, or files that a reload found
-invalid.
+frozen, unfit or does not serve, a takeover that is due and blocked, services that have failed on
+the primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a
+stopped volume, an unfit node, a silent worker, a slow peer, any other waiting client, services that
+are held or would not start, an automatic failover that would not work, a peer that takes no
+forwarded requests, replicas that differ, or a grow that this node cannot follow. The node is also
+DEGRADED by a listener that waits for its address, a certificate that expires or is unusable, or
+files that a reload found invalid.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -24,6 +24,8 @@ from repl.api.status import Blocker, Node, Peer, Slow, Volume
 
 #: The disk states of a replica whose data cannot be used.
 UNUSABLE = frozenset({"failed", "inconsistent", "diskless"})
+#: The ailments under which a primary serves no client, or no new one.
+_STOPS_SERVICE = frozenset({"DISK_STUCK", "DISK_ERRORS", "DISK_FULL", "SUPERVISOR_SILENT"})
 
 
 class Level(Enum):
@@ -70,6 +72,9 @@ def _critical(volume: Volume) -> Finding | None:
         return Finding(Level.CRITICAL, what)
     if volume.disk_full and volume.role == "primary":
         return Finding(Level.CRITICAL, "no space is left for the local replica; requests wait")
+    for ailment in volume.ailments:
+        if ailment.code in _STOPS_SERVICE and _is_on_primary(volume, ailment):
+            return Finding(Level.CRITICAL, ailment.why)
     if volume.permit_wait is not None:
         waited = units.describe_duration(volume.permit_wait.for_s)
         what = f"frozen for {waited}: {volume.permit_wait.peer} did not respond"
@@ -87,6 +92,11 @@ def _critical(volume: Volume) -> Finding | None:
     if _primary_services(volume) == "failed" and (blocker := services_blocker(volume)):
         return Finding(Level.CRITICAL, blocker.why)
     return None
+
+
+def _is_on_primary(volume: Volume, ailment: Blocker) -> bool:
+    roles = {peer.name: peer.role for peer in volume.peers}
+    return roles.get(ailment.node, volume.role) == "primary"
 
 
 def _absent_worker(volume: Volume) -> str:
@@ -143,6 +153,9 @@ def _degraded(volume: Volume) -> Finding | None:
         return Finding(Level.DEGRADED, f"new, and not created on {awaited} yet")
     if volume.disk_full:
         return Finding(Level.DEGRADED, "no space is left for the local replica")
+    for ailment in volume.ailments:
+        if ailment.code in _STOPS_SERVICE or ailment.code == "DISK_SLOW":
+            return Finding(Level.DEGRADED, ailment.why)
     if volume.growth is not None and volume.growth.problem is not None:
         return Finding(Level.DEGRADED, volume.growth.problem.why)
     for peer in volume.peers:
@@ -245,7 +258,8 @@ def _has_lost_redundancy(volume: Volume) -> bool:
 def _is_served(volume: Volume) -> bool:
     """Return whether this node serves the volume, or is connected to its primary."""
     linked = (peer for peer in volume.peers if peer.connection_state == "connected")
-    return volume.serving or volume.is_forwarding or any(peer.role == "primary" for peer in linked)
+    is_known = volume.serving or volume.is_forwarding or bool(volume.successor)
+    return is_known or any(peer.role == "primary" for peer in linked)
 
 
 def _more(count: int) -> str:

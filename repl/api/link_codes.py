@@ -26,7 +26,7 @@ KINDS: Final[dict[str, Kind]] = {
     "LINK_PEER_STOPPED": Kind(
         "The volume is stopped on the peer.", f"see how to start it, {_PEER_STATUS}"
     ),
-    "LINK_PEER_DISK": Kind("The peer's disk has failed or is full.", ""),
+    "LINK_PEER_DISK": Kind("The peer's disk has failed, is full or hangs.", ""),
     "LINK_VERSION": Kind(
         "The nodes run releases that cannot talk to each other.",
         "compare repld --version on both nodes, and upgrade the older one, one release at a time",

@@ -350,6 +350,27 @@ class BlockerStatus(TypedDict):
     next: Annotated[str, "What to run or do next."]
 
 
+class AilmentStatus(TypedDict):
+    """A reason why a node cannot serve a volume well."""
+
+    code: Annotated[str, "The stable code of the reason."]
+    node: Annotated[str, "The node that has it."]
+    why: Annotated[str, "The reason in words."]
+    next: Annotated[str, "What to run or do next."]
+
+
+class FitnessStatus(TypedDict):
+    """Whether the nodes can serve a volume."""
+
+    fit: Annotated[bool, "True while this node has no ailment."]
+    ailments: Annotated[list[AilmentStatus], "Those of this node, and of a connected peer."]
+    gives_way: Annotated[bool, "True while this unfit primary is to give way to its fit peer."]
+    withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
+    successor: Annotated[str | None, "The peer, once it has taken over from a withdrawn node."]
+    in_doubt: Annotated[bool, "True on a primary that may have been replaced 30 s ago."]
+    disk_wait_s: Annotated[float, "The age of the oldest running disk operation."]
+
+
 class FailoverStatus(TypedDict):
     """A volume's automatic failover."""
 
@@ -497,6 +518,7 @@ class VolumeStatus(TypedDict):
     ]
     verify: NotRequired[Annotated[VerifyStatus | None, "Null if it was never verified."]]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
+    fitness: NotRequired[Annotated[FitnessStatus, "Whether the nodes can serve it."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]

@@ -289,6 +289,10 @@ class Volume:
     undo_bytes: int = 0
     #: The replica has no generation yet, so it has never acknowledged a write.
     is_new: bool = False
+    #: The reasons why this node or its peer cannot serve well.
+    ailments: tuple[Blocker, ...] = ()
+    #: The peer that has taken over from this node, which refuses its connections; else "".
+    successor: str = ""
 
     @property
     def is_forwarding(self) -> bool:
@@ -365,7 +369,7 @@ def _volume(volume: VolumeStatus) -> Volume:
     problem = _error(volume.get("problem"), "the volume could not be opened")
     space, export = volume.get("space"), volume.get("export")
     undo, sectors = volume.get("undo"), volume.get("repaired_sectors")
-    generation = volume.get("generation")
+    generation, fitness = volume.get("generation"), volume.get("fitness")
     has_no_worker = "worker_pid" in volume and not volume["worker_pid"]
     code = "" if problem is None else problem.code
     return Volume(
@@ -405,6 +409,8 @@ def _volume(volume: VolumeStatus) -> Volume:
         undo_versions=undo.get("versions", 0) if undo else 0,
         undo_bytes=undo.get("used_bytes", 0) if undo else 0,
         is_new=generation is not None and generation.get("counter") == 0,
+        ailments=tuple(map(_blocker, fitness.get("ailments", ()))) if fitness else (),
+        successor=(fitness.get("successor") or "") if fitness else "",
     )
 
 

@@ -53,6 +53,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     # No lease depends on these: they decide when a node gives up, not what it has promised.
     **_each(Effect.LIVE, "timeouts", "peer_timeout_s reconnect_grace_s connect_timeout_s"),
     **_each(Effect.LIVE, "timeouts", "ping_interval_s worker_timeout_s reconnect_backoff_max_s"),
+    "timeouts.disk_timeout_s": Effect.LIVE,
     "tls": Effect.DAEMON,
     **_each(Effect.LIVE, "tls", "certificate key authority"),
     # The peer relies on the lease that this node has announced, and on its choice of arbiter.

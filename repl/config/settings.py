@@ -417,6 +417,16 @@ class TimeoutSettings:
         Key("ping_interval_s", kinds.seconds(0.05, 60), "How often an idle connection is tested."),
         default=1.0,
     )
+    disk_timeout_s: float = setting(
+        Key(
+            "disk_timeout_s",
+            kinds.seconds(0, 3600),
+            "How long a disk may take for one operation before the node is "
+            "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
+            "watched.",
+        ),
+        default=10.0,
+    )
     #: The minimum leaves room for several of the worker's heartbeats.
     worker_timeout_s: float = setting(
         Key(

@@ -434,6 +434,16 @@ METRICS: Final = (
         lambda volume: volume.get("frozen", False),
     ),
     _VOLUME.metric(
+        "repl_volume_fit",
+        "1 while this node has no ailment that keeps it from serving the volume well.",
+        lambda volume: volume["fitness"]["fit"] if "fitness" in volume else None,
+    ),
+    _VOLUME.metric(
+        "repl_volume_disk_wait_seconds",
+        "The age of the oldest running operation on the backing or the metadata file.",
+        lambda volume: volume["fitness"]["disk_wait_s"] if "fitness" in volume else None,
+    ),
+    _VOLUME.metric(
         "repl_volume_waits_for_permit",
         "1 while no write is acknowledged until an operator permits continuing degraded.",
         lambda volume: volume.get("alone") is not None,

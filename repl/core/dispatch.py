@@ -145,6 +145,8 @@ def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) ->
         session.on_status(fields)
         if parts.readiness is not None:
             parts.readiness.on_status(session.peer, fields)
+        parts.examination.on_status(session.peer, fields)
+        parts.giving_way.on_status(fields)
     elif kind is Type.GROW:
         parts.growth.on_ask(session.peer, fields)
     elif kind is Type.GROW_ANSWER:

@@ -18,6 +18,9 @@ from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
 from repl.core.failover.managed import ManagedFailover
 from repl.core.failover.readiness import Readiness
+from repl.core.fitness.examination import Examination
+from repl.core.fitness.giving_way import GivingWay
+from repl.core.fitness.slow_peers import SlowPeers
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
@@ -72,6 +75,9 @@ class Parts:
                 self.roles,
             )
             self.readiness = Readiness(state, self.failover)
+        self.examination = Examination(state)
+        self.giving_way = GivingWay(state, self.roles, self.readiness)
+        self.slow_peers = SlowPeers(state, self.permits, self.failover)
         state.hooks = self
 
     @property
@@ -132,6 +138,13 @@ class Parts:
     def on_handshakes_unblocked(self) -> None:
         for session in self.sessions.values():
             session.send_hello()
+
+    def on_withdrawing(self) -> None:
+        if self.failover is not None:
+            self.failover.arbiter.disarm("it has given the volume up to its peer")
+
+    def on_aloof_hello(self, peer: Peer) -> None:
+        self.giving_way.on_hello(peer)
 
     def on_checkpoint_aborted(self) -> None:
         self.checkpoints.abort()

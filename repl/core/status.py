@@ -24,6 +24,14 @@ from repl.core.failover.controller import ClaimWait, Failover
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.failover import PACEMAKER
+from repl.core.model.fitness import (
+    DISK_ERRORS,
+    DISK_FULL,
+    DISK_SLOW,
+    DISK_STUCK,
+    DISK_UNFIT,
+    SUPERVISOR_SILENT,
+)
 from repl.core.model.liveness import SLOW_PART, LinkAdvice, Outstanding
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
@@ -40,6 +48,8 @@ _CONNECTION: dict[Phase, ConnectionState] = {
 #: Phases in which the peer counts as unreachable. HANDSHAKE is one of them, because the kernel of a
 #: hung node still accepts connections.
 _AWAY = (Phase.DOWN, Phase.HANDSHAKE)
+#: The ailments that the status of the services does not explain, the worst first.
+_OF_THE_WORKER = (DISK_STUCK, DISK_ERRORS, DISK_FULL, SUPERVISOR_SILENT, DISK_SLOW)
 
 
 def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None) -> dict[str, Any]:
@@ -82,6 +92,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "released": volume.record.released,
         "frozen_s_total": round(_frozen_s_total(parts), 1),
         "failover": None if parts.readiness is None else parts.readiness.status(),
+        "fitness": _fitness(parts),
         "verify": parts.verification.status(),
         "permits": permits.standing(volume),
         "removed_members": [
@@ -90,6 +101,54 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         ],
         "peers": [_peer_status(peer) for peer in volume.peers.values()],
     }
+
+
+def _fitness(parts: Parts) -> dict[str, Any]:
+    volume, withdrawal = parts.state, parts.state.withdrawal
+    return {
+        "fit": not volume.fitness.ailments,
+        "ailments": [
+            {"node": node, **ailment.to_json()}
+            for node, report in volume.fitness_reports()
+            for ailment in report.ailments
+        ],
+        "gives_way": parts.giving_way.is_due,
+        "withdrawn": withdrawal is not None,
+        "successor": (withdrawal.successor or None) if withdrawal else None,
+        "in_doubt": parts.failover is not None and parts.failover.is_in_doubt,
+        "disk_wait_s": round(volume.disk.wait_s, 1),
+    }
+
+
+def _unfit_why_and_next(volume: VolumeState) -> tuple[str, str] | None:
+    """Return the worst ailment of either node, and how to move the volume if that would help."""
+    reports, name = volume.fitness_reports(), volume.name
+    found = [(node, ailment) for node, report in reports for ailment in report.ailments]
+    found = [(node, ailment) for node, ailment in found if ailment.code in _OF_THE_WORKER]
+    withdrawal = volume.withdrawal
+    if withdrawal is not None:
+        why, next_step = found[0][1][1:] if found else ("its disk was unfit", "nothing to do")
+        peers = ", ".join(volume.peers)
+        if withdrawal.successor:
+            return f"{peers} has taken over from {volume.node}: {why}", next_step
+        promote = f"if no node serves, on {peers}:  replctl promote {name}"
+        return f"{volume.node} has given {name} up to {peers}: {why}", f"{next_step}; {promote}"
+    if not found:
+        return None
+    node, ailment = min(found, key=lambda each: _OF_THE_WORKER.index(each[1].code))
+    primaries = [p.name for p in volume.peers.values() if p.peer_status.get("role") == "primary"]
+    is_primary = node in primaries or (node == volume.node and volume.is_primary)
+    is_alone_unfit = {each for each, _ in found} == {node} and bool(volume.established_members())
+    if is_primary and is_alone_unfit and ailment.code in DISK_UNFIT:
+        return ailment.why, f"{_serve_on_peer(volume)}; {ailment.next_step}"
+    return ailment.why, ailment.next_step
+
+
+def _serve_on_peer(volume: VolumeState) -> str:
+    return (
+        "let the other node serve, and lose what the clients have not synced:  "
+        f"replctl switch {volume.name} --drop-clients"
+    )
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:
@@ -239,10 +298,7 @@ def _full_why_and_next(parts: Parts) -> tuple[str, str]:
         return why, "free space under the backing; the replica then resyncs automatically"
     next_step = "free space under the backing, and they continue"
     if not volume.record.alone:
-        next_step += (
-            "; or let the peer serve, and lose what the clients have not synced: "
-            f"replctl demote {volume.name} --drop-clients, then promote there"
-        )
+        next_step += f"; or {_serve_on_peer(volume)}"
     return f"{why}; {parts.writes.pending} requests wait, none is failed", next_step
 
 
@@ -455,6 +511,8 @@ def _why_and_next(parts: Parts, cut_by: str, link: LinkAdvice) -> tuple[str, str
         return _full_why_and_next(parts)
     if parts.permits.question is not None:
         return _frozen_why_and_next(parts, parts.permits.question)
+    if (unfit := _unfit_why_and_next(volume)) is not None:
+        return unfit
     if not volume.is_primary and identity.removed_members(volume):
         refusal = judge(volume, PromoteRequest()).verdict
         if not refusal.ok:

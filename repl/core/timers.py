@@ -32,6 +32,9 @@ class Timers:
         """Run everything that is due at `VolumeState.now`."""
         parts = self._parts
         parts.process_pause.tick()
+        parts.examination.tick()
+        parts.giving_way.tick()
+        parts.slow_peers.tick()
         parts.lease.tick()
         for session in parts.sessions.values():
             self._tick_peer(session)
@@ -64,6 +67,8 @@ class Timers:
         else:
             peer.progress.measure(now)
         events.check_resync_stall(peer, why_stalled(peer))
+        if peer.phase is Phase.HANDSHAKE and self._volume.is_watched:
+            session.send_hello()  # a disk may have recovered
         session.token_renewal.tick()
         if session.split is not None:
             session.split.tick()

@@ -9,12 +9,12 @@ inspected. `docs/internals/replication.md` describes this contract and the layer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Sized
 from typing import Any, Final
 
 from repl.core import dispatch
 from repl.core.cluster import adopt as adopting
-from repl.core.cluster import full_resync, identity, promotion, splitbrain
+from repl.core.cluster import dismissal, full_resync, identity, promotion, splitbrain
 from repl.core.cluster.full_resync import FullResyncMethod
 from repl.core.cluster.permits import AskOperator, Manual, Provider
 from repl.core.cluster.promotion import PromoteRequest
@@ -28,6 +28,7 @@ from repl.core.model.failover import (
     FailoverPolicy,
     RegisterResult,
 )
+from repl.core.model.fitness import Ailment
 from repl.core.model.growth import GrowOrder
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
@@ -45,7 +46,7 @@ from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, split_brain_status, volume_status
 from repl.core.timers import Timers
 from repl.core.verify.failed_reads import FailedReads
-from repl.core.wire import Frame, PeerError, Type, encode_body
+from repl.core.wire import Frame, PeerError, Type
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
 _DOWN: Final = Phase.DOWN
@@ -388,8 +389,7 @@ class Volume:
         if not state.is_primary:
             for peer in state.peers.values():
                 if peer.connected:
-                    peer.drop("no space is left for the local replica")
-                    self._dismiss(peer.name)
+                    dismissal.dismiss(peer)
         state.outbox.changed = True
 
     def space_back(self) -> None:
@@ -399,16 +399,6 @@ class Volume:
             state.clear_full()
             state.emit("DISK_HAS_ROOM", "the local replica has free space again")
             state.outbox.changed = True
-
-    def _dismiss(self, peer: str) -> None:
-        """Queue a GOODBYE that tells the peer that the local disk has failed or is full."""
-        state = self.state
-        if state.failed:
-            code, sentence = "DISK_FAILED", f"its replica failed: {state.failed[:400]}"
-        else:
-            code, sentence = "DISK_FULL", f"its replica has no space left: {state.full[:400]}"
-        body = encode_body({"code": code, "sentence": sentence, "alone": state.record.alone})
-        state.outbox.send.setdefault(peer, []).append((Type.GOODBYE, 0, 0, 0, 0, 0, body))
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
         """Report a finished `CopyJob`. If `hole_end` > 0, the chunk is in a hole ending there."""
@@ -434,16 +424,37 @@ class Volume:
             if not differs:
                 session.receiver.on_resynced(seq, start, size)
 
+    # Fitness.
+
+    def watch_disk(self, running: Mapping[Hashable, str], ended: int) -> None:
+        """Report, before each tick, the reads and writes on the disk, each with its description.
+
+        `ended` counts all that have ended, syncs included.
+        """
+        self.parts.examination.on_sample(running, ended)
+
+    def probe_done(self, error: str) -> None:
+        """Report the end of `Outbox.probe`, with "" if it has succeeded."""
+        self.parts.examination.on_probe_done(error)
+
+    def set_ailments(self, ailments: Sequence[Ailment]) -> None:
+        """Report what the supervisor has found. After the first call, one is due every second."""
+        self.parts.examination.on_supervisor(ailments)
+
     # Peers.
 
     def peer_up(self, peer: str) -> None:
         """Report a new connection. The data path must hold nothing from an earlier one."""
         state = self.state
-        if state.failed or (state.full and not state.is_primary):
-            self._dismiss(peer)
-            state.outbox.drop.append((peer, "the local replica accepts no writes"))
-            return
-        self._sessions[peer].up()
+        is_shunned = state.is_primary and state.now < state.peers[peer].shunned_until_s
+        if state.failed or is_shunned or (state.full and not state.is_primary):
+            dismissal.dismiss(state.peers[peer])
+        else:
+            self._sessions[peer].up()
+
+    def peer_unheard(self, peer: str) -> None:
+        """Report that the data path does not read from the peer, whose silence so means nothing."""
+        self.state.peers[peer].live.received_s = self.state.now
 
     def peer_down(self, peer: str, reason: str, *, broken: bool = False) -> None:
         """Report the end of a connection. `broken` means that its bytes were damaged."""
@@ -526,16 +537,21 @@ class Volume:
 
         On a primary that waits for its arbiter, `peer_dead` takes the place of the grant.
         """
+        if self.parts.giving_way.ask_to_withdraw(number, request):
+            return
         if self.parts.failover is not None:
             self.parts.failover.promote(number, request)
         else:
             self.parts.roles.promote(number, request)
 
-    def demote(self, number: int, *, drop_clients: bool) -> None:
-        """Request demotion. The caller must first check for clients that hold the export."""
+    def demote(self, number: int, *, drop_clients: bool, hand_over_by: str = "") -> None:
+        """Request demotion. The caller must first check for clients that hold the export.
+
+        If the node has to withdraw, its peer promotes itself in the name of any `hand_over_by`.
+        """
         if self.parts.failover is not None:
             self.parts.failover.on_demotion_ordered()
-        self.parts.roles.demote(number, drop_clients=drop_clients)
+        self.parts.giving_way.demote(number, drop_clients=drop_clients, hand_over_by=hand_over_by)
 
     def adopt(self, number: int) -> None:
         """Make this fresh replica authoritative: create a first generation with only this node."""

@@ -29,6 +29,7 @@ _REFUSALS: Final = {
     "disconnected": "LINK_DISABLED",
     "DISK_FULL": "LINK_PEER_DISK",
     "DISK_FAILED": "LINK_PEER_DISK",
+    "DISK_STUCK": "LINK_PEER_DISK",
 }
 
 _ERRORS: Final[dict[int | None, str]] = {

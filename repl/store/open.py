@@ -95,6 +95,11 @@ class Store:
             self.metadata.carry_out(self.metadata.prepare(commit, samples))
         return self._sampler.pins.table
 
+    def probe_metadata(self) -> None:
+        """Try the metadata file's disk, between two commits. Blocks. Raises OSError."""
+        self._file.pwrite(0, b"")  # it waits for a frozen filesystem
+        self._file.sync()
+
     def exempt_from_samples(self, spans: list[tuple[int, int]]) -> None:
         """Let these ranges (offset, length) change without an intent, after the next commit."""
         self._sampler.exempt = spans

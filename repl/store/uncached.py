@@ -55,6 +55,10 @@ class UncachedReader:
         """Close the descriptor. No thread may be inside another method."""
         os.close(self._fd)
 
+    def sync(self) -> None:
+        """Sync the backing, without the effect on its errors that `Backing.sync` has."""
+        os.fdatasync(self._fd)
+
     def hole_end(self, offset: int) -> int:
         """Return where the hole at `offset` ends; `offset` itself if there is none."""
         start, end = self._data

@@ -9,10 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from repl.core.cluster import identity, peer_names, replacement
+from repl.core.cluster import dismissal, identity, peer_names, replacement
 from repl.core.cluster.generations import Generations
 from repl.core.cluster.growth import HELLO_FIELDS, Growth
 from repl.core.cluster.process_pause import ProcessPause
+from repl.core.cluster.promotion import PromoteRequest
 from repl.core.cluster.roles import Roles
 from repl.core.cluster.rollback import discard_unacknowledged
 from repl.core.cluster.splitbrain import SplitBrain
@@ -106,6 +107,8 @@ class Session:
         volume = self._volume
         if peer.phase is not Phase.HANDSHAKE or peer.my_hello or volume.is_changing_generation:
             return
+        if dismissal.is_aloof(peer):
+            return  # the peer's HELLO is answered with a GOODBYE
         if peer.shows_replacement:
             # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
             return
@@ -205,10 +208,15 @@ class Session:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""
         peer = self.peer
         peer.refusal, peer.refusal_code = fields.text("sentence"), fields.text("code", 40)
+        if fields.has("ailment"):
+            peer.refusal_code = fields.text("ailment", 40)
+        by = fields.text("by") if fields.has("by") else ""
         if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
             identity.mark_superseded(self._volume)
         events.refused(peer)
         peer.drop(f"{peer.name} refused: {peer.refusal}")
+        if dismissal.take_grant(peer, fields) and by and not self._volume.disk_trouble:
+            self._roles.promote(0, PromoteRequest(by=by))
 
     # Handshake.
 
@@ -241,6 +249,9 @@ class Session:
         peer.their_hello = hellos.from_json(body)
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
+        if peer.my_hello is None and dismissal.is_aloof(peer):
+            self._volume.hooks.on_aloof_hello(peer)
+            return
         theirs = peer.their_hello
         peer_names.on_hello(peer, theirs.node_id)
         peer.cannot_grow = not theirs.can_grow

@@ -365,10 +365,10 @@ def _released_refusal(volume: VolumeState) -> Verdict:
 def _refuses_alive(peer: Peer) -> bool:
     """Whether the peer refused the last connection for a reason other than its disk.
 
-    A refusal for a failed or full disk is excluded, because it states whether the peer had
+    A refusal for a failed, full or stuck disk is excluded, because it states whether the peer had
     continued without this node. A stopped volume counts as a daemon that is down.
     """
-    excluded = ("DISK_FAILED", "DISK_FULL", "stopped")
+    excluded = ("DISK_FAILED", "DISK_FULL", "DISK_STUCK", "stopped")
     return bool(peer.refusal) and peer.refusal_code not in excluded
 
 

@@ -354,6 +354,17 @@ class Roles:
             # No need to wait for the commit: the next HELLO waits until all of this is stored.
             peer.drop(reason)
 
+    def withdraw(self, send_grant: Callable[[], None]) -> None:
+        """Step down, and give the peer a promotion grant before any of that is stored.
+
+        A demotion that waits for the disk succeeds with this.
+        """
+        volume, number, self._number = self._volume, self._number, 0
+        self.step_down("its disk is unfit, and its peer is to serve")
+        volume.record = volume.record.give_grant(outdated=False)
+        send_grant()
+        volume.answer(number, granted("it has stepped down without its disk"))
+
     # Handover at a clean stop.
 
     def leave(self, number: int, *, resume: bool) -> None:

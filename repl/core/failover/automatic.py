@@ -96,6 +96,9 @@ class AutomaticFailover(Failover):
         rivals = [p for p in volume.established_members() if p.name not in self.peers_standing_back]
         if not rivals:
             return 0.0
+        is_fit = not volume.fitness.ailments
+        if all(is_fit == bool(peer.fitness and peer.fitness.ailments) for peer in rivals):
+            return VACANCY_S if is_fit else LONG_VACANCY_S
         last_primary = volume.record.generation.primary
         names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}
         chosen = self.policy.prefer or names.get(last_primary) or min(names.values())

@@ -29,6 +29,8 @@ from repl.core.state.volume_state import Peer, VolumeState
 HEAD_START_S: Final = 1.0
 #: A claim that takes longer is reported as a freeze.
 SLOW_CLAIM_S: Final = 1.0
+#: A primary without a lease and without a claim for this long must assume that it was replaced.
+DOUBT_S: Final = 30.0
 
 
 @dataclass(slots=True)
@@ -115,12 +117,29 @@ class Failover:
         volume = self._volume
         if volume.failed or volume.is_changing_generation:
             return None
+        if volume.disk_trouble or (volume.full and volume.is_watched):
+            return None  # a claim that this node cannot use would only bar the peer
         if volume.is_primary:
             if self._process_pause.may_be_replaced:
                 # A claimed generation is never rolled back, so the peer gets time to report first.
                 return None
             return Claim.CONTINUE if self._lost_members() else None
-        return Claim.TAKE_OVER if self._may_take_over() else None
+        return Claim.TAKE_OVER if self._may_take_over() and self._is_disk_proven() else None
+
+    def _is_disk_proven(self) -> bool:
+        """Whether the disks have worked since the primary fell silent, and hold nothing older."""
+        volume = self._volume
+        heard_s = max((peer.heard_s for peer in volume.peers.values()), default=-math.inf)
+        is_drained = volume.disk.wait_s < (volume.now - heard_s) / 2
+        return not volume.is_watched or (heard_s < volume.disk_proven_s and is_drained)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether this primary has been without its lease for so long that it may be replaced."""
+        volume, since_s = self._volume, self._lapsed_since_s
+        if not (volume.is_primary and volume.reads_wait) or since_s is None:
+            return False
+        return volume.now - since_s >= DOUBT_S
 
     def _lost_members(self) -> list[Peer]:
         """Return the members that this primary must leave behind, and may not without a claim."""
@@ -193,6 +212,7 @@ class Failover:
 
     def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
         volume = self._volume
+        assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
         peers = ", ".join(volume.peers)
         permit = f"{grant}, so {volume.node} {claim.value} {peers}"
         volume.emit("CLAIM_GRANTED", permit, takeover=claim is Claim.TAKE_OVER)

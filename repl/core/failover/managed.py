@@ -24,6 +24,8 @@ from repl.core.state.volume_state import Peer
 SCORE_CURRENT: Final = 10_000
 #: The score of a node that can be promoted once its peer is fenced or stopped.
 SCORE_IF_FENCED: Final = 1_000
+#: The score of a secondary with an ailment that leaves its disks usable.
+SCORE_UNFIT: Final = 500
 #: A takeover waits this many leases. The excess covers a difference in the clocks' rates.
 LEASES_BEFORE_TAKEOVER: Final = 1.1
 #: Attempts at a promotion that are less far apart belong to one command.
@@ -72,6 +74,8 @@ class ManagedFailover(Failover):
         (peer,) = volume.peers.values()
         if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and not self._is_silent(peer):
             super().promote(number, request)
+        elif volume.disk_trouble:
+            volume.answer(number, refused("VOLUME_BUSY", volume.disk_trouble, "try again later"))
         elif self._is_silent(peer) and self.arbiter.is_peer_stopped:
             self.on_claim_granted(Claim.TAKE_OVER, GRANT_BY_STOP, number)
         else:
@@ -107,7 +111,9 @@ class ManagedFailover(Failover):
         is_split = any(peer.phase is Phase.SPLIT_BRAIN for peer in volume.peers.values())
         if is_split or volume.full or volume.superseded or promotion.join_refusal(volume):
             return None
+        if volume.disk_trouble:
+            return None
         is_alone = volume.is_sole_survivor or record.holds_release or not volume.peers
         if is_alone or volume.established_members():
-            return SCORE_CURRENT
+            return SCORE_UNFIT if volume.fitness.ailments else SCORE_CURRENT
         return SCORE_IF_FENCED if self.arbiter.is_armed else None

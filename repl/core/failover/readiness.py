@@ -2,7 +2,7 @@
 
 A failover depends on both nodes: the secondary must be able to take over, and the primary must be
 able to continue alone. So each node sends its own reasons in STATUS frames, and shows both lists.
-Nothing here affects a decision, except that the peer learns whether this node stands back.
+The reports also decide which node fills a vacancy, and whether an unfit primary gives way.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ class Readiness:
         #: By peer: the number of a connection, and what was last sent or received on it.
         self._sent: dict[str, tuple[int, dict[str, Any]]] = {}
         self._received: dict[str, tuple[int, list[Blocker]]] = {}
+        #: The peers that know of an operator's pause.
+        self._paused_on: set[str] = set()
 
     def tick(self) -> None:
         """Tell the peers if this node's report has changed."""
@@ -61,8 +63,22 @@ class Readiness:
         failover.peers_standing_back.discard(peer.name)
         if fields.flag("stands_back"):
             failover.peers_standing_back.add(peer.name)
+        self._paused_on.discard(peer.name)
+        if fields.flag("failover_paused"):
+            self._paused_on.add(peer.name)
         if fields.flag("failover_paused") != failover.arbiter.is_paused:
             failover.arbiter.refresh()
+
+    def would_serve(self, peer: Peer) -> bool:
+        """Return whether the engine would promote this in-sync peer if this node gave way."""
+        number, blockers = self._received.get(peer.name, (0, []))
+        if number != peer.connection_number or not peer.shares_arbiter:
+            return False
+        if self._failover.arbiter.is_paused or peer.name in self._paused_on:
+            return False
+        if peer.fitness is None:
+            return not blockers  # release 0.2.0 takes no grant from a GOODBYE, and must claim
+        return not any(blocker.code in ("NOT_PROMOTABLE", "DEMOTED") for blocker in blockers)
 
     def status(self) -> dict[str, Any]:
         """Return the `failover` object of the volume's status."""
@@ -72,6 +88,8 @@ class Readiness:
             number, blockers = self._received.get(peer.name, (0, []))
             if number == peer.connection_number:
                 found += [(peer.name, each) for each in blockers]
+        for node, report in volume.fitness_reports():
+            found += [(node, Blocker(*ailment)) for ailment in report.ailments]
         return {
             "engine": failover.policy.engine,
             "lease_s": failover.policy.lease_s,

@@ -18,6 +18,7 @@ from collections.abc import Hashable, MutableSequence
 from dataclasses import dataclass, field
 
 from repl.core.model.failover import FailoverMessage
+from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
 from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
@@ -118,6 +119,7 @@ class Outbox:
         "keep",
         "messages",
         "notes",
+        "probe",
         "reads",
         "replies",
         "send",
@@ -146,6 +148,8 @@ class Outbox:
         self.sync = 0
         #: The steps of a grow. None while there is none. They come together with `changed`.
         self.growth: list[GrowthJob] | None = None
+        #: A probe of the disks to start. It comes together with `changed`.
+        self.probe: Probe | None = None
         #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
         #: Close every client connection without replying, so that the clients resend elsewhere.
@@ -170,6 +174,10 @@ class Outbox:
     def add_growth(self, job: GrowthJob) -> None:
         """Queue a step of a grow."""
         self.growth, self.changed = [*(self.growth or ()), job], True
+
+    def order_probe(self, probe: Probe) -> None:
+        """Queue a probe of the disks."""
+        self.probe, self.changed = probe, True
 
     @property
     def empty(self) -> bool:

@@ -22,3 +22,5 @@ class Timeouts:
     ping_interval_s: float = 1.0
     #: Two nodes that can reach each other are connected again within this time.
     meeting_s: float = 4.0
+    #: The deadline of each disk operation. With 0, nothing is watched or probed.
+    disk_timeout_s: float = 0.0

@@ -59,6 +59,16 @@ class Commits:
         return self._in_flight is None and not self._wanted
 
     @property
+    def running(self) -> int:
+        """The number of the running commit, or 0."""
+        return 0 if self._in_flight is None else self._number
+
+    @property
+    def ended(self) -> int:
+        """The number of commits that have ended."""
+        return self._number - (self._in_flight is not None)
+
+    @property
     def is_due(self) -> bool:
         """Whether `take` would begin a commit."""
         return self._wanted and self._in_flight is None
@@ -172,6 +182,8 @@ class Syncs:
         self._waiting: list[Then] = []
         #: The data written since the last sync began.
         self.unsynced = Unsynced()
+        #: The data that the last sync began with.
+        self.covered_bytes = 0
 
     def request(self, then: Then) -> None:
         """Call `then` when everything written to the backing before now is durable."""
@@ -211,6 +223,7 @@ class Syncs:
         self._running = True
         self._number += 1
         self._carried, self._waiting = self._waiting, []
+        self.covered_bytes = self.unsynced.written_bytes
         self.unsynced.clear()
         return self._number
 
@@ -248,14 +261,14 @@ class Unsynced:
     precision of 1 MiB extents. Rewriting the same few blocks therefore never triggers a sync.
     """
 
-    __slots__ = ("_extents", "_written_bytes")
+    __slots__ = ("_extents", "written_bytes")
 
     def __init__(self) -> None:
-        self._written_bytes = 0
+        self.written_bytes = 0
         self._extents: set[int] = set()
 
     def add(self, offset: int, length: int) -> None:
-        self._written_bytes += length
+        self.written_bytes += length
         first, last = offset >> _EXTENT_SHIFT, (offset + length - 1) >> _EXTENT_SHIFT
         self._extents.add(first)
         if last > first:
@@ -265,16 +278,16 @@ class Unsynced:
 
     def add_unknown(self) -> None:
         """Record that the backing may hold unsynced data which this count has not seen."""
-        self._written_bytes += 1
+        self.written_bytes += 1
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing was written."""
-        return not self._written_bytes
+        return not self.written_bytes
 
     def clear(self) -> None:
         """Reset the count, because a sync covers everything written so far."""
-        self._written_bytes = 0
+        self.written_bytes = 0
         self._extents.clear()
 
     @property
@@ -288,7 +301,7 @@ class Unsynced:
         return self._reaches(RESYNC_SYNC_BYTES)
 
     def _reaches(self, limit_bytes: int) -> bool:
-        written_bytes, extents = self._written_bytes, len(self._extents)
+        written_bytes, extents = self.written_bytes, len(self._extents)
         return written_bytes >= limit_bytes and extents << _EXTENT_SHIFT >= limit_bytes
 
 

@@ -38,6 +38,11 @@ class Sectors:
         """Whether the next read error fails the replica."""
         return self._recent_errors() == ERRORS_MAX
 
+    @property
+    def has_recent_errors(self) -> bool:
+        """Whether a sector was unreadable within `WINDOW_S`."""
+        return self._recent_errors() > 0
+
     def may_repair(self, offset: int, length: int) -> bool:
         """Count a read error, and return whether the replica survives it."""
         if self.is_exhausted:

@@ -22,6 +22,8 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.differences import Differences
+from repl.core.model.disk_watch import DiskWatch
+from repl.core.model.fitness import Report, Withdrawal
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
@@ -80,6 +82,12 @@ class Hooks(Protocol):
 
     def on_handshakes_unblocked(self) -> None:
         """A generation change or the last abandoned write has ended, so a HELLO may be due."""
+
+    def on_withdrawing(self) -> None:
+        """This node is about to offer its peer a promotion grant that it has not stored."""
+
+    def on_aloof_hello(self, peer: Peer) -> None:
+        """A HELLO has arrived on a connection that this node does not want."""
 
     def on_checkpoint_aborted(self) -> None:
         """The barrier of the running checkpoint will never complete."""
@@ -154,6 +162,14 @@ class VolumeState:
         #: waiting.
         self.full = ""
         self.sectors = Sectors(self)
+        self.disk = DiskWatch(now_s)
+        #: This node's ailments, as its peers are told them.
+        self.fitness = Report()
+        #: Why the disks are stuck or fail their probes. Empty while they work.
+        self.disk_trouble = ""
+        #: When the last probe that has succeeded began.
+        self.disk_proven_s = -math.inf
+        self.withdrawal: Withdrawal | None = None
         #: The room in this node's undo area; None until the caller has reported it.
         self.undo_room: Room | None = None
         #: The node id of the replica that an operator has just discarded in favour of the peer's.
@@ -290,6 +306,32 @@ class VolumeState:
     def clear_full(self) -> None:
         """Record that no write waits for free space."""
         self.full = ""
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether disk operations have a deadline, and the disks are probed."""
+        return self.timeouts.disk_timeout_s > 0
+
+    def set_fitness(self, report: Report, disk_trouble: str) -> None:
+        """Record this node's ailments. Only `Examination` does that."""
+        self.outbox.changed |= report.ailments != self.fitness.ailments
+        self.fitness, self.disk_trouble = report, disk_trouble
+
+    def fitness_reports(self) -> list[tuple[str, Report]]:
+        """Return the known reports with the names of their nodes, this node's first."""
+        peers = self.peers.items()
+        return [(self.node, self.fitness), *((n, p.fitness) for n, p in peers if p.fitness)]
+
+    def on_disk_proven(self, since_s: float) -> None:
+        """Record that a probe which began at that time has succeeded."""
+        self.disk_proven_s = since_s
+
+    def begin_withdrawal(self, withdrawal: Withdrawal) -> None:
+        self.withdrawal = withdrawal
+
+    def end_withdrawal(self) -> None:
+        self.withdrawal = None
+        self.outbox.changed = True
 
     @property
     def is_sole_survivor(self) -> bool:
@@ -466,8 +508,9 @@ class VolumeState:
     # Output.
 
     def answer(self, number: int, verdict: Verdict) -> None:
-        """Queue the result of the operator's command `number`."""
-        self.outbox.answers.append((number, verdict))
+        """Queue the result of the operator's command `number`. 0 stands for no command."""
+        if number:
+            self.outbox.answers.append((number, verdict))
 
     def note(self, level: str, text: str) -> None:
         """Queue a log message."""
@@ -534,6 +577,8 @@ class Peer:
         self.cannot_grow = False
         #: The peer was stopped as a primary with clients, and will ask for that role again.
         self.will_resume = False
+        #: Until then, this primary refuses the peer's connections because of its slow disk.
+        self.shunned_until_s = -math.inf
         #: `heard_s` for connections that have ended. An earlier process may have heard the peer
         #: until this one started.
         self._heard_before_s = volume.now
@@ -589,6 +634,8 @@ class Peer:
         #: The peer has sent LEAVE on this connection.
         self.is_leaving = False
         self.peer_status: dict[str, str] = {}
+        #: The peer's ailments; None until it reports them, which release 0.2.0 never does.
+        self.fitness: Report | None = None
         #: The peer's resync settings: pause and rate limit.
         self.their_throttle = ThrottleSettings()
         #: The room in the peer's undo area; None if the peer reports none.

@@ -32,6 +32,7 @@ from repl.api.placeholders import error_status, stopped_volume, unanswered_volum
 from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.background import in_thread, spawn
 from repl.core.model.failover import ClusterRequest, ClusterView, RegisterRequest, RegisterResult
+from repl.core.model.fitness import Ailment
 from repl.errors import Refused, ReplError, TimedOut
 from repl.events import event
 from repl.node import arming_memory, signals
@@ -54,6 +55,8 @@ STATUS_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 10.0
 #: How long a worker that closed its channel gets to print the reason and exit.
 CHANNEL_GRACE_S: Final = 2.0
+#: How often the worker is sent the ailments. That is how it knows that the supervisor runs.
+AILMENTS_INTERVAL_S: Final = 0.9
 START_S_MAX: Final = 600.0
 WORKER_COMMAND: Final = own_program("repl.node.worker")
 
@@ -124,6 +127,8 @@ class _Run:
     takes_settings: bool = False
     #: A reload has changed the settings, and the worker has not been sent them.
     has_old_settings: bool = False
+    #: When it was last sent the message `ailments`; None unless it takes that message.
+    told_s: float | None = None
 
 
 class WorkerProcess:
@@ -163,6 +168,7 @@ class WorkerProcess:
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._writeback_watch = WritebackWatch()
         self._arming_fds: tuple[int, ...] = ()
+        self._ailments: list[Ailment] = []
         #: While the volume is stopped and the daemon is not: the error for its commands.
         self.why_stopped: ReplError | None = None
         #: The supervisor sets one of these if the node has an arbiter.
@@ -219,6 +225,20 @@ class WorkerProcess:
         if run.has_old_settings and run.takes_settings and self.state is not WorkerState.STOPPING:
             message = self._settings.to_message() | {"kind": "reconfigure"}
             run.has_old_settings = not run.channel.send(message)
+
+    # Fitness.
+
+    def set_ailments(self, ailments: Sequence[Ailment]) -> None:
+        """Tell this worker and later ones why the node could not run the volume's services."""
+        if list(ailments) != self._ailments:
+            self._ailments = list(ailments)
+            if self._run is not None and self._run.told_s is not None:
+                self._send_ailments(self._run)
+
+    def _send_ailments(self, run: _Run) -> None:
+        run.told_s = volume_now_s()
+        listed = [list(ailment.to_json().values()) for ailment in self._ailments]
+        run.channel.send({"kind": "ailments", "ailments": listed})
 
     # Starting and stopping.
 
@@ -393,6 +413,9 @@ class WorkerProcess:
                     self.remember_disconnect(volume["cut_by"])
                 run.takes_settings = message.get("takes_settings", False)
                 self._send_settings(run)
+                is_due = run.told_s is None or volume_now_s() - run.told_s >= AILMENTS_INTERVAL_S
+                if is_due and message.get("takes_ailments"):
+                    self._send_ailments(run)
                 if self.state is WorkerState.STARTING:
                     self._mark_running(run)
                     pid = run.process.pid

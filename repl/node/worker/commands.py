@@ -96,7 +96,10 @@ def _overtaken(data_path: DataPath) -> Refused:
 
 
 async def demote(data_path: DataPath, args: Args) -> Verdict:
-    """Make this node secondary. Refused while clients are connected, unless `drop_clients`."""
+    """Make this node secondary. Refused while clients are connected, unless `drop_clients`.
+
+    With `hand_over`, the peer promotes itself if this node has to withdraw.
+    """
     data_path.demotions_requested += 1
     drop_clients = bool(args.get("drop_clients"))
     names = data_path.client_names
@@ -110,7 +113,8 @@ async def demote(data_path: DataPath, args: Args) -> Verdict:
         )
     # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from
     # clients that have disconnected. They are never acknowledged, so they need no permit.
-    verdict = await ask(lambda answer: data_path.demote(True, answer))
+    by = (giver(args) or "a switch")[:200] if args.get("hand_over") else ""
+    verdict = await ask(lambda answer: data_path.demote(True, answer, by))
     return require_granted(f"Cannot demote {here(data_path)}", verdict)
 
 

@@ -19,6 +19,7 @@ def timeouts_of(settings: WorkerSettings) -> Timeouts:
         reconnect_grace_s=given.reconnect_grace_s,
         ping_interval_s=given.ping_interval_s,
         meeting_s=(given.connect_timeout_s + given.reconnect_backoff_max_s) * addresses,
+        disk_timeout_s=given.disk_timeout_s,
     )
 
 

@@ -29,6 +29,7 @@ from typing import Any, NoReturn
 from nbdserver import terms
 from nbdserver.linux.process import die_with_parent
 from repl.api.commands import caller_gone
+from repl.core.model.fitness import Ailment
 from repl.errors import Refused, ReplError
 from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
@@ -92,6 +93,8 @@ class Worker:
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
         elif kind in ("register", "cluster"):
             volume.take_register_result(message)
+        elif kind == "ailments":
+            volume.take_ailments([Ailment(*each) for each in message["ailments"]])
         elif kind == "reconfigure":
             volume.reconfigure(WorkerSettings.from_message(message))
         elif kind == "stop":
@@ -187,7 +190,8 @@ class Worker:
         self._push_scheduled = False
         if self._volume is not None and self._channel.queued < 4:
             status = self._volume.status()
-            self._channel.send({"kind": "status", "volume": status, "takes_settings": True})
+            takes = {"takes_settings": True, "takes_ailments": True}
+            self._channel.send({"kind": "status", "volume": status} | takes)
 
     def _event(self, note: Note) -> None:
         event = {"time_s": time.time(), **note._asdict()}

@@ -11,9 +11,11 @@ import contextlib
 import os
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
@@ -22,6 +24,7 @@ from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.boot import boot_id
 from repl.core.cluster.permits import AskOperator, Manual
+from repl.core.model.fitness import SUPERVISOR_SILENT, Ailment
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Cause
@@ -44,7 +47,6 @@ from repl.node.worker_settings import WorkerSettings
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use, write_out
 from repl.store.open import Store, adopt_store, open_store
-from repl.store.space import space_of
 from repl.store.stamp import BackingKind
 
 if TYPE_CHECKING:
@@ -155,7 +157,7 @@ class ServedVolume:
             self._loop,
             core,
             store,
-            on_note=self._on_event,
+            on_note=self._on_note,
             on_change=self._changed,
             on_lost=self._peer_lost,
             on_fatal=self._on_fatal,
@@ -304,6 +306,26 @@ class ServedVolume:
         """Take the supervisor's answer to a request for the arbiter."""
         self._failover_link.on_result(self._engine, message)
 
+    def take_ailments(self, ailments: list[Ailment]) -> None:
+        """Take what the supervisor has found, which also shows that it runs."""
+        if self._engine is not None:
+            self._engine.set_ailments(ailments)
+
+    def _on_note(self, note: Note) -> None:
+        self._on_event(note)
+        if note.code == "GAVE_WAY" and SUPERVISOR_SILENT in note.fields["ailments"]:
+            threading.Thread(target=self._cut_device_off, daemon=True).start()
+
+    def _cut_device_off(self) -> None:
+        """Force-detach the local device in place of the supervisor. Its files may block."""
+        # Imported here, so that a worker does not pay for it at its start.
+        from repl.attach.registry import Folder
+
+        with contextlib.suppress(OSError, ReplError):
+            record = Folder(Path(self._settings.run_dir), self.name).load()
+            if record is not None:
+                record.guardian.signal(record.force_signal)
+
     # Clients.
 
     def take_client(self, client: NegotiatedClient) -> None:
@@ -372,7 +394,9 @@ class ServedVolume:
                 keep, by = str(args.get("keep")), commands.giver(args)
                 text = f"{operator(by)} chose to keep the replica on {keep}"
                 self._emit("RESOLVE_ORDERED", text, keep=keep, by=by)
-            return {"reason": verdict.reason, "volume": self.status()}
+            status = self.status()
+            more = {"withdrew": status["fitness"]["withdrawn"]} if args.get("hand_over") else {}
+            return {"reason": verdict.reason, "volume": status} | more
         if verb in VERIFY_COMMANDS:
             return await VERIFY_COMMANDS[verb](engine, args)
         if verb in ("grow", "grow-stop"):
@@ -516,8 +540,8 @@ class ServedVolume:
 
         link = self._link
         status = of_core(LinkAdvice()) if link is None else link.status(of_core, self._cut_by)
-        space = space_of(self._store.backing)
-        primary = self._node if core.is_primary else None
+        space = self._engine.space
+        primary = self._node if core.is_primary else status["fitness"]["successor"]
         for peer in status["peers"]:
             if peer["role"] == "primary":
                 primary = peer["name"]

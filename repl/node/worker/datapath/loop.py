@@ -21,7 +21,6 @@ from typing import Any, Final, cast
 from nbdserver.connection import Connection
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.direct import DirectRefused
-from nbdserver.disk.order import Claim
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.ring import OpenRing, open_ring
 from nbdserver.disk.threads import IoThreads
@@ -41,6 +40,7 @@ from nbdserver.requests import Request, Responder
 from repl.core import wire
 from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import ClusterView, FailoverMessage, RegisterResult
+from repl.core.model.fitness import Ailment
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.pins import PinTable
 from repl.core.model.timeouts import PAUSE_S
@@ -56,10 +56,12 @@ from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.peer_writes import Applier
+from repl.node.worker.datapath.probes import Prober
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.verify_host import VerifyHost
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.open import Store
+from repl.store.space import space_of
 
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
@@ -135,11 +137,11 @@ class DataPath:
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, store, self._run_again)
+        self._prober = Prober(store, self._commit_threads, self._disk_threads, self._on_probed)
+        #: The free space, as last seen by a thread: the filesystem may hang.
+        self.space = space_of(backing)
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
-        #: The changes that were on the disk at `_on_disk_since_s`, and still were at the last tick.
-        self._on_disk: set[Claim] = set()
-        self._on_disk_since_s = 0.0
         self._space_check_at_s = 0.0
         self._watch_at_s = 0.0
         self._running = False
@@ -190,8 +192,11 @@ class DataPath:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(self.volume.tick_s, self._tick)
-        self._stand_still_if_disk_hangs()
         self._now()
+        self.volume.watch_disk(self.disk.running(), self.disk.ended)
+        if self._applier.is_full:
+            for name in self._peers:
+                self.volume.peer_unheard(name)
         self.volume.set_clients(self.client_names + self.other_client_names)
         self.volume.tick()
         for peer in self._peers.values():
@@ -208,24 +213,18 @@ class DataPath:
         if self._cached is not None:
             self._cached.suspended = self._backing.saver is not None
 
-    def _stand_still_if_disk_hangs(self) -> None:
-        """Block while the primary's disk holds a write for longer than `peer_timeout_s`.
-
-        A primary that serves nothing but answers pings could never be replaced. Silence lets the
-        peer take over, and the rules for a process pause make this node's return safe.
-        """
-        running = self.disk.running_changes() if self.volume.serving else set()
-        self._on_disk &= running
-        if not self._on_disk:
-            self._on_disk, self._on_disk_since_s = running, self.volume.now
-        elif self.volume.now - self._on_disk_since_s > self.volume.timeouts.peer_timeout_s:
-            self.disk.wait_for_any()
-
     def _watch_backing(self) -> None:
         if self.volume.now >= self._watch_at_s and not self.volume.failed:
             # Run one check at a time, so that a hung disk cannot fill the thread pool.
             self._watch_at_s = math.inf
-            self._disk_threads.run(self._backing.refuse_if_disturbed, done=self._on_watched)
+            self._disk_threads.run(self._look_at_backing, done=self._on_watched)
+
+    def _look_at_backing(self) -> None:
+        self.space = space_of(self._backing)
+        self._backing.refuse_if_disturbed()
+
+    def _on_probed(self, error: str) -> None:
+        self._run_again(lambda: self.volume.probe_done(error))
 
     def _on_watched(self, _result: object, error: Exception | None) -> None:
         self._watch_at_s = self.volume.now + WATCH_INTERVAL_S
@@ -251,6 +250,7 @@ class DataPath:
         self.abandon_clients()
         for peer in [*self._peers.values(), *self._arrived.values()]:
             peer.close()
+        self._prober.close()
         self.grower.close()
         self.disk.close()
         self._reader.close()
@@ -421,6 +421,10 @@ class DataPath:
         self.run()
         return refusal
 
+    def set_ailments(self, ailments: list[Ailment]) -> None:
+        """Run a turn for what the supervisor has found."""
+        self._run_again(lambda: self.volume.set_ailments(ailments))
+
     def register_done(self, result: RegisterResult) -> None:
         """Run a turn for the arbiter's answer."""
         self._run_again(lambda: self.volume.register_done(result))
@@ -435,9 +439,12 @@ class DataPath:
         """Ask the core to promote this node; call `answer` with the result."""
         self.ask(lambda number: self.volume.promote(number, request), answer)
 
-    def demote(self, drop_clients: bool, answer: Callable[[Verdict], None]) -> None:
+    def demote(
+        self, drop_clients: bool, answer: Callable[[Verdict], None], hand_over_by: str = ""
+    ) -> None:
         """Ask the core to demote this node; call `answer` with the result."""
-        self.ask(lambda number: self.volume.demote(number, drop_clients=drop_clients), answer)
+        demote = self.volume.demote
+        self.ask(lambda n: demote(n, drop_clients=drop_clients, hand_over_by=hand_over_by), answer)
 
     def adopt(self, answer: Callable[[Verdict], None]) -> None:
         """Ask the core to adopt the local replica; call `answer` with the result."""
@@ -534,6 +541,8 @@ class DataPath:
         if box.changed or box.answers or box.drop:
             for job in box.growth or ():
                 self.grower.start(job)
+            if box.probe is not None:
+                self._prober.start(box.probe)
             self._on_change()
 
     def _run_for_disk(self, deliver: Callable[[], None]) -> None:

@@ -71,7 +71,7 @@ def test_a_handshake_waits_for_the_writes_of_the_last_connection(pair: RecordedP
         await pair.write(1)
         disk.holds_writes = True
         written = asyncio.create_task(pair.write(1))
-        await pair.until(lambda: beta.disk.running_changes(), "the frame to be on the disk")
+        await pair.until(lambda: beta.disk.running(), "the frame to be on the disk")
         pair.cut()
         pair.connect()
         turns = beta.turns

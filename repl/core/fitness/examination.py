@@ -1,0 +1,168 @@
+"""A node's ailments: finding them, and telling the peer. `docs/internals/fitness.md` has the rules.
+
+`Examination` takes the samples of the disks and the supervisor's word, and orders the probes. It
+decides nothing about roles. With a `disk_timeout_s` of 0 it watches nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Final
+
+from repl.core.model import fitness
+from repl.core.model.fitness import Ailment, Probe, Report
+from repl.core.model.states import AGREED
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields
+
+PROBE_INTERVAL_S: Final = 5.0
+#: The time after a failed probe until the next.
+PROBE_RETRY_S: Final = 1.0
+#: Disks that have kept stalling for this long are slow.
+SLOW_S: Final = 3.0
+#: The speed at which a hard disk writes scattered blocks. A sync that is no slower does not stall.
+SYNC_BYTES_PER_S_MIN: Final = 400_000
+#: The least time for which the supervisor may be silent. It speaks every second.
+SUPERVISOR_S_MIN: Final = 4.0
+#: Waits are reported in steps of this size, so that a healthy node sends no reports.
+WAIT_STEP_S: Final = 0.25
+
+
+class Examination:
+    """The source of `VolumeState.fitness`, `VolumeState.disk_trouble` and `Peer.fitness`."""
+
+    def __init__(self, volume: VolumeState) -> None:
+        self._volume = volume
+        self._disk = volume.disk
+        #: What the supervisor has found, and when it last spoke; None before it has.
+        self._told: tuple[Ailment, ...] = ()
+        self._told_s: float | None = None
+        #: When the running probe began, on the volume's clock; None if none runs.
+        self._probing_since_s: float | None = None
+        self._probed_s = volume.now
+        self._probe_error = ""
+        self._syncs_at_probe = 0
+        #: By peer: the number of a connection, and the report last sent on it.
+        self._sent: dict[str, tuple[int, Report]] = {}
+
+    # Inputs.
+
+    def on_sample(self, running: Mapping[Hashable, str], ended: int) -> None:
+        """Take the data path's running operations, and add the core's own."""
+        volume, timeout_s = self._volume, self._volume.timeouts.disk_timeout_s
+        commits, syncs, running = volume.commits, volume.syncs, dict(running)
+        if commits.running:
+            running["commit", commits.running] = "a write of the metadata"
+        if syncs.is_running:
+            running["sync", syncs.ended] = "a sync"
+        if self._probing_since_s is not None:
+            running["probe", self._probing_since_s] = "a probe"
+        writing_s = syncs.covered_bytes / SYNC_BYTES_PER_S_MIN if syncs.is_running else 0.0
+        self._disk.sample(volume.now, running, ended + commits.ended, min(writing_s, timeout_s))
+
+    def on_supervisor(self, ailments: Sequence[Ailment]) -> None:
+        """Take the ailments that the supervisor has found."""
+        self._told, self._told_s = tuple(ailments), self._disk.clock_s
+        self._update()
+
+    def on_probe_done(self, error: str) -> None:
+        """Take the end of the running probe."""
+        assert self._probing_since_s is not None, "no probe runs"
+        if not error:
+            self._volume.on_disk_proven(self._probing_since_s)
+        self._probing_since_s, self._probe_error = None, error
+        self._update()
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
+        if fields.has("ailments"):
+            peer.fitness = Report.from_fields(fields)
+
+    def tick(self) -> None:
+        """Judge this node, tell the peers of any change, and order a probe if one is due."""
+        self._update()
+        if self._probing_since_s is None and self._volume.is_watched and not self._volume.failed:
+            self._probe_if_due()
+
+    # The ailments.
+
+    def _update(self) -> None:
+        volume, disk = self._volume, self._disk
+        trouble = self._disk_trouble()
+        ailments = (*filter(None, (trouble, self._lesser_trouble())), *self._told)
+        report = Report(ailments[: fitness.AILMENTS_MAX])
+        if volume.is_watched:
+            wait_s = math.floor(disk.recent_wait_s / WAIT_STEP_S) * WAIT_STEP_S
+            slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
+            report = Report(report.ailments, wait_s, slow_s)
+        self._emit_changes(volume.fitness, report)
+        volume.set_fitness(report, "" if trouble is None else trouble.why)
+        for peer in volume.peers.values():
+            news, sent = (peer.connection_number, report), self._sent.get(peer.name)
+            has_news = news != sent and (volume.is_watched or bool(ailments) or sent is not None)
+            if peer.phase in AGREED and has_news:
+                self._sent[peer.name] = news
+                peer.send_status(report.to_json())
+
+    def _disk_trouble(self) -> Ailment | None:
+        volume, disk = self._volume, self._disk
+        node, timeout_s = volume.node, volume.timeouts.disk_timeout_s
+        if not volume.is_watched or volume.failed:
+            return None
+        look = f"look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
+        if disk.wait_s > timeout_s:
+            why = f"a disk of {node} has not finished {disk.what} within {timeout_s:g} s"
+            return Ailment(fitness.DISK_STUCK, why, f"{look}; thaw a frozen filesystem")
+        if self._probe_error:
+            why = f"a disk of {node} has failed its probe: {self._probe_error}"
+            return Ailment(fitness.DISK_ERRORS, why, look)
+        return None
+
+    def _lesser_trouble(self) -> Ailment | None:
+        """Return the worst of the ailments under which the disks still answer."""
+        volume, disk, node = self._volume, self._disk, self._volume.node
+        if not volume.is_watched:
+            return None
+        if volume.full:
+            why = f"no space is left for the replica on {node}"
+            return Ailment(fitness.DISK_FULL, why, f"free space under the backing on {node}")
+        limit_s = max(volume.timeouts.disk_timeout_s, SUPERVISOR_S_MIN)
+        if self._told_s is not None and disk.clock_s - self._told_s > limit_s:
+            why = f"the main process of repld on {node} has not responded for {limit_s:g} s"
+            return Ailment(fitness.SUPERVISOR_SILENT, why, f"on {node}:  systemctl restart repld")
+        is_stuck = disk.wait_s > volume.timeouts.disk_timeout_s
+        if disk.slow_s is not None and disk.slow_s >= SLOW_S and not is_stuck:
+            why = f"a disk of {node} keeps taking over a second for an operation"
+            return Ailment(fitness.DISK_SLOW, why, f"look at the disks of {node}:  iostat -x 1")
+        return None
+
+    def _emit_changes(self, before: Report, now: Report) -> None:
+        volume = self._volume
+        for ailment in now.ailments:
+            if not before.has(ailment.code):
+                volume.emit("NODE_UNFIT", ailment.why, ailment=ailment.code)
+        if before.ailments and not now.ailments:
+            volume.emit("NODE_FIT", f"{volume.node} is fit to serve {volume.name} again")
+
+    # Probes.
+
+    def _probe_if_due(self) -> None:
+        volume, syncs = self._volume, self._volume.syncs
+        interval_s = min(PROBE_INTERVAL_S, volume.timeouts.disk_timeout_s / 2)
+        needs_proof = self._may_take_over_soon() and not self._probe_error
+        waited_s = volume.now - self._probed_s
+        if needs_proof or waited_s >= (PROBE_RETRY_S if self._probe_error else interval_s):
+            has_synced = syncs.ended != self._syncs_at_probe and not needs_proof
+            volume.outbox.order_probe(Probe(syncs=not (has_synced or syncs.is_running)))
+            self._probing_since_s = self._probed_s = volume.now
+            self._syncs_at_probe = syncs.ended
+
+    def _may_take_over_soon(self) -> bool:
+        """Whether the primary has fallen silent since the last probe began."""
+        volume = self._volume
+        return not volume.is_primary and any(
+            self._probed_s <= peer.heard_s < volume.now - volume.lease_s / 2
+            for peer in volume.peers.values()
+            if volume.arbiter_id
+        )

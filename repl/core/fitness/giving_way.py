@@ -1,0 +1,174 @@
+"""An unfit primary gives way to a fit peer. `docs/internals/fitness.md` has the rules.
+
+A primary whose disks work demotes as usual. Otherwise it withdraws: it steps down in memory, and
+refuses each connection with a GOODBYE that carries a promotion grant.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.core.cluster import dismissal, identity
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.cluster.roles import Roles
+from repl.core.failover.readiness import Readiness
+from repl.core.model.failover import PACEMAKER
+from repl.core.model.fitness import DISK_SLOW, DISK_STUCK, DISK_UNFIT, SUPERVISOR_SILENT, Withdrawal
+from repl.core.model.states import Phase, Task
+from repl.core.model.verdict import granted, refused
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields
+
+#: A stuck primary must have waited this many times as long as its peer. Otherwise both disks may
+#: just be saturated.
+WAIT_RATIO: Final = 4.0
+#: A node whose disks work again keeps offering its grant for at most this long.
+OFFER_S: Final = 10.0
+
+
+class GivingWay:
+    """The decision that this primary gives way. `readiness` is None without an engine."""
+
+    def __init__(self, volume: VolumeState, roles: Roles, readiness: Readiness | None) -> None:
+        self._volume = volume
+        self._roles = roles
+        self._readiness = readiness
+        #: Since when the disks have been full or have failed their probes, on the watch's clock.
+        self._troubled_s: float | None = None
+        #: Of the running demotion: who wants the peer to promote itself, or "".
+        self._hand_over_by = ""
+
+    def tick(self) -> None:
+        """Run everything that is due."""
+        volume = self._volume
+        if not (volume.full or volume.disk_trouble):
+            self._troubled_s = None
+        elif self._troubled_s is None:
+            self._troubled_s = volume.disk.clock_s
+        self._end_withdrawal_if_over()
+        is_ordered = volume.role_task is Task.DEMOTING and bool(volume.disk_trouble)
+        if is_ordered and (heir := self._heir()) is not None:
+            self._withdraw(heir, self._hand_over_by)
+        elif self.is_due and not volume.is_changing_role and (heir := self._heir()) is not None:
+            self._give_way(heir)
+        for peer in volume.peers.values():
+            if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and dismissal.is_aloof(peer):
+                dismissal.dismiss(peer)
+
+    # The decision.
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this node is an unfit primary, and the engine could move the volume now."""
+        volume = self._volume
+        if not any(ailment.code != DISK_SLOW for ailment in volume.fitness.ailments):
+            return False
+        heir = self._heir()
+        if heir is None or self._readiness is None or not self._readiness.would_serve(heir):
+            return False
+        theirs = heir.fitness
+        if theirs is None:
+            return True  # a release that reports nothing; it is in sync, and has no blocker
+        if volume.fitness.has(DISK_STUCK):
+            is_only_slow = all(ailment.code == DISK_SLOW for ailment in theirs.ailments)
+            return is_only_slow and volume.disk.wait_s >= WAIT_RATIO * theirs.wait_s
+        return not theirs.ailments
+
+    def _heir(self) -> Peer | None:
+        """Return the peer of this primary if it has every write, and was heard lately."""
+        volume = self._volume
+        if not volume.is_primary or volume.is_changing_generation or volume.unconfirmed_peers:
+            return None
+        for peer in volume.established_members():
+            is_alive = volume.now - peer.heard_s < 2 * volume.timeouts.ping_interval_s
+            if peer.confirmed and is_alive and not peer.is_leaving:
+                return peer
+        return None
+
+    def _give_way(self, heir: Peer) -> None:
+        volume, ailments = self._volume, self._volume.fitness
+        is_managed = volume.arbiter_id == PACEMAKER
+        if any(ailment.code in DISK_UNFIT for ailment in ailments.ailments):
+            # A full filesystem often has room again at once, and a probe may fail only once.
+            troubled_s = 0.0 if self._troubled_s is None else volume.disk.clock_s - self._troubled_s
+            if ailments.has(DISK_STUCK) or troubled_s >= volume.timeouts.disk_timeout_s / 2:
+                self._withdraw(heir, "" if is_managed else f"the unfit disk of {volume.node}")
+        elif ailments.has(SUPERVISOR_SILENT) and not is_managed:
+            self._announce(heir)
+            self._roles.demote(0, drop_clients=True)
+        # The supervisor acts on any other ailment, because it must stop the services first.
+
+    def _announce(self, heir: Peer) -> None:
+        volume = self._volume
+        ailments = volume.fitness.ailments
+        why = ailments[0].why if ailments else "no space is left for its replica"
+        text = f"{volume.node} gives {volume.name} up to {heir.name}: {why}"
+        volume.emit("GAVE_WAY", text, peer=heir.name, ailments=[each.code for each in ailments])
+
+    # The withdrawal rule.
+
+    def _withdraw(self, heir: Peer, by: str) -> None:
+        volume = self._volume
+        stored = volume.commits.stored
+        assert stored.generation.id == volume.record.generation.id, "withdrawal rule: moving on"
+        assert heir.node_id in stored.generation.members, "withdrawal rule: the peer is no member"
+        self._announce(heir)
+        volume.hooks.on_withdrawing()
+        volume.begin_withdrawal(Withdrawal(stored.generation.id, volume.now, by))
+        self._roles.withdraw(lambda: dismissal.dismiss(heir))
+
+    def _end_withdrawal_if_over(self) -> None:
+        volume, withdrawal = self._volume, self._volume.withdrawal
+        if withdrawal is None:
+            return
+        # A handshake would void the grant, so the peer first gets time to use it.
+        is_settled = bool(withdrawal.successor) or volume.now - withdrawal.since_s > OFFER_S
+        is_forced = volume.is_primary or volume.record.generation.id != withdrawal.generation_id
+        if is_forced or (is_settled and not (volume.disk_trouble or volume.full)):
+            volume.end_withdrawal()
+            volume.hooks.on_handshakes_unblocked()
+
+    # Commands.
+
+    def demote(self, number: int, *, drop_clients: bool, hand_over_by: str) -> None:
+        """Demote, by a withdrawal if the disks would not let writes drain."""
+        volume = self._volume
+        is_full = bool(volume.full) and (volume.is_watched or bool(hand_over_by))
+        heir = self._heir() if is_full or volume.disk_trouble else None
+        if heir is not None and not volume.is_changing_role:
+            self._withdraw(heir, hand_over_by)
+        if volume.withdrawal is not None and not volume.is_changing_role:
+            volume.answer(number, granted("it has stepped down without its disk"))
+            return
+        if not volume.is_changing_role:
+            self._hand_over_by = hand_over_by
+        self._roles.demote(number, drop_clients=drop_clients)
+
+    def ask_to_withdraw(self, number: int, request: PromoteRequest) -> bool:
+        """Ask a stuck primary that an operator calls dead to withdraw. Return whether it is one."""
+        peer = self._volume.peers.get(request.peer_dead)
+        if peer is None or peer.fitness is None or not peer.fitness.has(DISK_STUCK):
+            return False
+        if not peer.is_established or peer.peer_status.get("role") != "primary":
+            return False
+        peer.send_status({"withdraw": True})
+        why = f"{peer.name} is connected, but its disk is stuck: it is asked to step down"
+        self._volume.answer(number, refused("PROMOTE_HANDSHAKE", why, "try again in a moment"))
+        return True
+
+    # The peer.
+
+    def on_status(self, fields: Fields) -> None:
+        """Handle the peer's request of `ask_to_withdraw`. Raises `PeerError`."""
+        volume = self._volume
+        is_asked = fields.has("withdraw") and fields.flag("withdraw") and bool(volume.disk_trouble)
+        if is_asked and not volume.is_changing_role and (heir := self._heir()) is not None:
+            self._withdraw(heir, "")
+
+    def on_hello(self, peer: Peer) -> None:
+        """Refuse the connection on which an aloof node has received the peer's HELLO."""
+        volume = self._volume
+        dismissal.on_hello(peer)
+        if volume.is_primary and identity.has_newer_generation(peer):
+            self._roles.step_down(f"{peer.name} has continued without it")
+        dismissal.dismiss(peer)

@@ -1,0 +1,69 @@
+"""A primary leaves a slow secondary behind. `docs/internals/fitness.md` has the rule.
+
+It only refuses the peer's connections for a while. To the rest of the core that is a broken link,
+so the usual permit or claim is needed, and the peer rejoins by the usual resync.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.core.cluster import dismissal
+from repl.core.cluster.permits import AskOperator, Permits
+from repl.core.failover.controller import Failover
+from repl.core.state.volume_state import Peer, VolumeState
+
+#: For this long the peer's disks must have kept stalling, and this node's must have been prompt.
+PATIENCE_S: Final = 15.0
+#: The time until the peer may try again.
+SHUN_S: Final = 10.0
+
+
+class SlowPeers:
+    """The decision to continue without a slow peer. `failover` is None without an engine."""
+
+    def __init__(self, volume: VolumeState, permits: Permits, failover: Failover | None) -> None:
+        self._volume = volume
+        self._permits = permits
+        self._failover = failover
+        #: The peers that were left behind, and have not been in sync since.
+        self._left: set[str] = set()
+
+    def tick(self) -> None:
+        """Leave each peer behind that is too slow."""
+        volume = self._volume
+        for peer in volume.peers.values():
+            if peer.is_established:
+                self._left.discard(peer.name)
+            if self._is_too_slow(peer) and self._may_do_without(peer):
+                self._leave_behind(peer)
+
+    def _is_too_slow(self, peer: Peer) -> bool:
+        disk = self._volume.disk
+        slow_s = None if peer.fitness is None else peer.fitness.slow_s
+        if slow_s is None or disk.clock_s - disk.lagged_s < PATIENCE_S:
+            return False
+        # Each new attempt holds up the clients, so it ends at the first stall.
+        return slow_s >= PATIENCE_S or (peer.name in self._left and not peer.is_member)
+
+    def _may_do_without(self, peer: Peer) -> bool:
+        volume, failover = self._volume, self._failover
+        if not volume.is_primary or volume.is_changing_role or volume.is_changing_generation:
+            return False
+        if isinstance(self._permits.provider, AskOperator) or not volume.is_watched:
+            return False
+        has_damage = bool(volume.listed) or volume.sectors.has_recent_errors
+        if has_damage or volume.fitness.ailments:
+            return False
+        needs_claim = peer.is_member and peer.shares_arbiter and failover is not None
+        return not (needs_claim and failover is not None and failover.arbiter.blockers())
+
+    def _leave_behind(self, peer: Peer) -> None:
+        volume = self._volume
+        assert not volume.listed, "slow-peer rule: the peer may have the only good copy"
+        if peer.name not in self._left:
+            text = f"{volume.node} continues without {peer.name} until its disk has recovered"
+            volume.emit("PEER_LEFT_BEHIND", text, peer=peer.name)
+        self._left.add(peer.name)
+        peer.shunned_until_s = volume.now + SHUN_S
+        dismissal.dismiss(peer)

@@ -1,0 +1,89 @@
+"""The values of fitness: a node's ailments, its report to the peer, and a probe of its disks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from repl.core.wire import Fields
+
+DISK_STUCK: Final = "DISK_STUCK"
+DISK_FULL: Final = "DISK_FULL"
+DISK_ERRORS: Final = "DISK_ERRORS"
+DISK_SLOW: Final = "DISK_SLOW"
+SUPERVISOR_SILENT: Final = "SUPERVISOR_SILENT"
+#: A node with one of these can neither serve nor store anything.
+DISK_UNFIT: Final = frozenset({DISK_STUCK, DISK_FULL, DISK_ERRORS})
+
+AILMENTS_MAX: Final = 8
+CODE_CHARACTERS_MAX: Final = 40
+TEXT_CHARACTERS_MAX: Final = 500
+
+
+class Ailment(NamedTuple):
+    """A reason why a node cannot serve the volume well. `repl.api.blockers` lists the codes."""
+
+    code: str
+    why: str
+    next_step: str
+
+    def to_json(self) -> dict[str, str]:
+        """Return the ailment as frames and the status have it."""
+        return {
+            "code": self.code[:CODE_CHARACTERS_MAX],
+            "why": self.why[:TEXT_CHARACTERS_MAX],
+            "next": self.next_step[:TEXT_CHARACTERS_MAX],
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a node tells its peer about itself."""
+
+    ailments: tuple[Ailment, ...] = ()
+    #: The longest recent wait for its disks, rounded down.
+    wait_s: float = 0.0
+    #: For how long its disks have kept stalling; None if they have not stalled lately.
+    slow_s: float | None = None
+
+    def has(self, code: str) -> bool:
+        """Return whether one of the ailments has this code."""
+        return any(ailment.code == code for ailment in self.ailments)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields for a STATUS frame."""
+        ailments = [ailment.to_json() for ailment in self.ailments]
+        body = {"ailments": ailments, "disk_wait_ms": round(self.wait_s * 1000)}
+        return body if self.slow_s is None else body | {"disk_slow_ms": round(self.slow_s * 1000)}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Report:
+        """Invert `to_json`. Raises `PeerError`."""
+        ailments = tuple(
+            Ailment(each.text("code", CODE_CHARACTERS_MAX), each.text("why"), each.text("next"))
+            for each in fields.objects("ailments", AILMENTS_MAX)
+        )
+        slow_s = fields.number("disk_slow_ms") / 1000 if fields.has("disk_slow_ms") else None
+        return cls(ailments, fields.number("disk_wait_ms") / 1000, slow_s)
+
+
+class Probe(NamedTuple):
+    """An order to try the backing and the metadata file, which changes neither.
+
+    The caller reports its end with `Volume.probe_done`. At most one runs at a time.
+    """
+
+    #: Sync the backing too. False while the volume's own syncs show that they work.
+    syncs: bool
+
+
+@dataclass(slots=True)
+class Withdrawal:
+    """A primary has stepped down without its disk, and offers its peer a promotion grant."""
+
+    generation_id: int
+    since_s: float
+    #: If the peer is to promote itself at once: who has ordered that. Else "".
+    by: str
+    #: The peer, once it has shown that it is primary.
+    successor: str = ""
