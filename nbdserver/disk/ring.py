@@ -19,6 +19,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from nbdserver.linux.zeroing import is_on_fuse
+
 READ: Final = 0
 WRITE: Final = 1
 SYNC: Final = 2
@@ -71,7 +73,7 @@ OpenRing = Callable[[int, bool], tuple[Ring | None, str]]
 def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
     """Return the best ring that this process may use, and why that is not io_uring.
 
-    Linux AIO is asynchronous only for direct I/O.
+    Linux AIO is asynchronous only for direct I/O, and not on FUSE.
     """
     if os.uname().machine not in _AIO_CALLS or sys.maxsize < 1 << 32:
         return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
@@ -79,7 +81,7 @@ def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
         return IoUring(descriptor), ""
     except OSError as error:
         refusal = f"io_uring is not available: {error.strerror}"
-    if direct:
+    if direct and not is_on_fuse(descriptor):
         try:
             return LinuxAio(descriptor), refusal
         except OSError as error:
@@ -110,8 +112,10 @@ _FSYNC_DATASYNC: Final = 1
 _SQE_BYTES: Final = 64
 _CQE_BYTES: Final = 16
 _U32_MASK: Final = 0xFFFFFFFF
-#: opcode, fd, off, addr, len, the operation's flags, user_data. The rest stays zero.
-_pack_sqe: Final = struct.Struct("=B3xiQQIIQ").pack_into
+#: Hand the operation to a kernel thread without trying it first.
+_SQE_ASYNC: Final = 1 << 4
+#: opcode, flags, fd, off, addr, len, the operation's flags, user_data. The rest stays zero.
+_pack_sqe: Final = struct.Struct("=BB2xiQQIIQ").pack_into
 _unpack_cqe: Final[Callable[[mmap.mmap, int], tuple[int, int]]] = struct.Struct("=Qi").unpack_from
 
 
@@ -121,6 +125,8 @@ class IoUring(Ring):
     def __init__(self, descriptor: int) -> None:
         super().__init__("io_uring")
         self._descriptor = descriptor
+        # FUSE waits for the file's lock even in a call that must not block.
+        self._sqe_flags = _SQE_ASYNC if is_on_fuse(descriptor) else 0
         self._fd, params = _set_up_uring()
         self._fd_argument = _long(self._fd)
         # struct io_uring_params in 32-bit words: sq_off begins at 10, cq_off at 20.
@@ -158,7 +164,16 @@ class IoUring(Ring):
         flags = _FSYNC_DATASYNC if kind == SYNC else 0
         opcode = _URING_OPCODES[kind]
         _pack_sqe(
-            self._sqes, position, opcode, self._descriptor, offset, address, length, flags, tag
+            self._sqes,
+            position,
+            opcode,
+            self._sqe_flags,
+            self._descriptor,
+            offset,
+            address,
+            length,
+            flags,
+            tag,
         )
         self._sq_tail = (self._sq_tail + 1) & _U32_MASK
         self._unsubmitted += 1

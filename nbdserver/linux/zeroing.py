@@ -46,6 +46,12 @@ class ZeroMode(Enum):
     TRIM = auto()  # free as much space as possible; only a hint, so doing nothing is allowed
 
 
+def is_on_fuse(descriptor: int) -> bool:
+    """Return whether this is a file of a FUSE filesystem."""
+    is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+    return is_file and file_system_magic(descriptor) == FUSE_MAGIC
+
+
 def punching_zeroes(descriptor: int) -> bool:
     """Return whether a punched hole is guaranteed to read as zeroes in this file or device.
 

@@ -66,7 +66,7 @@ class EngineWithAnswers:
         self.volume.asked.append(request)
         answer(self._next())
 
-    def demote(self, drop_clients: bool, answer: Callable[[Verdict], None]) -> None:
+    def demote(self, drop_clients: bool, answer: Callable[[Verdict], None], _by: str) -> None:
         self.volume.asked.append(drop_clients)
         answer(self._next())
 

@@ -25,6 +25,7 @@ from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.ring import OpenRing, open_ring
 from nbdserver.disk.threads import IoThreads
 from nbdserver.limits import Limits
+from nbdserver.linux.zeroing import is_on_fuse
 from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.protocol import (
     NBD_CMD_FLAG_FAST_ZERO,
@@ -128,7 +129,9 @@ class DataPath:
         self.fallback = ""
         self.disk = self._open_disk(direct, ring_for)
         backing, disk, failed = store.backing, self.disk, volume.disk_failed
-        cached = self._cached = CachedWrites(disk.order) if backing.direct is None else None
+        # A write to FUSE waits for another process, which may hang.
+        is_cached = backing.direct is None and not is_on_fuse(backing.fileno())
+        cached = self._cached = CachedWrites(disk.order) if is_cached else None
         self._applier = Applier(volume, backing, disk, cached, failed)
         self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
         self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self._run_again)
