@@ -152,3 +152,11 @@ groups:
         annotations:
           summary: "The hook on {{ $labels.instance }} has failed, so events may have gone unreported"
           next: "replctl events"
+
+      - alert: ReplWatchdogUnusable
+        expr: repl_watchdog_problem == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "repld on {{ $labels.instance }} cannot use its hardware watchdog"
+          next: "replctl status"

@@ -225,6 +225,8 @@ def _behind(peer: Peer) -> str:
 
 def judge_node(node: Node) -> Finding:
     """Return the verdict of the whole node: the worst level and one sentence."""
+    if (problem := node.watchdog_problem) is not None and problem.code == "WATCHDOG_STARVED":
+        return Finding(Level.CRITICAL, f"{problem.why}.")
     found = [(volume, judge_volume(volume)) for volume in node.volumes]
     total = len(found)
     unhealthy = [pair for pair in found if pair[1].level is not Level.OK]
@@ -270,6 +272,8 @@ def _concerns(node: Node) -> list[str]:
     """Return what degrades the node apart from its volumes."""
     found = [listener.why for listener in node.waiting_listeners]
     found += [problem.why.rstrip(".") for problem in node.certificate_problems]
+    if node.watchdog_problem is not None:
+        found.append(node.watchdog_problem.why)
     # Another refusal leaves files with which the daemon would start.
     failure = node.reload_failure
     if failure is not None and failure.code in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):

@@ -598,6 +598,15 @@ class HookStatus(TypedDict):
     last_failure: Annotated[str, "What went wrong in the last run; empty if it succeeded."]
 
 
+class WatchdogStatus(TypedDict):
+    """The hardware watchdog."""
+
+    device: Annotated[str, "`[watchdog] device`."]
+    timeout_s: Annotated[float, "The timeout that the hardware has taken."]
+    armed: Annotated[bool, "True while its timer runs."]
+    problem: Annotated[ProblemStatus | None, "Why it is unusable, or why a reset is due."]
+
+
 class EventCounts(TypedDict):
     """The counters of events since the daemon started."""
 
@@ -660,6 +669,7 @@ class NodeStatus(TypedDict):
     certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
     hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
+    watchdog: NotRequired[Annotated[WatchdogStatus | None, "Null without a `[watchdog]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]
 
 

@@ -331,12 +331,14 @@ class Node:
     pending_keys: tuple[tuple[str, str], ...] = ()
     #: What went wrong in the hook's last run.
     hook_failure: str = ""
+    watchdog_problem: Blocker | None = None
 
 
 def read_node(status: Mapping[str, object]) -> Node:
     """Interpret the result of `GET /v1/status`."""
     node = conform(NodeStatus, status)
     config, hook = node.get("config"), node.get("hook")
+    watchdog_problem = watchdog.get("problem") if (watchdog := node.get("watchdog")) else None
     return Node(
         name=node.get("node") or UNKNOWN,
         volumes=tuple(map(_volume, node.get("volumes", ()))),
@@ -357,6 +359,7 @@ def read_node(status: Mapping[str, object]) -> Node:
             for change in (config.get("pending", ()) if config else ())
         ),
         hook_failure=hook.get("last_failure", "") if hook else "",
+        watchdog_problem=_reason(watchdog_problem) if watchdog_problem else None,
     )
 
 

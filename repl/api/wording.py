@@ -191,6 +191,8 @@ def node_explanations(node: Node) -> Iterator[Line]:
         yield "Next", listener.next_step
     for problem in node.certificate_problems:
         yield from _advice("Why", problem)
+    if node.watchdog_problem is not None:
+        yield from _advice("Why", node.watchdog_problem)
     if (failure := node.reload_failure) is not None:
         yield "What", f"the last reload changed nothing. {failure.what}  [{failure.code}]"
         yield from (("Why", line) for line in failure.why.splitlines())

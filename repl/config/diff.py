@@ -43,6 +43,8 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.LIVE, "node", "web web_certificate web_key web_token_file web_public"),
     "hook": Effect.LIVE,
     **_each(Effect.LIVE, "hook", "command severity events timeout_s"),
+    "watchdog": Effect.LIVE,
+    **_each(Effect.LIVE, "watchdog", "device timeout_s"),
     "peers.*": Effect.LIVE,
     **_each(Effect.LIVE, "peers.*", "address addresses fingerprint"),
     "volumes.*": Effect.LIVE,

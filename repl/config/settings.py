@@ -27,6 +27,7 @@ from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
 from repl.config.monitoring import HookSettings, check_web
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
+from repl.config.watchdog import WatchdogSettings
 from repl.errors import ConfigInvalid
 from repl.sanitize import escaped
 from repl.tls.files import TlsFiles, problem_of
@@ -502,6 +503,15 @@ class Config:
             "hook",
             Table.of(HookSettings),
             "A [command that runs on events](../operations/monitoring.md#run-a-command-on-events).",
+        ),
+        default=None,
+    )
+    watchdog: WatchdogSettings | None = setting(
+        Key(
+            "watchdog",
+            Table.of(WatchdogSettings),
+            "A [hardware watchdog](../operations/watchdog.md) that resets this machine if it has "
+            "to give up a volume and cannot.",
         ),
         default=None,
     )

@@ -50,6 +50,7 @@ from repl.api.schema import (
     VerifyStatus,
     VolumeNbdStatus,
     VolumeStatus,
+    WatchdogStatus,
 )
 
 ROLES: Final = ("primary", "secondary")
@@ -204,6 +205,9 @@ _CERTIFICATE: Scope[CertificateStatus] = Scope(
 )
 _CONFIG: Scope[ConfigStatus] = Scope((), lambda s: [((), s["config"])] if "config" in s else [])
 _HOOK: Scope[HookStatus] = Scope((), lambda s: [((), hook)] if (hook := s.get("hook")) else [])
+_WATCHDOG: Scope[WatchdogStatus] = Scope(
+    (), lambda s: [((), watchdog)] if (watchdog := s.get("watchdog")) else []
+)
 # Either set of NBD counters is absent until counting has begun.
 _NBD: Scope[NegotiationStatus] = Scope(
     (), lambda s: [((), s["nbd"])] if "accepted" in s["nbd"] else []
@@ -599,6 +603,16 @@ METRICS: Final = (
         "repl_event_followers",
         "Clients that follow the events.",
         lambda counts: counts["followers"],
+    ),
+    _WATCHDOG.metric(
+        "repl_watchdog_armed",
+        "1 while the timer of the hardware watchdog runs.",
+        lambda watchdog: watchdog["armed"],
+    ),
+    _WATCHDOG.metric(
+        "repl_watchdog_problem",
+        "1 while the hardware watchdog is unusable, or a reset is due.",
+        lambda watchdog: watchdog["problem"] is not None,
     ),
     _HOOK.metric(
         "repl_hook_runs_total",

@@ -52,6 +52,7 @@ def status(minute=1):
         "listeners": [{"setting": "[node] listen", "waiting": False}],
         "voters": [{"endpoint": "https://witness:7791", "usable": True}],
         "hook": {"succeeded": minute, "failed": 0, "timed_out": 0, "dropped": 0},
+        "watchdog": {"armed": True, "problem": None},
         "config": {"failure": None, "pending": []},
         "certificates": [certificate | {"expires_time_s": 31 * DAY_S}],
     }

@@ -73,6 +73,7 @@ TROUBLES = {
     "space": (("ReplSpaceLow",), {(*VOLUME, "space", "low"): True}),
     "expiry": (("ReplCertificateExpiring",), {("certificates", 0, "expires_time_s"): 29 * DAY_S}),
     "reload": (("ReplReloadFailed",), {("config", "failure"): {"code": "ANY"}}),
+    "watchdog": (("ReplWatchdogUnusable",), {("watchdog", "problem"): {"code": "ANY"}}),
     "hook": (("ReplHookFailing",), {("hook", "timed_out"): lambda minute: minute // 9}),
 }
 

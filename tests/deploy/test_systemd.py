@@ -162,9 +162,10 @@ def test_generator_orders_the_daemon_after_the_mounts_of_its_files(
     assert verified(tmp_path, **{"repld.service": DAEMON.read_text()}) == ""
 
 
-def test_daemon_may_open_block_devices() -> None:
-    # Before systemd 252.7 it allows the clock's device and thereby no other one.
-    assert not settings(DAEMON, "ProtectClock")
+def test_daemon_may_open_backings_and_the_watchdog() -> None:
+    # Before systemd 252.7, ProtectClock allows the clock's device and thereby no other one.
+    for key in ("ProtectClock", "PrivateDevices", "DevicePolicy", "DeviceAllow"):
+        assert not settings(DAEMON, key)
 
 
 def test_daemon_is_not_restarted_where_that_fixes_nothing() -> None:

@@ -24,6 +24,7 @@ from repl.config.constants import CONFIG_DEFAULT
 from repl.config.groups import group_id
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings, load_config
+from repl.config.watchdog import device_problem
 from repl.errors import ConfigInvalid
 from repl.sanitize import one_line
 
@@ -50,6 +51,8 @@ def check(session: Session, file: str, node: str | None) -> None:
     warnings += _group_warnings(found.node.status_group)
     if found.hook is not None and not shutil.which(program := found.hook.command[0]):
         warnings.append(f"hook.command: {program} is not an executable file on this machine")
+    if found.watchdog is not None and (problem := device_problem(found.watchdog.device)):
+        warnings.append(f"watchdog.device: {found.watchdog.device} is unusable: {problem}")
     if found.tls is not None or found.failover.certificates is not None:
         from repl.config.certificates import warnings_of
 

@@ -10,12 +10,15 @@ from repl.api.wording import Line
 
 
 def of_node(node: NodeStatus) -> Iterator[Line]:
-    """Yield the daemon's version, its listeners and its voters."""
+    """Yield the daemon's version, its listeners, its watchdog and its voters."""
     yield "Version", f"repld {node.get('version', 'unknown')}, {node.get('build', 'unknown')}"
     if (nbd := node.get("nbd")) and (socket := nbd.get("socket")):
         yield "Listens", f"[nbd] socket on {socket}"
     for listener in node.get("listeners", ()):
         yield "Listens", f"{listener.get('setting')} on {listener.get('address')}"
+    if watchdog := node.get("watchdog"):
+        state = "armed" if watchdog.get("armed") else "not armed"
+        yield "Watchdog", f"{watchdog.get('device')}, {watchdog.get('timeout_s', 0):g} s, {state}"
     for voter in node.get("voters", ()):
         state = "usable" if voter.get("usable") else voter.get("why") or "not usable"
         endpoint = f"{voter.get('endpoint')}: "

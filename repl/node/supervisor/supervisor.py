@@ -9,7 +9,7 @@ come first so that an address in use stops the daemon before anything runs. A TC
 machine lacks is waited for in the background.
 
 Stop order: reloads, the volumes' services, NBD and peer listeners, all workers in parallel, control
-server, sockets, lock.
+server, sockets, watchdog, lock.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
 from repl.node.supervisor.tcp_listener import Serve
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
+from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
@@ -90,6 +91,8 @@ class Supervisor:
         self.events = EventRing(keep=self._keep_event)
         self._hook = Hook(config, self._emit)
         self.reloader.follow(self._hook.reconfigure)
+        self._watchdog = Watchdog(config, self._holdings, self._emit)
+        self.reloader.follow(self._watchdog.reconfigure)
         self._page = Page(self.last_status, self._last_volumes, self.events, self._emit)
         self.reloader.subscribe(self._page.prepare)
         self._up = False
@@ -132,6 +135,7 @@ class Supervisor:
         self._stack.push_async_callback(self._hook.close)
         self._stack.callback(self._emit_stopped)
         self._stack.enter_context(reporting_losses(self._emit))
+        self._stack.callback(self._watchdog.close)
         control = self._own(listen_unix(node.control, OWNER_MODE, "[node] control"))
         nbd_unix = None
         if nbd.socket is not None:
@@ -185,8 +189,14 @@ class Supervisor:
         self._stack.push_async_callback(self._volumes.stop_services)
         for volume in self._volumes:
             volume.lifecycle.services.open()
+        self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()
+
+    def _holdings(self) -> Iterable[Holding]:
+        for volume in self._volumes:
+            services = volume.lifecycle.services
+            yield Holding(volume.worker.last_volume(), services.has_started, services.is_overdue)
 
     def _open_arbiter(self) -> None:
         config = self._config
@@ -421,6 +431,7 @@ class Supervisor:
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
             "hook": self._hook.status(),
+            "watchdog": self._watchdog.status(),
             "volumes": [
                 self._completed(volume) for volume in volumes if volume["name"] in self.workers
             ],
