@@ -18,9 +18,11 @@ START_TIMEOUT_S: Final = 90.0
 #: A filesystem may need a check after a crash.
 MOUNT_TIMEOUT_S: Final = 600.0
 STOP_TIMEOUT_S: Final = 60.0
+MONITOR_TIMEOUT_S: Final = 10.0
 FORMS: Final = '"mount:DIR", "device", "unit:NAME", "ip:ADDRESS/PREFIX" or "command:PROGRAM"'
 
 _TABLE_KEYS: Final = ("service", "start_timeout_s", "stop_timeout_s", "options")
+_MONITOR_KEYS: Final = ("monitor", "monitor_timeout_s")
 _UNIT_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}", re.ASCII)
 _UNIT_TYPES: Final = (".service", ".target", ".socket", ".timer", ".path", ".mount", ".automount")
 _INTERFACE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}", re.ASCII)
@@ -40,19 +42,26 @@ class ServiceSettings:
     stop_timeout_s: float = STOP_TIMEOUT_S
     #: For a mount: the options for mount(8).
     options: str = ""
+    #: For a command: whether it knows the word `monitor`. Another may take that for `stop`.
+    monitor: bool = False
+    monitor_timeout_s: float = MONITOR_TIMEOUT_S
 
     def to_entry(self) -> dict[str, Any]:
         """Return the table that `parse_service` reads as these settings."""
         values = (self.name, self.start_timeout_s, self.stop_timeout_s, self.options)
-        return dict(zip(_TABLE_KEYS, values, strict=True))
+        entry: dict[str, Any] = dict(zip(_TABLE_KEYS, values, strict=True))
+        if self.monitor:  # release 0.2 reads the entry after a downgrade, and refuses these keys
+            entry |= {"monitor": True, "monitor_timeout_s": self.monitor_timeout_s}
+        return entry
 
 
 def parse_service(entry: Any) -> ServiceSettings:
     """Read one entry, which is a text or a table. Raises ValueError."""
     table = entry if isinstance(entry, dict) else {"service": entry}
+    keys = (*_TABLE_KEYS, *_MONITOR_KEYS)
     for key in table:
-        if key not in _TABLE_KEYS:
-            raise ValueError(f"unknown key {shown(key)}; the keys are {', '.join(_TABLE_KEYS)}")
+        if key not in keys:
+            raise ValueError(f"unknown key {shown(key)}; the keys are {', '.join(keys)}")
     name, options = table.get("service"), table.get("options", "")
     if not isinstance(name, str):
         raise ValueError(f"must be {FORMS}, or a table with one of these as `service`")
@@ -62,6 +71,11 @@ def parse_service(entry: Any) -> ServiceSettings:
         raise ValueError(f"must be {FORMS}")
     if not isinstance(options, str) or not options.isprintable() or (options and kind != "mount"):
         raise ValueError('options must be text like "noatime", and only a mount has them')
+    monitor = table.get("monitor", False)
+    if not isinstance(monitor, bool) or ("monitor" in table and kind != "command"):
+        raise ValueError("monitor must be true or false, and only a command has it")
+    if "monitor_timeout_s" in table and not monitor:
+        raise ValueError("monitor_timeout_s needs monitor = true")
     start_s = MOUNT_TIMEOUT_S if kind == "mount" else START_TIMEOUT_S
     return ServiceSettings(
         name,
@@ -70,6 +84,8 @@ def parse_service(entry: Any) -> ServiceSettings:
         _timeout(table, "start_timeout_s", start_s),
         _timeout(table, "stop_timeout_s", STOP_TIMEOUT_S),
         options,
+        monitor,
+        _timeout(table, "monitor_timeout_s", MONITOR_TIMEOUT_S),
     )
 
 

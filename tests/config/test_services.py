@@ -28,6 +28,12 @@ def test_entry_is_read_and_survives_its_record(entry, words):
     assert parse_service(service.to_entry()) == service
 
 
+def test_monitor_is_off_unless_asked_for_and_survives_its_record():
+    assert "monitor" not in parse_service("command:/a").to_entry()
+    service = parse_service({"service": "command:/a", "monitor": True, "monitor_timeout_s": 3})
+    assert service.monitor and parse_service(service.to_entry()) == service
+
+
 def test_table_sets_time_limits_and_mount_options(tmp_path):
     table = '{service = "mount:/a", options = "noatime", start_timeout_s = 5, stop_timeout_s = 0.5}'
     mount, unit = load(tmp_path, f'{BASE}start = [{table}, "unit:b"]').volumes["r0"].start
@@ -66,6 +72,9 @@ def test_table_sets_time_limits_and_mount_options(tmp_path):
         '["command:app"]',
         '["command:\'/bin/app"]',
         "[{start_timeout_s = 1}]",
+        '[{service = "unit:a", monitor = true}]',
+        '[{service = "command:/a", monitor = "yes"}]',
+        '[{service = "command:/a", monitor_timeout_s = 5}]',
         '[{service = "unit:a", timeout = 1}]',
         '[{service = "unit:a", stop_timeout_s = 0}]',
         '[{service = "unit:a", start_timeout_s = nan}]',

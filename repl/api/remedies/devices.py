@@ -51,6 +51,11 @@ REMEDIES = {
         ("SERVICES_MISSING", "SERVICES_DIFFER"),
         "Give the volume the same `start` list on both nodes.",
     ),
+    "MOUNT_THAWED": "A backup that relied on the freeze is not consistent. Repeat it.",
+    "MOUNT_OPTIONS_PENDING": "Stop what uses the mount. Then run `replctl services stop VOL` and "
+    "`replctl services start VOL`.",
+    "FILESYSTEM_NOT_GROWN": "Remove the cause that the text gives. Then run `replctl services "
+    "stop VOL` and `replctl services start VOL`, which grows an ext4 unmounted if need be.",
     "LETTING_GO": "Unsynced writes are lost, as in a failover. If the node serves again, its "
     "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "

@@ -37,6 +37,8 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 #: Filesystems that take the ioctl XFS_IOC_GOINGDOWN, each under a name of its own.
 _CAN_SHUT_DOWN = ("ext2", "ext3", "ext4", "xfs", "f2fs")
 _SHUT_DOWN = 0x8004587D
+#: FITHAW. It fails with EINVAL on a filesystem that is not frozen.
+_THAW = 0xC0045878
 _WITHOUT_FLUSH = struct.pack("=I", 2)
 
 #: The Debian package of each program.
@@ -245,6 +247,8 @@ def _shut_down(path: str, number: str) -> None:
             found = os.fstat(descriptor).st_dev
             if f"{os.major(found)}:{os.minor(found)}" == number:
                 fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSH)
+                # After `fsfreeze`, it would keep its writers and its device even when unmounted.
+                fcntl.ioctl(descriptor, _THAW)
         finally:
             os.close(descriptor)
 

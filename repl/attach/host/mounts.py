@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 _OCTAL = re.compile(rb"\\([0-7]{3})")
 
@@ -18,6 +18,9 @@ class Mount:
     kind: str
     source: str
     device: str
+    #: The options of this mount, and those of the filesystem in all its mounts.
+    options: tuple[str, ...] = field(default=(), compare=False)
+    filesystem_options: tuple[str, ...] = field(default=(), compare=False)
 
 
 def parse_mounts(table: bytes) -> list[Mount]:
@@ -27,9 +30,9 @@ def parse_mounts(table: bytes) -> list[Mount]:
         left, separator, right = line.partition(b" - ")
         fields, more = left.split(b" "), right.split(b" ")
         if separator and len(fields) >= 6 and len(more) >= 2:
-            mounts.append(
-                Mount(_text(fields[4]), _text(more[0]), _text(more[1]), fields[2].decode())
-            )
+            point, kind, source, device = map(_text, (fields[4], more[0], more[1], fields[2]))
+            own, shared = (tuple(_text(each).split(",")) for each in (fields[5], more[-1]))
+            mounts.append(Mount(point, kind, source, device, own, shared))
     return mounts
 
 

@@ -15,7 +15,7 @@ from repl import errors
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
-from repl.attach.host import shell, stack
+from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.errors import Refused, ReplError
@@ -28,6 +28,7 @@ from repl.spawn import own_environment, own_program
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)
 BUSY_PAUSE_S: Final = 0.3
+THAW_TIMEOUT_S: Final = 5.0
 
 
 async def replctl(site: Site, *arguments: str) -> dict[str, Any]:
@@ -61,6 +62,33 @@ async def force_off(site: Site) -> None:
                 await replctl(site, "detach", site.volume, "--force")
 
 
+async def thaw(site: Site) -> None:
+    """End an `fsfreeze` of the device's filesystems, in bounded time.
+
+    A service that writes would hang in its stop. And a frozen filesystem keeps its device when it
+    is unmounted, with no directory left through which to thaw it.
+    """
+    attachment = attachment_of(site.run, site.volume)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(THAW_TIMEOUT_S):
+            for point in await _mount_points(attachment):
+                # The kernel has no query for this state. The call fails unless it was frozen.
+                command = ["fsfreeze", "--unfreeze", "--", point]
+                if not (await programs.run(command)).status:
+                    text = f"{point} was frozen, and is thawed because its services stop"
+                    site.emit("MOUNT_THAWED", text)
+
+
+async def _mount_points(attachment: AttachmentStatus | None) -> list[str]:
+    """Return one mount point of each filesystem on the device, unless another one hides it."""
+    if attachment is None:
+        return []
+    table = Host().mounts()
+    mounted = await file_work.run(stack.mounts_of, table, attachment["device"])
+    shown = [each for each in mounted if mounts.at(table, each.point) == each]
+    return list({each.device: each.point for each in shown}.values())
+
+
 async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: bool) -> Refused:
     """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the device and its mounts.
 
@@ -89,18 +117,25 @@ async def sync_device(site: Site, status: VolumeStatus) -> list[str]:
     if not status["serving"] or status.get("frozen"):
         why = f"{site.volume} takes no writes on {site.node}"
     else:
-        try:
-            async with asyncio.timeout(SYNC_TIMEOUT_S):
-                why = await _sync(site, attachment["device"])
-        except TimeoutError:
-            why = f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
-        except OSError as error:
-            why = error.strerror or str(error)
+        why = await try_sync(site)
     if not why:
         return []
     text = f"{_shown(attachment)} was not synced, so its unsynced writes may be lost: {why}"
     site.emit("DEVICE_NOT_SYNCED", text, device=attachment["device"])
     return [text]
+
+
+async def try_sync(site: Site) -> str:
+    """Sync the device, if there is one, in bounded time. Return why that failed, or ""."""
+    if (attachment := attachment_of(site.run, site.volume)) is None:
+        return ""
+    try:
+        async with asyncio.timeout(SYNC_TIMEOUT_S):
+            return await _sync(site, attachment["device"])
+    except TimeoutError:
+        return f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
+    except OSError as error:
+        return error.strerror or str(error)
 
 
 async def _sync(site: Site, device: str) -> str:

@@ -61,18 +61,19 @@ async def run(command: Sequence[str], variables: Mapping[str, str] | None = None
 
 
 async def run_on_host(
-    command: Sequence[str], variables: Mapping[str, str], folder: Path
+    command: Sequence[str], variables: Mapping[str, str], folder: Path, *, is_routine: bool = False
 ) -> RunResult:
     """Run a program outside the sandbox of the daemon's systemd unit, if there is one.
 
     `folder` takes the output file. Both the daemon and the host must be able to write there.
+    is_routine: the program runs every few seconds, so systemd shall log only its failures.
     """
     if not _is_systemd_service():
         return await run(command, variables)
     unit = f"repl-service-{secrets.token_hex(6)}.service"
     try:
         with tempfile.NamedTemporaryFile(dir=folder, prefix=".output-") as output:
-            ran = await run(transient_unit(unit, command, variables, output.name))
+            ran = await run(transient_unit(unit, command, variables, output.name, is_routine))
             return RunResult(ran.status, _tail(output.fileno()) or ran.output)
     except OSError as error:
         return RunResult(CANNOT_RUN, f"{command[0]} cannot be run: {folder}: {error.strerror}")
@@ -85,7 +86,11 @@ async def run_on_host(
 
 
 def transient_unit(
-    unit: str, command: Sequence[str], variables: Mapping[str, str], output: str
+    unit: str,
+    command: Sequence[str],
+    variables: Mapping[str, str],
+    output: str,
+    is_routine: bool = False,
 ) -> list[str]:
     """Return the call of systemd-run that runs `command` and fails if it fails.
 
@@ -100,6 +105,7 @@ def transient_unit(
         "KillMode=process",
         f"TimeoutStopSec={TERMINATE_S:g}",
         f"StandardOutput=append:{output}",
+        *(["LogLevelMax=notice"] if is_routine else []),
     )
     return [
         *("systemd-run", "--quiet", "--collect", f"--unit={unit}"),

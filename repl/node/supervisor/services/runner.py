@@ -3,6 +3,9 @@
 One task brings the services in line with the `Duty` and the holds. Another watches them: it looks
 for obstacles while they are stopped, and for services that have died while they run. The runner
 knows nothing of the peer.
+
+No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
+secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from repl.background import spawn
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
+from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
@@ -39,6 +43,10 @@ RETRY_PAUSE_S: Final = 0.5
 #: Services that die are restarted, but not more than `RESTARTS_MAX` times in `RESTARTS_SPAN_S`.
 RESTARTS_MAX: Final = 2
 RESTARTS_SPAN_S: Final = 600.0
+#: The first and the longest pause before a failed start or stop is repeated.
+REPEAT_PAUSES_S: Final = (5.0, 60.0)
+#: The same until a secondary forgets its failure. Two failing nodes pass the volume on this seldom.
+FORGET_PAUSES_S: Final = (120.0, 1920.0)
 
 _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "mount": MountService,
@@ -107,11 +115,11 @@ class Runner:
         self.services = [_KINDS[each.kind](each, site) for each in settings]
         self.duty = Duty.WAIT
         self.holds: set[Hold] = set()
-        #: The last failure. It stays until a start succeeds or an operator asks for a retry.
+        #: The last failure. It stays until the step succeeds, a `retry`, or `_forgetting` ends.
         self.error: ReplError | None = None
         #: When `error` happened, by the wall clock.
         self.error_time_s = 0.0
-        #: Why a start would fail, as found by the last check.
+        #: Why a start would fail, or running services are of no use, as found by the last check.
         self.obstacles: list[ReplError] = []
         self._site = site
         self._emit = emit
@@ -120,12 +128,25 @@ class Runner:
         self._leftovers = Leftovers(site.run, site.volume)
         #: The services that may be running, in the order of their start. `_leftovers` lists them.
         self._started: dict[Service, State] = {}
-        #: No start is tried until the duty or an operator asks again. `error` has the reason.
+        #: No start is tried until `_next_start`, the duty or a `retry` asks. `error` says why.
         self._has_given_up = False
-        #: What is started must be stopped before anything else starts.
+        #: The start that is due or under way repeats a failed one. The state stays FAILED.
+        self._is_repeating = False
+        #: What is started must be stopped before anything else starts, except for `_kept`.
         self._must_restart = False
-        #: The failure of the last stop. It is not repeated until the duty or a caller asks again.
+        #: The services before the one that has died.
+        self._kept: list[Service] = []
+        self._is_cut_off = False
+        self._is_attended = False
+        #: The failure of the last stop. `_next_stop`, the duty or a caller has it repeated.
         self._stop_error: ReplError | None = None
+        #: Whether `error` is the failure of a stop, and ends with the next stop that succeeds.
+        self._is_stop_failure = False
+        self._next_start = Backoff(*REPEAT_PAUSES_S, self._repeat_start)
+        self._next_stop = Backoff(*REPEAT_PAUSES_S, self._repeat_stop)
+        self._forgetting = Backoff(*FORGET_PAUSES_S, self._forget)
+        #: When the last start of all services succeeded.
+        self._running_since_s = 0.0
         self._restarts_s: list[float] = []
         self._is_first_start = True
         self._is_working = False
@@ -150,10 +171,9 @@ class Runner:
 
     async def close(self) -> None:
         """Stop the services as far as possible, and end the tasks."""
-        for service in self._started:
-            service.is_last_stop = True
         with contextlib.suppress(ReplError):  # an event has reported it
-            await self.stop(Hold.CLOSING)
+            await self.stop(Hold.CLOSING, force=True)
+        self._reset_backoffs()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -167,6 +187,8 @@ class Runner:
     @property
     def state(self) -> State:
         """The state of the services as a whole."""
+        if self._is_repeating and not self.holds:
+            return State.FAILED
         if self._is_stop_due or State.STOPPING in self._started.values():
             return State.STOPPING
         if self._is_start_due or self._starting is not None:
@@ -189,6 +211,15 @@ class Runner:
         return bool(self._started)
 
     @property
+    def is_down(self) -> bool:
+        """Whether the services should run here, and a restart has not helped or would not."""
+        if self.duty is not Duty.RUN or self.holds - {Hold.DEMOTION}:
+            return False
+        if self._has_given_up or self._is_repeating:
+            return self.error is not None and self.error.code != "UNFORMATTED"
+        return self._is_all_running and bool(self.obstacles)
+
+    @property
     def stop_timeout_s(self) -> float:
         """How long it may take to stop the services that may be running."""
         return sum(each.settings.stop_timeout_s + programs.CANCEL_S for each in self._started)
@@ -201,9 +232,10 @@ class Runner:
 
     @property
     def _is_stop_due(self) -> bool:
-        if not self._started or self._stop_error is not None:
-            return False
-        is_restarting = self._must_restart and self.duty is Duty.RUN
+        return self._stop_error is None and any(map(self._must_stop, self._started))
+
+    def _must_stop(self, service: Service) -> bool:
+        is_restarting = self._must_restart and self.duty is Duty.RUN and service not in self._kept
         return self.duty.lets_go or bool(self.holds) or is_restarting
 
     @property
@@ -217,26 +249,40 @@ class Runner:
         """Take the volume's current state."""
         if duty is self.duty:
             return
-        self.duty = duty
+        self.duty, self._is_attended = duty, False
+        if duty is not Duty.WAIT:
+            self._stop_error = None
+        if duty is Duty.RUN:
+            self._forgetting.cancel()
         if duty is Duty.LEAVE:
             self.holds.discard(Hold.OPERATOR)
         if duty.lets_go:
-            self._has_given_up, self._stop_error = False, None
+            self._has_given_up = self._is_repeating = False
+            self._next_start.reset()
+            self._restarts_s.clear()
             if self.error is not None and self.error.code == "UNFORMATTED":
                 self.error = None
+            if self.error is not None and not self._is_stop_failure:
+                self._forgetting.start()
+            self._cancel_start()
             if self._started:
                 self.cut_off()
         self._notify()
 
     def cut_off(self) -> None:
         """Take the addresses and the device away now. The services stop without their data."""
-        self._must_restart = True
+        self._must_restart, self._kept, self._is_cut_off = True, [], True
         self._cancel_start()
         if self._cutting is None or self._cutting.done():
             self._cutting = self._spawn(self._cut_off(), "cut off")
 
-    async def stop(self, hold: Hold) -> None:
-        """Stop the services until `release`. Raises ReplError if one of them does not stop."""
+    async def stop(self, hold: Hold, *, force: bool = False) -> None:
+        """Stop the services until `release`. Raises ReplError if one of them does not stop.
+
+        force: sync and force-detach a device that another process holds.
+        """
+        for service in self._started:
+            service.must_force |= force
         self.holds.add(hold)
         self._stop_error = None
         self._cancel_start()
@@ -254,9 +300,28 @@ class Runner:
         """Forget all failures, and end the holds that an operator's command has made."""
         self.holds -= {Hold.OPERATOR, Hold.CLOSING}
         self.error = self._stop_error = None
-        self._has_given_up = False
+        self._has_given_up = self._is_repeating = False
+        self._is_attended = self.duty is Duty.RUN
         self._restarts_s.clear()
+        self._reset_backoffs()
         self._notify()
+
+    def _reset_backoffs(self) -> None:
+        for backoff in (self._next_start, self._next_stop, self._forgetting):
+            backoff.reset()
+
+    def _repeat_start(self) -> None:
+        self._has_given_up, self._is_repeating = False, True
+        self._notify()
+
+    def _repeat_stop(self) -> None:
+        self._stop_error = None
+        self._notify()
+
+    def _forget(self) -> None:
+        if not self._is_stop_failure:
+            self.error = None
+            self._notify()
 
     async def await_start(self) -> None:
         """Return when no start is due or under way. Raises the error that has ended it."""
@@ -266,15 +331,16 @@ class Runner:
 
     async def check(self) -> list[ReplError]:
         """Look for obstacles now, and return them."""
-        obstacles = []
+        obstacles, before = [], (dict(self._started), self._running_since_s)
         for service in self.services:
+            check = service.check_running if service in self._started else service.check
             try:
-                if service not in self._started:
-                    await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+                await _limited(service, "start", check(), CHECK_TIMEOUT_S)
             except ReplError as error:
                 obstacles.append(error)
-        self.obstacles = obstacles
-        self._on_change()
+        if before == (self._started, self._running_since_s):  # else they may be out of date
+            self.obstacles = obstacles
+            self._on_change()
         return obstacles
 
     async def _settled(self) -> None:
@@ -312,7 +378,8 @@ class Runner:
             self._starting.cancel()
 
     async def _start_all(self) -> None:
-        self._must_restart, self._stop_error = False, None
+        self._must_restart, self._kept, self._is_cut_off = False, [], False
+        self._stop_error = None
         is_first, self._is_first_start = self._is_first_start, False
         if is_first and await self._has_lost_device():
             self._must_restart = True
@@ -321,6 +388,8 @@ class Runner:
             if self.state_of(service) is not State.RUNNING and not await self._start(service):
                 return
         self.error, self.obstacles = None, []
+        self._is_repeating = self._is_attended = False
+        self._running_since_s = time.monotonic()
 
     async def _has_lost_device(self) -> bool:
         """Return whether a crashed daemon has left services whose mount or device is gone."""
@@ -329,6 +398,8 @@ class Runner:
 
     async def _start(self, service: Service) -> bool:
         began_s = time.monotonic()
+        service.is_resumed, service.is_attended = service in self._started, self._is_attended
+        service.must_force = False
         try:
             await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
             self._enter(service, State.STARTING)
@@ -351,12 +422,15 @@ class Runner:
         if error.code == "SERVICE_UNAVAILABLE":  # it is remembered after the obstacle has gone
             what = service.failure("start", error.why).what
             error = type(error)(what, error.why, error.next_step, code=error.code)
-        self.error, self.error_time_s = error, time.time()
-        self._has_given_up = self._must_restart = True
+        self.error, self.error_time_s, self._is_stop_failure = error, time.time(), False
+        self._has_given_up, self._must_restart, self._kept = True, True, []
+        self._is_attended = False
         if error.code == "UNFORMATTED":
+            self._is_repeating = False
             text = f"{service.name} waits for a filesystem: {error.why}; {error.next_step}"
             self._emit("SERVICES_UNFORMATTED", text, service=service.name)
         else:
+            self._next_start.start()
             self._report(service, error)
 
     def _report(self, service: Service, error: ReplError) -> None:
@@ -364,8 +438,13 @@ class Runner:
         self._emit("SERVICE_FAILED", text, service=service.name, error=error.code)
 
     async def _stop_all(self) -> None:
-        first_error = None
+        first_error, has_given_up = None, self._has_given_up
+        self._next_stop.cancel()
+        if not self._is_cut_off:  # the force-detach thaws by itself
+            await local_device.thaw(self._site)
         for service in reversed(list(self._started)):
+            if service in self._kept and not self._must_stop(service):
+                break
             if self._cutting is not None:
                 await asyncio.wait([self._cutting])
             has_failed = self._started[service] is State.FAILED
@@ -375,18 +454,22 @@ class Runner:
             except ReplError as error:
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
-                if not (has_failed and self._has_given_up):
+                if not (has_failed and has_given_up):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
-                    if self.holds == {Hold.DEMOTION} and not self.duty.lets_go:
+                    if self.holds == {Hold.DEMOTION} and not self._is_cut_off:
                         break  # the demotion is called off, and the rest keeps running
                     continue
             else:
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
             self._enter(service, State.STOPPED)
         self._stop_error = first_error
-        if self.error is None:
-            self.error, self.error_time_s = first_error, time.time()
+        if self.error is None or self._is_stop_failure:
+            self.error, self.error_time_s, self._is_stop_failure = first_error, time.time(), True
+        if first_error is None:
+            self._next_stop.reset()
+        else:
+            self._next_stop.start()
 
     async def _cut_off(self) -> None:
         """Remove the addresses, then fail the device's requests so that no stop hangs on them.
@@ -415,36 +498,48 @@ class Runner:
 
     async def _watch(self) -> None:
         while True:
-            if self.state is State.RUNNING:
-                self.obstacles = []  # a check may have ended after the start
-                await self._look_for_losses()
-            elif self.state is not State.STARTING:
+            await self.look_for_losses()
+            if self._starting is None and not self._is_start_due:
                 await self.check()
-            deadline_s = time.monotonic() + WATCH_PAUSE_S
-            while time.monotonic() < deadline_s:
+            looked_s = time.monotonic()
+            if self.state is State.RUNNING and looked_s - self._running_since_s > RESTARTS_SPAN_S:
+                self._reset_backoffs()
+            # A service that has just been started gets a whole pause to come up.
+            while time.monotonic() < max(looked_s, self._running_since_s) + WATCH_PAUSE_S:
                 await asyncio.sleep(UNFORMATTED_PAUSE_S)
                 if self.state is State.UNFORMATTED and is_mounted(self._site):
                     self.retry()
 
-    async def _look_for_losses(self) -> None:
-        for service in self.services:
+    async def look_for_losses(self) -> None:
+        """Have the first running service that has died restarted, with the ones after it."""
+        began_s = time.monotonic()
+
+        def is_running() -> bool:
+            is_same_run = self._running_since_s <= began_s
+            return self.state is State.RUNNING and self.duty is Duty.RUN and is_same_run
+
+        for index, service in enumerate(self.services):
+            if not is_running():
+                return
             why = ""
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_TIMEOUT_S):
+            with contextlib.suppress(TimeoutError, OSError):  # the next look may work
+                async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
                     why = await service.why_lost()
-            if not why or self.state is not State.RUNNING or self.duty is not Duty.RUN:
-                continue
-            now_s = time.monotonic()
-            self._restarts_s = [at for at in self._restarts_s if now_s - at < RESTARTS_SPAN_S]
-            self._restarts_s.append(now_s)
-            error = service.failure("keep running", why)
-            if len(self._restarts_s) > RESTARTS_MAX:
-                self._give_up(service, error)
-            else:
-                self._must_restart = True
-                self._report(service, error)
-            self._enter(service, State.FAILED)
-            return
+            # A service that waits for the volume is not to blame.
+            if why and not await self._was_disturbed(began_s) and is_running():
+                self._on_loss(service, why, self.services[:index])
+
+    def _on_loss(self, service: Service, why: str, earlier: list[Service]) -> None:
+        now_s = time.monotonic()
+        self._restarts_s = [at for at in self._restarts_s if now_s - at < RESTARTS_SPAN_S]
+        self._restarts_s.append(now_s)
+        error = service.failure("keep running", why)
+        if len(self._restarts_s) > RESTARTS_MAX:
+            self._give_up(service, error)
+        else:
+            self._must_restart, self._kept = True, earlier
+            self._report(service, error)
+        self._enter(service, State.FAILED)
 
 
 async def _limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:

@@ -209,6 +209,7 @@ class VolumeServices:
     async def _on_retry(self, _args: Message) -> Message:
         self._failed_handovers = 0
         self._runner.retry()
+        await self._runner.look_for_losses()
         await self._runner.check()
         await self._runner.await_start()
         return {}

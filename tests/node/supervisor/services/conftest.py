@@ -8,9 +8,12 @@ from tests.node.supervisor.services.stage import SYSTEMCTL, Stage
 def stage(tmp_path, monkeypatch):
     for name in ("WATCH_PAUSE_S", "UNFORMATTED_PAUSE_S", "RETRY_PAUSE_S"):
         monkeypatch.setattr(runner, name, 0.02)
+    # A test of the repetitions shortens these.
+    monkeypatch.setattr(runner, "REPEAT_PAUSES_S", (600, 600))
     stage = Stage(tmp_path)
     (stage.folder / "systemctl").write_text(SYSTEMCTL)
     (stage.folder / "systemctl").chmod(0o755)
-    (stage.folder / "ActiveState").write_text("active\n")
+    (stage.folder / "properties").write_text("ActiveState=active\n")
+    (stage.folder / "system").write_text("running\n")
     monkeypatch.setattr(programs, "SEARCH_PATH", f"{stage.folder}:{programs.SEARCH_PATH}")
     return stage

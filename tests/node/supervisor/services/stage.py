@@ -14,7 +14,8 @@ cd "$(dirname "$0")"
 case "$*" in
 *LoadState*app.service) echo loaded;;
 *LoadState*) echo not-found;;
-*ActiveState*) cat ActiveState;;
+*ActiveState*) cat properties;;
+is-system-running) cat system;;
 *) echo "$*" | sed 's/--no-ask-password //; s/ -- / /' >>calls;;
 esac
 """

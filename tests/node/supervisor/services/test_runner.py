@@ -1,10 +1,13 @@
 """The runner with real programs: order, failures, time limits, holds and leftovers."""
 
+import asyncio
 import contextlib
 
 import pytest
 
 from repl.errors import ReplError
+from repl.node.supervisor.services import runner
+from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.runner import Duty, Hold, State
 from tests.node.supervisor.services.stage import in_loop, until
 
@@ -33,7 +36,7 @@ async def test_services_start_in_order_survive_a_pause_and_stop_in_reverse(stage
 
 @pytest.mark.parametrize("trouble", ["fail-start-b", "hang-start-b"])
 @in_loop
-async def test_failed_start_is_undone_and_repeated_only_on_request(stage, trouble):
+async def test_failed_start_is_undone_and_remembered_until_a_retry(stage, trouble):
     stage.make(trouble)
     limit_s = 1 if trouble.startswith("hang") else 60
     opened = stage.open("a", {"service": stage.entry("b"), "start_timeout_s": limit_s}, "c")
@@ -152,7 +155,7 @@ async def test_obstacle_is_known_on_the_secondary_and_fails_the_start(stage, ent
 async def test_unit_that_keeps_failing_is_restarted_twice_and_then_given_up(stage):
     opened = stage.open("unit:app")
     await serve(opened)
-    (stage.folder / "ActiveState").write_text("failed\n")
+    (stage.folder / "properties").write_text("ActiveState=failed\n")
     await until(lambda: opened.state is State.FAILED)
     with contextlib.suppress(ReplError):
         await opened.await_start()
@@ -166,3 +169,107 @@ async def test_unit_is_stopped_without_its_ordering_when_the_daemon_stops(stage)
     await opened.close()
     assert stage.calls()[-1] == "--job-mode=ignore-dependencies stop app.service"
     assert not (stage.folder / "services/r0.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("properties", "system", "is_lost"),
+    [
+        ("ActiveState=active SubState=exited Type=oneshot RemainAfterExit=yes", "running", False),
+        ("ActiveState=inactive Type=oneshot RemainAfterExit=no", "running", False),
+        ("ActiveState=inactive Type=oneshot RemainAfterExit=yes", "running", True),
+        ("ActiveState=failed Type=oneshot RemainAfterExit=no", "running", True),
+        ("ActiveState=inactive Type=notify RemainAfterExit=no", "degraded", True),
+        ("ActiveState=inactive Type=notify RemainAfterExit=no", "stopping", False),
+        ("ActiveState=inactive", "running", True),
+        ("ActiveState=reloading SubState=reload", "running", False),
+        ("ActiveState=activating SubState=start", "running", False),
+        ("ActiveState=activating SubState=auto-restart", "running", True),
+        ("Failed to connect to bus", "", False),
+    ],
+)
+@in_loop
+async def test_unit_is_lost_unless_it_is_active_or_has_done_its_work(
+    stage, properties, system, is_lost
+):
+    (stage.folder / "properties").write_text(properties.replace(" ", "\n"))
+    (stage.folder / "system").write_text(system)
+    (unit,) = stage.open("unit:app").services
+    await unit.why_lost()
+    assert bool(await unit.why_lost()) == is_lost
+
+
+@pytest.mark.parametrize("trouble", ["fail-monitor-b", "hang-monitor-b"])
+@in_loop
+async def test_monitor_restarts_its_service_and_the_later_ones_and_is_told_to_no_other(
+    stage, trouble
+):
+    limit_s = 0.3 if trouble.startswith("hang") else 60
+    watched = {"service": stage.entry("b"), "monitor": True, "monitor_timeout_s": limit_s}
+    stage.make(trouble)
+    opened = stage.open("a", watched, "c")
+    await serve(opened)
+    await until(lambda: stage.calls().count("start c") >= 2)
+    assert stage.calls()[3:8] == ["monitor b", "stop c", "stop b", "start b", "start c"]
+    await until(lambda: opened.state is State.FAILED)
+    assert opened.is_down and not {"monitor a", "monitor c"} & set(stage.calls())
+
+
+@in_loop
+async def test_service_is_not_blamed_while_the_volume_pauses(stage):
+    stage.make("fail-monitor-a")
+    stage.is_disturbed = True
+    await serve(stage.open({"service": stage.entry("a"), "monitor": True}))
+    await until(lambda: stage.calls().count("monitor a") >= 3)
+    assert "stop a" not in stage.calls()
+
+
+@pytest.mark.parametrize("trouble", ["fail-start-a", "fail-monitor-a"])
+@in_loop
+async def test_primary_repeats_a_failure_until_its_cause_has_gone(stage, monkeypatch, trouble):
+    monkeypatch.setattr(runner, "REPEAT_PAUSES_S", (0.01, 0.04))
+    stage.make(trouble)
+    opened = stage.open({"service": stage.entry("a"), "monitor": True})
+    opened.follow(Duty.RUN)
+    await until(lambda: stage.calls().count("start a") >= 7)
+    stage.mend(trouble)
+    await until(lambda: stage.calls()[-3:] == ["monitor a"] * 3)
+    assert (opened.state, opened.error, opened.is_down) == (State.RUNNING, None, False)
+
+
+@in_loop
+async def test_secondary_repeats_a_failed_stop(stage, monkeypatch):
+    monkeypatch.setattr(runner, "REPEAT_PAUSES_S", (0.01, 0.04))
+    stage.make("fail-stop-a")
+    opened = stage.open("a")
+    await serve(opened)
+    opened.follow(Duty.LEAVE)
+    await until(lambda: stage.calls().count("stop a") >= 5)
+    assert opened.error is not None
+    stage.mend("fail-stop-a")
+    await until(lambda: opened.state is State.STOPPED)
+
+
+@in_loop
+async def test_secondary_forgets_a_failed_start_and_starts_nothing(stage, monkeypatch):
+    monkeypatch.setattr(runner, "FORGET_PAUSES_S", (0.01, 0.04))
+    stage.make("fail-start-a")
+    opened = stage.open("a")
+    with pytest.raises(ReplError):
+        await serve(opened)
+    await asyncio.sleep(0.05)
+    assert opened.is_down
+    opened.follow(Duty.LEAVE)
+    await until(lambda: opened.state is State.STOPPED)
+    assert stage.calls() == ["start a", "stop a"]
+
+
+@in_loop
+async def test_pauses_double_up_to_their_limit_until_a_reset(monkeypatch):
+    loop, pauses_s = asyncio.get_running_loop(), []
+    backoff, call_later = Backoff(100, 300, print), loop.call_later
+    monkeypatch.setattr(loop, "call_later", lambda s, f: pauses_s.append(s) or call_later(s, f))
+    for end in (backoff.cancel, backoff.cancel, backoff.cancel, backoff.reset, backoff.cancel):
+        backoff.start()
+        backoff.start()
+        end()
+    assert pauses_s == [100, 200, 300, 300, 100]

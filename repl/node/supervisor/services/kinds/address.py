@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from repl.background import spawn
 from repl.config.services import ServiceSettings
-from repl.errors import ReplError
+from repl.errors import Refused, ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import neighbours
 from repl.node.supervisor.services.kinds.neighbours import Link
@@ -29,6 +29,8 @@ UNCONFIRMED_PAUSE_S: Final = 0.05
 EXPIRY_MARGIN_S: Final = 2.0
 #: A new address is announced this often, once with each renewal.
 ANNOUNCEMENTS: Final = 4
+#: An interface may be without carrier, or refuse the address, this long. Links flap.
+FLAP_S: Final = 5.0
 
 Fields = dict[str, Any]
 
@@ -43,13 +45,22 @@ class AddressService(Service):
         self._renewals: asyncio.Task[None] | None = None
         self._announcements_left = 0
         self._why_lost = ""
+        #: The interface that has had the address last.
+        self._holder = ""
+        #: Since when `_holder` is down or without carrier.
+        self._down_since_s: float | None = None
 
     async def check(self) -> None:
         await self._own_interfaces()
         await self._interface()
 
+    async def check_running(self) -> None:
+        if self._down_since_s is not None and time.monotonic() - self._down_since_s > FLAP_S:
+            raise self._no_link(self._holder, "cannot be reached")
+
     async def start(self) -> None:
         await self._end_renewals()
+        self._down_since_s = None
         self._why_lost, self._announcements_left = "", ANNOUNCEMENTS
         while not await self._hold():
             await asyncio.sleep(UNCONFIRMED_PAUSE_S)
@@ -73,14 +84,33 @@ class AddressService(Service):
         return self._why_lost
 
     async def _renew(self) -> None:
-        is_held = True
+        is_held, worked_s = True, time.monotonic()
         while True:
             await asyncio.sleep(RENEWAL_PAUSE_S if is_held else UNCONFIRMED_PAUSE_S)
             try:
-                is_held = await self._hold()
+                is_held, worked_s = await self._hold(), time.monotonic()
             except ReplError as error:
-                self._why_lost = error.why
-                return
+                is_held = True
+                if await self._is_holder_down():  # a restart would not help
+                    worked_s = time.monotonic()
+                elif time.monotonic() - worked_s > FLAP_S:
+                    self._why_lost = error.why
+                    return
+
+    async def _is_holder_down(self) -> bool:
+        try:
+            self._note_link((await self._ip("link", "show", "dev", self._holder))[0]["flags"])
+        except ReplError:  # the interface is gone
+            self._note_link([])
+        return self._down_since_s is not None
+
+    def _note_link(self, flags: list[str]) -> None:
+        if _has_link(flags):
+            self._down_since_s = None
+            return
+        self._announcements_left = ANNOUNCEMENTS  # the cable may return in another port
+        if self._down_since_s is None:
+            self._down_since_s = time.monotonic()
 
     async def _end_renewals(self) -> None:
         """Return when no renewal is under way, which could add the address again."""
@@ -95,11 +125,13 @@ class AddressService(Service):
         own = await self._own_interfaces()
         if own:
             interface, has_route = own[0][0], bool(own[0][1].get("noprefixroute"))
+            self._note_link(own[0][1]["link_flags"])
         else:
             interface = await self._interface()
             has_route = interface in await self._routed_interfaces()
             await self._await_free(interface)
-            self._announcements_left = ANNOUNCEMENTS
+            self._announcements_left, self._down_since_s = ANNOUNCEMENTS, None
+        self._holder = interface
         if not self._site.is_confirmed():
             return False
         lifetime = str(self._site.address_lifetime_s)
@@ -110,7 +142,8 @@ class AddressService(Service):
             # Otherwise the subnet's route would get the address's lifetime.
             options += ["noprefixroute"] if has_route else []
         await self._ip("address", "replace", str(self._address), "dev", interface, *options)
-        if self._announcements_left and (link := await self._link(interface)) is not None:
+        is_due = self._announcements_left and self._down_since_s is None
+        if is_due and (link := await self._link(interface)) is not None:
             self._announcements_left -= 1
             try:
                 neighbours.announce(link, self._host)
@@ -139,7 +172,7 @@ class AddressService(Service):
     async def _assignments(self) -> list[tuple[str, Fields]]:
         """Return each interface of this node that has the address, with its properties there."""
         return [
-            (interface["ifname"], found)
+            (interface["ifname"], found | {"link_flags": interface["flags"]})
             for interface in await self._ip("address", "show", "to", str(self._host))
             for found in interface.get("addr_info", ())
             if "local" in found
@@ -178,10 +211,17 @@ class AddressService(Service):
                 f"no interface is in the subnet of {self._host}",
                 f'bring one up, or name it:  "ip:{self._address} dev INTERFACE"',
             )
-        flags = (await self._ip("link", "show", "dev", names[0]))[0]["flags"]
-        if "UP" not in flags or "NO-CARRIER" in flags:
-            raise self._unavailable(f"{names[0]} is down", f"ip link show dev {names[0]}")
+        if not _has_link((await self._ip("link", "show", "dev", names[0]))[0]["flags"]):
+            raise self._no_link(names[0], "cannot start")
         return names[0]
+
+    def _no_link(self, interface: str, verdict: str) -> Refused:
+        return Refused(
+            f"{self.name} {verdict} on {self._site.node}.",
+            f"{interface} is down, or has no carrier",
+            f"check its cable and its switch port:  ip link show dev {interface}",
+            code="SERVICE_UNAVAILABLE",
+        )
 
     async def _link(self, interface: str) -> Link | None:
         """Return the interface if it has neighbours that resolve addresses."""
@@ -198,3 +238,7 @@ class AddressService(Service):
         missing = ran.status == programs.CANNOT_RUN
         advice = "apt-get install iproute2" if missing else "ip address show"
         raise self._unavailable(f"ip {' '.join(arguments[:2])}: {ran.last_line}", advice)
+
+
+def _has_link(flags: list[str]) -> bool:
+    return "UP" in flags and "NO-CARRIER" not in flags

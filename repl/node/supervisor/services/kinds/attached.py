@@ -29,20 +29,34 @@ class AttachedService(Service):
         record = self._site.attachment()
         return record is not None and record.guardian.pid == pid
 
-    async def _release(self) -> None:
-        """Sync and force-detach a busy device. It would show old data after a takeover."""
+    async def _force_or_fail(self, refusal: ReplError) -> None:
+        """End a stop that could not remove the device. Raises ReplError unless it may use force.
+
+        A device that stays would show old data after a takeover.
+        """
+        site = self._site
+        if not (self.must_force or self._is_cut_off):
+            raise self._failed("stop", refusal) from None
+        why = ""
         try:
-            await self._replctl("detach", self._site.volume, "--release")
+            if site.is_closing():  # this gives the holders more time
+                await self._replctl("detach", site.volume, "--release")
+            else:
+                if not self._is_cut_off:
+                    await local_device.try_sync(site)
+                await self._replctl("detach", site.volume, "--force")
+                why = refusal.why
         except ReplError as error:
             if error.code == "WRITES_LOST":
-                what = self._site.directory or f"the device of {self._site.volume}"
-                text = f"{what} was force-detached: {error.why}"
-                self._site.emit("MOUNT_FORCED_OFF", text, service=self.name)
+                why = error.why
             elif error.code != "NOT_ATTACHED":
                 raise self._failed("stop", error) from None
         finally:
-            if (record := self._site.attachment()) is not None:  # the command failed or timed out
+            if (record := site.attachment()) is not None:  # the command failed or timed out
                 record.guardian.signal(record.force_signal)
+        if why:
+            what = site.directory or f"the device of {site.volume}"
+            site.emit("MOUNT_FORCED_OFF", f"{what} was force-detached: {why}", service=self.name)
 
     async def _replctl(self, *arguments: str) -> dict[str, Any]:
         return await local_device.replctl(self._site, *arguments)

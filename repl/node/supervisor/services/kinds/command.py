@@ -1,7 +1,8 @@
-"""`command:PROGRAM [ARGUMENT...]`: a program that is called with `start` or `stop` appended."""
+"""`command:PROGRAM [ARGUMENT...]`: a program that is called with `start`, `stop` or `monitor`."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 from pathlib import Path
@@ -33,6 +34,18 @@ class CommandService(Service):
 
     async def stop(self) -> None:
         await self._call("stop")
+
+    async def why_lost(self) -> str:
+        if not self.settings.monitor:
+            return ""
+        site, timeout_s = self._site, self.settings.monitor_timeout_s
+        command = [*self.settings.words, "monitor"]
+        try:
+            async with asyncio.timeout(timeout_s):
+                ran = await programs.run_on_host(command, site.variables, site.run, is_routine=True)
+        except TimeoutError:
+            return f"its `monitor` took longer than monitor_timeout_s, {timeout_s:g} s"
+        return f"its `monitor` failed: {ran.last_line}" if ran.status else ""
 
     async def has_client(self, pid: int) -> bool:
         def read_environment() -> set[bytes]:

@@ -41,10 +41,8 @@ class DeviceService(AttachedService):
                 await self._await_closed(record)
                 await self._replctl("detach", self._site.volume)
         except ReplError as error:
-            if self.is_last_stop and error.code == "DEVICE_IN_USE":
-                await self._release()
-            elif error.code != "NOT_ATTACHED":
-                raise self._failed("stop", error) from None
+            if error.code != "NOT_ATTACHED":
+                await self._force_or_fail(error)
 
     async def why_lost(self) -> str:
         folder = Folder(self._site.run, self._site.volume)

@@ -3,31 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import os
 import shlex
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
 from repl.attach.host.immutable import protect_if_bare, unprotect
+from repl.attach.host.mounts import Mount
+from repl.attach.mount import filesystems
 from repl.attach.mount.mount import check_options
 from repl.background import in_thread
 from repl.config.services import ServiceSettings
 from repl.errors import ReplError
+from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.site import Site
+
+#: Filesystems that are read-only by their nature.
+_READ_ONLY_KINDS: Final = ("squashfs", "erofs", "iso9660", "cramfs", "romfs")
+#: Options that the kernel's table does not show although they apply.
+_UNSHOWN_OPTIONS: Final = ("defaults", "auto", "noauto", "nofail", "_netdev", "async", "atime")
+_UNSHOWN_PREFIXES: Final = ("x-", "X-", "comment=")
+#: The mount point may be on the very disk that hangs. Its attribute is not worth a longer wait.
+ATTRIBUTE_TIMEOUT_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 1.0
 
 
 def is_mounted(site: Site) -> bool:
     """Return whether the volume has a working device that is mounted on this node."""
+    return mount_of(site) is not None
+
+
+def mount_of(site: Site) -> Mount | None:
+    """Return a mount of the volume's working device. It touches neither of them."""
     record = site.attachment()
     if record is None or not record.device or not record.guardian.alive:
-        return False
-    return bool(stack.mounts_of(Host().mounts(), record.device))
+        return None
+    found = list(filter(stack.bottom(record.device).carries, Host().mounts()))
+    return mounts.at(found, site.directory) or next(iter(found), None)
 
 
 class MountService(AttachedService):
@@ -40,6 +62,7 @@ class MountService(AttachedService):
         self._has_files = False
         #: Whether the directory was immutable before the start. None until a start.
         self._was_immutable: bool | None = None
+        self._probe: asyncio.Future[bool] | None = None
 
     async def check(self) -> None:
         if os.geteuid() != 0:
@@ -72,22 +95,72 @@ class MountService(AttachedService):
 
     async def start(self) -> None:
         self._is_cut_off = False
-        options = [f"--options={self.settings.options}"] if self.settings.options else []
-        options += ["--if-needed", "--allow-nonempty"]
+        if not self.is_resumed and await self._why_broken():
+            await self._take_down()
         # Services outlive their mount after a crash of the daemon. Their writes must fail then.
         if self._site.attachment() is None:
-            was = await in_thread(partial(protect_if_bare, self._directory), f"protect {self.name}")
-            self._was_immutable = was if self._was_immutable is None else self._was_immutable
+            was = await self._change_attribute(protect_if_bare)
+            self._was_immutable = bool(was) if self._was_immutable is None else self._was_immutable
         hides_files = self._has_files and not is_mounted(self._site)
+        is_adopted = not (await self._mount()).get("attached")
+        if hides_files:
+            text = f"{self._directory} was not empty; the mount hides files that are not replicated"
+            self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
+        if is_adopted and not self.is_resumed:
+            await self._apply_options()
+        await self._grow()
+
+    async def _mount(self) -> dict[str, Any]:
+        options = [f"--options={self.settings.options}"] if self.settings.options else []
+        options += ["--if-needed", "--allow-nonempty"]
         try:
-            await self._replctl("mount", self._site.volume, self._directory, *options)
+            return await self._replctl("mount", self._site.volume, self._directory, *options)
         except ReplError as error:
             if error.code == "UNFORMATTED":
                 raise
             raise self._failed("start", error) from None
-        if hides_files:
-            text = f"{self._directory} was not empty; the mount hides files that are not replicated"
-            self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
+
+    async def _apply_options(self) -> None:
+        """Give the configured options to a mount that an operator has made."""
+        if not self._missing_options():
+            return
+        site, options = self._site, f"remount,{self.settings.options}"
+        await programs.run_on_host(["mount", "-o", options, "--", self._directory], {}, site.run)
+        # A remount refuses some options, and XFS ignores most.
+        if not (missing := self._missing_options()):
+            return
+        try:
+            await self._unmount()
+        except ReplError as error:
+            text = f"{self._directory} may lack the options {missing}: {error.why}"
+            site.emit("MOUNT_OPTIONS_PENDING", text, service=self.name)
+        await self._mount()
+
+    def _missing_options(self) -> str:
+        mount = mount_of(self._site)
+        shown = (*mount.options, *mount.filesystem_options) if mount is not None else ()
+        return ",".join(
+            each
+            for each in self.settings.options.split(",")
+            if each not in (*shown, *_UNSHOWN_OPTIONS) and not each.startswith(_UNSHOWN_PREFIXES)
+        )
+
+    async def _grow(self) -> None:
+        """Let the filesystem fill a volume that has grown while it was not mounted."""
+        site, mount = self._site, mount_of(self._site)
+        if mount is None or not (why := await filesystem_growth.grow_mounted(site, mount)):
+            return
+        # A crash in the middle damages an unmounted ext4, so a failover never grows it that way.
+        if self.is_attended and not self.is_resumed and mount.kind in filesystems.EXT:
+            try:
+                await self._unmount()
+                why = await filesystem_growth.grow_unmounted(site)
+            except ReplError as error:
+                why = error.why
+            await self._mount()
+        if why:
+            text = f"the filesystem on {self._directory} is smaller than {site.volume}: {why}"
+            site.emit("FILESYSTEM_NOT_GROWN", text, service=self.name)
 
     async def stop(self) -> None:
         if self._site.attachment() is not None:
@@ -101,22 +174,61 @@ class MountService(AttachedService):
     async def _unprotect(self) -> None:
         was_immutable, self._was_immutable = self._was_immutable, None
         if not was_immutable:
-            await in_thread(partial(unprotect, self._directory), f"unprotect {self.name}")
+            await self._change_attribute(unprotect)
+
+    async def _change_attribute(self, change: Callable[[str], bool | None]) -> bool | None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ATTRIBUTE_TIMEOUT_S):
+                return await in_thread(partial(change, self._directory), f"protect {self.name}")
+        return None
 
     async def _take_down(self) -> None:
+        is_left = self._is_left()
+        # A filesystem that is lost or broken is of no use to its holders either.
+        self.must_force |= not self._is_cut_off and (is_left or bool(await self._why_broken()))
         try:
             if self._is_cut_off:
                 await self._replctl("detach", self._site.volume, "--force")
-            elif not (await self._unmount()).get("detached"):
+            elif is_left or not (await self._unmount()).get("detached"):
                 await self._replctl("detach", self._site.volume)
         except ReplError as error:
-            if self.is_last_stop and error.code in ("MOUNT_BUSY", "DEVICE_IN_USE"):
-                await self._release()
-            elif error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
-                raise self._failed("stop", error) from None
+            if error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
+                await self._force_or_fail(error)
+
+    def _is_left(self) -> bool:
+        """Return whether the device is there without a mount, as after a plain `umount`."""
+        record = self._site.attachment()
+        return record is not None and record.made_by == "mount" and not is_mounted(self._site)
 
     async def why_lost(self) -> str:
-        return "" if is_mounted(self._site) else f"{self._directory} is no longer mounted"
+        if not is_mounted(self._site):
+            return f"{self._directory} is no longer mounted"
+        return await self._why_broken()
+
+    async def _why_broken(self) -> str:
+        """Return why the mounted filesystem takes no writes; "" if it does, or shall not."""
+        if (mount := mount_of(self._site)) is None:
+            return ""
+        what, shown = f"the filesystem on {self._directory}", set(mount.filesystem_options)
+        # Since Linux 6.15, an ext4 that has met an error says "emergency_ro" beside "rw".
+        is_writable = mount.kind not in _READ_ONLY_KINDS and not self._wants_read_only
+        if "emergency_ro" in shown or ("ro" in shown and is_writable):
+            return f"{what} has turned read-only; see dmesg"
+        if "shutdown" in shown or await self._is_shut_down(mount):
+            return f"{what} has shut down; see dmesg"
+        return ""
+
+    @property
+    def _wants_read_only(self) -> bool:
+        return "ro" in self.settings.options.split(",")
+
+    async def _is_shut_down(self, mount: Mount) -> bool:
+        """Ask the filesystem itself. A device that hangs keeps at most one thread."""
+        if self._probe is None or self._probe.done():
+            self._probe = in_thread(partial(_answers_with_eio, mount.point), f"probe {self.name}")
+        probe = self._probe
+        await asyncio.wait([probe], timeout=PROBE_TIMEOUT_S)
+        return probe.done() and probe.result()
 
     async def _unmount(self) -> dict[str, Any]:
         deadline_s = time.monotonic() + BUSY_S
@@ -133,3 +245,12 @@ class MountService(AttachedService):
         if error.code == "MOUNT_BUSY":
             next_step = f"stop what uses {self._directory} on {self._site.node}"
         return super()._failed(verb, error, next_step)
+
+
+def _answers_with_eio(point: str) -> bool:
+    """Read an attribute that does not exist. A shut down ext4 or XFS fails that with EIO."""
+    try:
+        os.getxattr(point, "user.repl-probe")
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False

@@ -22,14 +22,21 @@ class Service(ABC):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         self.settings = settings
         self.name = settings.name
-        #: The daemon exits after the next `stop`, which must use force if the service is busy.
-        self.is_last_stop = False
+        #: The next `stop` must use force if the service is busy.
+        self.must_force = False
+        #: The next `start` finds the service started, perhaps with later ones on top of it.
+        self.is_resumed = False
+        #: An operator has asked for the next `start`, so it may take time for maintenance.
+        self.is_attended = False
         self._site = site
         self._inspection: asyncio.Future[ReplError | None] | None = None
 
     @abstractmethod
     async def check(self) -> None:
         """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Changes nothing."""
+
+    async def check_running(self) -> None:  # noqa: B027
+        """Raise SERVICE_UNAVAILABLE if the service is of no use, and a restart would not help."""
 
     @abstractmethod
     async def start(self) -> None:

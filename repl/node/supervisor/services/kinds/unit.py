@@ -10,17 +10,23 @@ from repl.node.supervisor.services.kinds.service import Service
 
 #: The exit status of systemctl for a unit that does not exist.
 _NOT_INSTALLED = 5
+_WATCHED = "ActiveState,SubState,Type,RemainAfterExit"
 
 
 class UnitService(Service):
     """A unit that systemctl starts and stops. It should not be enabled."""
+
+    #: At the last look, the unit had ended and systemd was going to restart it.
+    _is_waiting = False
 
     @property
     def _unit(self) -> str:
         return self.settings.words[0]
 
     async def check(self) -> None:
-        ran = await programs.run(self._show("LoadState"))
+        ran = await programs.run(
+            ["systemctl", "show", "--property=LoadState", "--value", "--", self._unit]
+        )
         if ran.status:
             why = f"systemd does not answer: {ran.last_line}"
             raise self._unavailable(why, 'without systemd, use "command:PROGRAM" instead')
@@ -30,6 +36,7 @@ class UnitService(Service):
             raise self._unavailable(f"the unit {self._unit} {why}", status)
 
     async def start(self) -> None:
+        self._is_waiting = False
         await self._systemctl("start")
 
     async def stop(self) -> None:
@@ -42,15 +49,25 @@ class UnitService(Service):
         await self._systemctl("stop", "--job-mode=ignore-dependencies")
 
     async def why_lost(self) -> str:
-        # "inactive" is also the state of a oneshot unit that has done its work.
-        ran = await programs.run(self._show("ActiveState"))
-        return f"the unit {self._unit} has failed" if ran.lines == ["failed"] else ""
+        ran = await programs.run(["systemctl", "show", f"--property={_WATCHED}", "--", self._unit])
+        found = {key: value for key, _, value in (line.partition("=") for line in ran.lines)}
+        state = found.get("ActiveState")
+        was_waiting, self._is_waiting = self._is_waiting, found.get("SubState") == "auto-restart"
+        if state == "failed":
+            return f"the unit {self._unit} has failed"
+        # With a long RestartSec=, a unit can crash for ever and never reach the state "failed".
+        if was_waiting and self._is_waiting:
+            return f"the unit {self._unit} has ended, and systemd waits to restart it"
+        has_done_its_work = (found.get("Type"), found.get("RemainAfterExit")) == ("oneshot", "no")
+        if state != "inactive" or has_done_its_work:
+            return ""
+        # At a shutdown, systemd may stop the unit before the daemon.
+        if (await programs.run(["systemctl", "is-system-running"])).lines == ["stopping"]:
+            return ""
+        return f"the unit {self._unit} is not active"
 
     async def has_client(self, pid: int) -> bool:
         return systemd.unit_of(pid) == self._unit
-
-    def _show(self, name: str) -> list[str]:
-        return ["systemctl", "show", f"--property={name}", "--value", "--", self._unit]
 
     async def _systemctl(self, verb: str, *options: str) -> None:
         command = ["systemctl", "--no-ask-password", *options, verb, "--", self._unit]
