@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from shlex import quote
 from typing import Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus
@@ -53,7 +55,24 @@ CODES: Final[dict[str, str]] = {
     "SERVICES_MISSING": "Only one of the nodes has a `start` list.",
     "SERVICES_DIFFER": "The `start` lists of the nodes differ.",
     "UNFORMATTED": "The volume holds no filesystem that a `mount:` entry could mount.",
+    "MOUNT_STAYS": "The volume is mounted by hand and has no `start` list, so etcd's failover "
+    "would not move the mount.",
 }
+
+
+def mount_stays(volume: str, node: str, directory: str) -> BlockerStatus:
+    """Return the blocker for a mount on `node` that no `start` list would make on its peer."""
+    entry = json.dumps(f"mount:{directory}", ensure_ascii=False)
+    return {
+        "code": "MOUNT_STAYS",
+        "node": node,
+        "why": f"the mount on {directory} will not follow a failover, because {volume} has no "
+        "`start` list",
+        "next": f"on both nodes, add  start = [{entry}]  to [volumes.{volume}]; "
+        f"on {node}:  replctl umount {quote(directory)}; then on both, {node} last:  "
+        f"mkdir -p {quote(directory)} && replctl config reload && "
+        f"replctl volume stop {volume} && replctl volume start {volume}",
+    }
 
 
 def blockers_of(volume: VolumeStatus, node: str) -> list[BlockerStatus]:

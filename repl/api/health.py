@@ -242,14 +242,27 @@ def judge_node(node: Node) -> Finding:
         return Finding(finding.level, f"{volume.name}: {finding.sentence}{more}.")
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(exposed) == 1 else "have"
-    unserved = [each.name for each in exposed if not _is_served(each)]
-    service = "service is up"
-    if unserved:
-        others = f" and {len(unserved) - 1} more" if len(unserved) > 1 else ""
-        service = f"no known primary for {unserved[0]}{others}"
+    service = _describe_service(exposed)
     more = _more(len(unhealthy) - len(exposed))
     sentence = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
     return Finding(Level.DEGRADED, sentence)
+
+
+def _describe_service(volumes: list[Volume]) -> str:
+    """Say "service is up" only if this node knows that each volume is in use."""
+    for words, is_well in (
+        ("no known primary for", _is_served),
+        ("this node sees no client of", _is_used),
+    ):
+        if names := [each.name for each in volumes if not is_well(each)]:
+            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            return f"{words} {names[0]}{others}"
+    return "service is up"
+
+
+def _is_used(volume: Volume) -> bool:
+    forwarded = volume.forwarding is not None and volume.forwarding.peer_clients
+    return bool(volume.clients or forwarded) or _primary_services(volume) == "running"
 
 
 def _has_lost_redundancy(volume: Volume) -> bool:

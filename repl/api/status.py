@@ -293,6 +293,8 @@ class Volume:
     ailments: tuple[Blocker, ...] = ()
     #: The peer that has taken over from this node, which refuses its connections; else "".
     successor: str = ""
+    #: The number of this node's NBD clients, its own device included.
+    clients: int = 0
 
     @property
     def is_forwarding(self) -> bool:
@@ -411,6 +413,7 @@ def _volume(volume: VolumeStatus) -> Volume:
         repaired_sectors=sectors.get("total", 0) if sectors else 0,
         undo_versions=undo.get("versions", 0) if undo else 0,
         undo_bytes=undo.get("used_bytes", 0) if undo else 0,
+        clients=volume.get("clients", 0),
         is_new=generation is not None and generation.get("counter") == 0,
         ailments=tuple(map(_blocker, fitness.get("ailments", ()))) if fitness else (),
         successor=(fitness.get("successor") or "") if fitness else "",

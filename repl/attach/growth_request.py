@@ -10,9 +10,13 @@ import asyncio
 import contextlib
 import json
 from pathlib import Path
+from typing import Final
 
 from repl.attach.registry import Folder, Phase
 from repl.errors import ReplError, from_json
+
+#: Begins the advice for an ext4 that cannot grow while it is mounted.
+GROW_UNMOUNTED: Final = "grow it unmounted:  "
 
 
 async def grow_attachment(run: Path, volume: str, size_bytes: int) -> str:

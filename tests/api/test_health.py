@@ -106,6 +106,10 @@ def test_check_line_names_every_sick_volume_worst_first() -> None:
         ([recorded.volume()], "1 volume is healthy."),
         ([recorded.volume(), recorded.volume("r1")], "2 volumes are healthy."),
         ([recorded.alone()], "1 of 1 volume has lost redundancy; service is up."),
+        (
+            [recorded.alone() | {"clients": 0}],
+            "1 of 1 volume has lost redundancy; this node sees no client of r0.",
+        ),
         ([recorded.cut_off()], "1 of 1 volume has lost redundancy; no known primary for r0."),
         (
             [recorded.alone(), recorded.cut_off("r1"), recorded.cut_off("r2")],

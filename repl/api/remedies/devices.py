@@ -19,7 +19,8 @@ REMEDIES = {
     "mounts over files.",
     "MOUNT_CLIENTS": "Stop the clients that `replctl status VOL --verbose` lists. A second writer "
     "would corrupt the filesystem.",
-    "ALREADY_MOUNTED": "`replctl status VOL` shows where. In a script, add `--if-needed`.",
+    "ALREADY_MOUNTED": "`replctl status VOL` shows where. For a second place, use `mount --bind`. "
+    "In a script, add `--if-needed`.",
     "NOT_MOUNTED": "`replctl status` shows each volume's mount point.",
     "MOUNT_BUSY": "Stop the processes that `fuser -vm DIR` lists. `--force` unmounts anyway, and "
     "loses unsynced writes.",
@@ -56,6 +57,8 @@ REMEDIES = {
     "`replctl services start VOL`.",
     "FILESYSTEM_NOT_GROWN": "Remove the cause that the text gives. Then run `replctl services "
     "stop VOL` and `replctl services start VOL`, which grows an ext4 unmounted if need be.",
+    "MOUNT_STAYS": 'Add `start = ["mount:DIR"]` to the volume on both nodes, unmount it, reload, '
+    "and restart the volume on each. A new volume gets that from `volume create --mount DIR`.",
     "LETTING_GO": "Unsynced writes are lost, as in a failover. If the node serves again, its "
     "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "

@@ -15,7 +15,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, Final
 
-from repl.attach.growth_request import not_grown
+from repl.attach.growth_request import GROW_UNMOUNTED, not_grown
 from repl.attach.host import stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
@@ -114,7 +114,7 @@ class DeviceGrowth:
                     ". Growing a mounted ext4 needs CAP_SYS_RESOURCE, which is missing here"
                 )
                 error.next_step = (
-                    f"grow it unmounted:  replctl umount {quote(mount.point)} && "
+                    f"{GROW_UNMOUNTED}replctl umount {quote(mount.point)} && "
                     f"D=$(replctl attach {self._volume}) && e2fsck -f -p $D && resize2fs $D && "
                     f"replctl mount {self._volume} {quote(mount.point)}"
                 )

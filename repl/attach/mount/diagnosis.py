@@ -46,6 +46,7 @@ _DAMAGED = re.compile(
     r"|error loading journal|open_ctree failed",
     re.I,
 )
+_IN_USE = re.compile(r" is (mounted|in use)\.|resource busy|already mounted|Can't open blockdev")
 _XFS_LOG_DIRTY = re.compile(r"Starting recovery|log mount.* failed")
 
 
@@ -118,6 +119,9 @@ def check_failed(host: Host, attempt: Attempt, kind: str, ran: RunResult) -> Ref
     shown = unrepaired[:LINES_MAX] if ran.status & 8 else unrepaired[-LINES_MAX:]
     found = f"e2fsck: {' '.join(shown).rstrip('.') or ran.last_line}"
     subject = f"The {kind} on {attempt.request.volume}"
+    if _IN_USE.search(ran.output):
+        what = f"{subject} is in use; it was not mounted."
+        return Refused(what, *_in_use(attempt, found), code="DEVICE_IN_USE")
     if _TOO_LARGE.search(ran.output):
         what = f"{subject} is larger than the volume; it was not mounted."
         why, advice = _too_large(host, attempt, kind, found)
@@ -162,6 +166,8 @@ def _cause(host: Host, attempt: Attempt, kind: str, evidence: str, found: str) -
     kept = [option for option in options if option.partition("=")[0] not in rejected]
     if kept != options:
         return f"{kind} rejects a mount option; {found}", attempt.again(options=",".join(kept))
+    if _IN_USE.search(evidence):
+        return _in_use(attempt, found)
     if "unknown filesystem type" in evidence:
         return (
             f"it holds {kind}, and this node's kernel has no driver for that",
@@ -186,6 +192,13 @@ def _cause(host: Host, attempt: Attempt, kind: str, evidence: str, found: str) -
     if options != read_only:
         return found, f"try it without the options:  {attempt.again(options=','.join(read_only))}"
     return found, "see what the kernel says:  dmesg | tail"
+
+
+def _in_use(attempt: Attempt, found: str) -> tuple[str, str]:
+    return (
+        f"another program has mounted or opened {attempt.device}; {found}",
+        f"wait until it has ended, then:  {attempt.again()}",
+    )
 
 
 def _repair(attempt: Attempt, kind: str, found: str, is_log_dirty: bool = False) -> tuple[str, str]:

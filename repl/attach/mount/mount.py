@@ -23,7 +23,7 @@ from repl.attach.client.extents import data_extents
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.attach.host.usage import listed, usage_of
+from repl.attach.host.usage import Usage, listed, usage_of
 from repl.attach.host.zeroes import Extents
 from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
@@ -92,7 +92,7 @@ class Mounting:
             there = self._mounted_there(request) if request.if_needed else None
             if there is not None:
                 return there
-            self._check_not_mounted(request.volume)
+            self._check_not_mounted(request)
             directory = mount_point(
                 self._host, request.directory, allow_nonempty=request.allow_nonempty
             )
@@ -139,7 +139,8 @@ class Mounting:
         self._attachments.write_pid_file(request.volume)
         return Mounted(request.volume, there.point, found.device, there.kind, False, False, False)
 
-    def _check_not_mounted(self, volume: str) -> None:
+    def _check_not_mounted(self, request: MountRequest) -> None:
+        volume = request.volume
         found = self._attachments.find(volume)
         if found is None:
             return
@@ -148,7 +149,7 @@ class Mounting:
             raise Refused(
                 f"{volume} is mounted already, on {listed([it.point for it in usage.mounted])}.",
                 f"its device {found.device} carries one filesystem for all of this node",
-                usage.freeing(),
+                _second_mount_advice(request, found.device, usage),
                 code="ALREADY_MOUNTED",
             )
         self._attachments.check_unused(found.device, volume)
@@ -360,6 +361,20 @@ def check_options(options: str) -> None:
             f"{', '.join(wrong) or 'a control character'} has no meaning for a volume's device",
             "see which there are:  man 8 mount",
         )
+
+
+def _second_mount_advice(request: MountRequest, device: str, usage: Usage) -> str:
+    """Return the advice for a volume that is mounted: a bind mount, where that would help."""
+    whole = next(filter(stack.bottom(device).carries, usage.mounted), None)
+    is_there = mounts.at(usage.mounted, real_path(request.directory)) is not None
+    if whole is None or is_there or request.mkfs:
+        return usage.freeing()
+    options = "bind,ro" if "ro" in request.options.split(",") else "bind"
+    binding = shell.command("mount", "-o", options, whole.point, request.directory)
+    return (
+        f"show it there too, and unmount that before a switch:  {binding}   "
+        f"(or to move it, first:  {usage.freeing()})"
+    )
 
 
 def _undo(steps: Undo) -> list[str]:

@@ -24,8 +24,9 @@ from repl.cli import names
 from repl.cli.commands.switch import act_on_services
 from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.directory import absolute
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.errors import NoSuchThing, Refused, ReplError
 from repl.sanitize import one_line
 from repl.spawn import own_environment, own_program
 
@@ -44,19 +45,6 @@ def attachments(session: Session) -> Attachments:
     """Return this node's attachments, whose records are beside the daemon's control socket."""
     control = Path(absolute(session.client.socket_path))
     return Attachments(control.parent, Host(), partial(_start_monitor, control))
-
-
-def absolute(path: str) -> str:
-    """Return the absolute path. Raises UsageError if the working directory no longer exists."""
-    try:
-        # Not normalized: that would change the meaning of `..` after a symbolic link.
-        return str(Path(path).absolute())
-    except OSError as error:
-        raise UsageError(
-            f"{path!r} cannot be resolved: the working directory is gone.",
-            f"getcwd failed: {error.strerror}",
-            "change to another folder:  cd /   or give a path that begins with /",
-        ) from error
 
 
 def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:

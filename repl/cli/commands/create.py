@@ -12,6 +12,7 @@ import click
 
 from repl import errors, units
 from repl.cli import config_edits, names, sizes
+from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session
 from repl.cluster.toml_text import to_toml
 from repl.config.files import read_files
@@ -39,6 +40,13 @@ _EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")
 )
 @click.option("--peer", metavar="NODE", type=names.NODE, help="By default the node's only peer.")
 @click.option("--no-peer", is_flag=True, help="Keep a single replica.")
+@click.option(
+    "--mount",
+    "directory",
+    metavar="DIR",
+    type=Directory(),
+    help="Have the daemon mount it on DIR wherever it is primary. DIR is created.",
+)
 @pass_session
 def create(
     session: Session,
@@ -47,6 +55,7 @@ def create(
     backing: str | None,
     peer: str | None,
     no_peer: bool,
+    directory: str | None,
 ) -> None:
     """Add VOL on this node while the daemon runs. Then run it on the peer too."""
     if peer and no_peer:
@@ -64,6 +73,8 @@ def create(
         # Where the files describe both nodes, they must stay fit to be copied to the peer.
         is_shared = peers and node in read_files(str(main)).values.get("peers", {})
         table |= {"backing": path, "peers": sorted([node, *peers]) if is_shared else peers}
+        if directory is not None:
+            table["start"] = [f"mount:{directory}"]
         edits = {file: to_toml({"volumes": {name: table}}).encode()}
         plan = config_edits.apply(session.client, main, edits, create=name)
         volume = session.client.volume(name)
@@ -73,22 +84,41 @@ def create(
             advice = "correct that, or choose another --backing or --size, and repeat the command"
             why = f"{cause.what} {cause.why}"
             raise type(cause)(f"{name} was not created.", why, advice, code=cause.code)
+    notes = [*plan["notes"], *_prepare_mount(config, name, directory, bool(peers))]
     size_bytes = volume["size_bytes"] or size_bytes
     command = f"replctl volume create {name}"
     command += f" --size {_size_text(size_bytes)}" if size_bytes else ""
     command += f" --backing {quote(path)}" if backing else ""
     command += f" --peer {node}" if peer else ""
+    command += f" --mount {quote(directory)}" if directory else ""
     if session.as_json:
         on_peer = command if peers else None
         created = {"file": str(file), "backing": path, "run_on_peer": on_peer}
-        session.object(created | {"volume": volume, "notes": plan["notes"]})
+        session.object(created | {"volume": volume, "notes": notes})
         return
     size = f" ({units.format_size(size_bytes)})" if size_bytes else ""
     session.say(one_line(f"Added {name}{size} on {node}, with the backing {path}, in {file}."))
-    for note in plan["notes"]:
+    for note in notes:
         session.say(one_line(note))
     if peers:
         session.say(f"Unless {peers[0]} has it already, run there:  {one_line(command)}")
+
+
+def _prepare_mount(config: Config, name: str, directory: str | None, has_peer: bool) -> list[str]:
+    """Create the mount point, if there is one. Return the notes on mounting the volume."""
+    if directory is None:
+        if config.failover.engine != "etcd" or not has_peer:
+            return []
+        return [
+            f"A mount of {name} will not follow a failover. For that, create it with --mount DIR, "
+            f'or give it  start = ["mount:DIR"]  on both nodes, reload, and restart the volume.'
+        ]
+    try:
+        os.makedirs(directory, exist_ok=True)
+    except OSError as error:
+        return [f"{directory} could not be created: {error.strerror}."]
+    command = f"replctl mount {name} {quote(directory)} --mkfs ext4"
+    return [f"If it is blank, create its filesystem once, on the primary:  {command}"]
 
 
 def _check_name_is_free(config: Config, name: str, file: Path) -> None:

@@ -11,7 +11,8 @@ from typing import Any, Final
 import click
 
 from repl import units
-from repl.attach.growth_request import grow_attachment
+from repl.api.status import Volume, read_volume
+from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import names, sizes
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
@@ -82,12 +83,16 @@ def grow(
     if size_bytes > before_bytes:
         old, new = units.format_size(before_bytes), units.format_size(size_bytes)
         session.say(f"Growing {name} from {old} to {new} ({size_bytes} bytes).")
-    reply = _await_grown(session, name, request)
-    sentences = [reply["reason"]]
-    if reply["volume"]["role"] == "primary" and not _has_attachment(session, name):
-        # A daemon that does not run as root cannot see the device.
-        run = Path(session.client.socket_path).absolute().parent
-        sentences.append(asyncio.run(grow_attachment(run, name, size_bytes)))
+    try:
+        reply = _await_grown(session, name, request)
+        sentences = [reply["reason"]]
+        if reply["volume"]["role"] == "primary" and not _has_attachment(session, name):
+            # A daemon that does not run as root cannot see the device.
+            run = Path(session.client.socket_path).absolute().parent
+            sentences.append(asyncio.run(grow_attachment(run, name, size_bytes)))
+    except ReplError as error:
+        error.next_step = _beside_owner(error.next_step, read_volume(before))
+        raise
     reply |= {
         "before_bytes": before_bytes,
         "reason": " ".join(filter(None, sentences)),
@@ -103,6 +108,20 @@ def grow(
         session.say(
             f"If the configurations name a size, set it on both nodes:  size = {size_bytes}"
         )
+
+
+def _beside_owner(advice: str, volume: Volume) -> str:
+    """Adapt the monitor's advice to unmount, if the daemon or Pacemaker would mount it again."""
+    where, unmounts, commands = advice.partition(GROW_UNMOUNTED)
+    if not unmounts:
+        return advice
+    if volume.failover is not None and volume.failover.engine == "pacemaker":
+        return f"{where}stop its users with the cluster in maintenance, and {unmounts}{commands}"
+    entries = volume.services.entries if volume.services is not None else ()
+    if not any(entry.startswith("mount:") for entry, _ in entries):
+        return advice
+    restart = f"replctl services stop {volume.name} && replctl services start {volume.name}"
+    return f"{where}let the daemon grow it unmounted, which interrupts the services:  {restart}"
 
 
 def _confirm(name: str, nodes: tuple[str, ...], given: str | None, start: int, end: int) -> None:

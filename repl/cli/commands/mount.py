@@ -19,32 +19,16 @@ from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
 from repl.cli import names
-from repl.cli.commands.attach import absolute, attachments, dead_after_option, driver_option
+from repl.cli.commands.attach import attachments, dead_after_option, driver_option
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session, write_words
 from repl.errors import ReplError, UsageError
 from repl.sanitize import printable
 
 SERVICES_WAIT_S = 60.0
 POLL_PAUSE_S = 0.1
-
-
-class Directory(click.ParamType[str]):
-    """A printable path. Whether the directory exists is checked later."""
-
-    name = "directory"
-
-    def convert(self, value: object, param: object, ctx: object) -> str:
-        """Return the absolute path; raises UsageError."""
-        path = os.fspath(value) if isinstance(value, (str, os.PathLike)) else str(value)
-        if not path or not path.isprintable():
-            raise UsageError(
-                f"{path!r} cannot be a directory.",
-                "it is empty or has control characters in it",
-                "replctl mount VOL /srv/data",
-            )
-        return os.path.normpath(absolute(path))
 
 
 @click.command()
@@ -111,7 +95,7 @@ def mount(
     with _ended_by_signals():
         done = _mounting(session).mount(request)
     session.done(
-        dataclasses.asdict(done),
+        dataclasses.asdict(done) | {"warnings": _staying(session, volume)},
         printable(
             f"{volume} ({done.filesystem}) is mounted on {done.directory}, as {done.device}."
         ),
@@ -149,6 +133,22 @@ def _await_own_services(session: Session, volume: str) -> None:
             if services is None or services.state not in ("starting", "stopping"):
                 return
             time.sleep(POLL_PAUSE_S)
+
+
+def _staying(session: Session, volume: str) -> list[str]:
+    """Return a warning if a failover would leave the new mount behind."""
+    if os.environ.get("REPL_VOLUME") == volume:
+        return []
+    try:
+        failover = read_volume(session.client.volume(volume)).failover
+    except ReplError:
+        return []
+    blockers = failover.blockers if failover is not None else ()
+    return [
+        f"{each.why}. To make it follow: {each.next_step}"
+        for each in blockers
+        if each.code == "MOUNT_STAYS"
+    ][:1]
 
 
 def _mounting(session: Session) -> Mounting:

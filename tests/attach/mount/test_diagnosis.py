@@ -46,3 +46,19 @@ def test_physical_volume_is_named(stage):
     error = stage.refused("UNFORMATTED", promote=True, driver="nbdfuse")
     assert error.next_step.startswith("replctl promote r0 && D=$(replctl attach r0 --way nbdfuse)")
     assert "LVM" in error.why and "vgchange" in error.next_step
+
+
+@pytest.mark.parametrize(
+    ("program", "output", "code"),
+    [
+        ("e2fsck", "/dev/fake0 is mounted.\ne2fsck: Cannot continue, aborting.", "DEVICE_IN_USE"),
+        ("e2fsck", "/dev/fake0 is in use.\ne2fsck: Cannot continue, aborting.", "DEVICE_IN_USE"),
+        ("e2fsck", "e2fsck: Device or resource busy while trying to open it", "DEVICE_IN_USE"),
+        ("mount", "mount: /x: /dev/fake0 already mounted or mount point busy.", "MOUNT_FAILED"),
+    ],
+)
+def test_use_by_another_program_is_not_called_damage(stage, program, output, code):
+    stage.host.says[program] = RunResult(8, output)
+    stage.host.logged = [Message(4, "EXT4-fs (fake0): running e2fsck is recommended")]
+    error = stage.refused(code, promote=True)
+    assert "damaged" not in error.what + error.why and "fsck" not in error.next_step

@@ -18,7 +18,8 @@ def test_mounted_volume_is_not_mounted_again(stage: Stage, tmp_path: Path) -> No
     (tmp_path / "other").mkdir()
     for directory in (stage.directory, tmp_path / "other"):
         error = stage.refused("ALREADY_MOUNTED", directory=str(directory))
-        assert error.next_step == f"replctl umount '{stage.directory}'"
+        assert f"replctl umount '{stage.directory}'" in error.next_step
+        assert ("-o bind " in error.next_step) == (directory != stage.directory)
 
 
 def test_service_is_content_with_what_is_mounted_there_already(

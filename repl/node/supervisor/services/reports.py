@@ -8,10 +8,12 @@ import shlex
 import time
 from typing import Final, TypedDict, cast
 
+from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.schema import BlockerStatus, ServicesStatus
 from repl.errors import ReplError
 from repl.node.ipc import Message
+from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.peer_calls import shortened
 from repl.node.supervisor.services.runner import Hold, Runner, State
 from repl.node.supervisor.services.site import Site
@@ -34,6 +36,8 @@ class Report(TypedDict):
     blockers: list[Message]
     #: The `digest` of the `start` list and its `names`, which may be cut. None if not known.
     start: Message | None
+    #: Without a `start` list: where the volume is mounted all the same. Else empty.
+    mounted: str
 
 
 def report_of(runner: Runner, site: Site) -> Report:
@@ -43,6 +47,7 @@ def report_of(runner: Runner, site: Site) -> Report:
         "state": runner.state.value if runner.services else NONE,
         "blockers": [shortened(each, TEXT_CHARACTERS_MAX) for each in blockers],
         "start": shortened(_start_list(runner), TEXT_CHARACTERS_MAX),
+        "mounted": _hand_mount(runner, site)[:TEXT_CHARACTERS_MAX],
     }
 
 
@@ -59,7 +64,22 @@ def read_report(fields: Message) -> Report:
         case {"digest": str(digest), "names": str(names)}:
             start = {"digest": digest, "names": names}
     state = str(state) if state in _STATES else State.UNKNOWN.value
-    return {"state": state, "blockers": blockers, "start": start}
+    mounted = found if isinstance(found := fields.get("mounted"), str) else ""
+    return {"state": state, "blockers": blockers, "start": start, "mounted": mounted}
+
+
+def hand_mounts(
+    runner: Runner, site: Site, peer: str, theirs: Report | None
+) -> list[BlockerStatus]:
+    """Return the blockers for the mounts on either node that a failover would leave behind."""
+    places = {site.node: _hand_mount(runner, site), peer: theirs["mounted"] if theirs else ""}
+    found = [mount_stays(site.volume, node, point) for node, point in places.items() if point]
+    return cast(list[BlockerStatus], escaped_strings(found))
+
+
+def _hand_mount(runner: Runner, site: Site) -> str:
+    attachment = None if runner.services else attachment_of(site.run, site.volume)
+    return next(iter(attachment["mount_points"]), "") if attachment else ""
 
 
 def status_of(

@@ -55,6 +55,8 @@ class VolumeServices:
     ) -> None:
         self._worker = worker
         self._peer = volume.peers[0] if volume.peers else ""
+        #: Under Pacemaker, a mount without a `start` list may be one of its resources.
+        self._moves_mounts = config.failover.engine == "etcd" and bool(self._peer)
         lease_s = config.failover.lease_s
         lifetime_s = max(int(lease_s + min(HEAD_START_S, lease_s)), LIFETIME_S_MIN)
         self._site = site = Site(
@@ -128,8 +130,11 @@ class VolumeServices:
         """Return the volume's status with `services`, and with their failover blockers."""
         status = reports.status_of(self._runner, self._site, self._peer, self._theirs)
         failover = volume.get("failover")
-        if status is not None and failover is not None:
-            blockers: list[BlockerStatus] = [*failover["blockers"], *status["blockers"]]
+        if failover is not None:
+            blockers: list[BlockerStatus] = [*failover["blockers"]]
+            blockers += status["blockers"] if status is not None else ()
+            if self._moves_mounts:
+                blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
             volume = volume | {"failover": failover | {"blockers": blockers}}
         return volume | {"services": status}
 
@@ -244,7 +249,8 @@ class VolumeServices:
     # The peer.
 
     def _on_change(self) -> None:
-        if self._runner.services and _is_connected(self._worker.last_volume()):
+        has_news = self._runner.services or self._moves_mounts
+        if has_news and _is_connected(self._worker.last_volume()):
             pause_s = ASK_PAUSE_S if self._theirs is None else REPORT_PAUSE_S
             is_due = time.monotonic() - self._sent_s > pause_s
             if is_due or self._sent != reports.report_of(self._runner, self._site):

@@ -1,0 +1,53 @@
+"""A mount without a `start` list is not called ready, and the advice makes it follow."""
+
+import json
+import re
+import sys
+
+import pytest
+
+from tests.e2e.failover_checks import failover_status
+from tests.support.attached import BY_FUSE
+from tests.support.lab import blockers
+
+pytestmark = pytest.mark.slow
+
+
+def shell(node, script):
+    script = f'replctl() {{ python -m repl.cli.main --socket {node.control} "$@"; }}; {script}'
+    done = node.machine.call("sh", "-ec", script.replace("python", sys.executable), cwd=node.root)
+    assert done.returncode == 0, done.stderr
+
+
+def test_mount_by_hand_is_a_blocker_on_both_nodes_until_the_advice_is_followed(lab):
+    shell(lab.alpha, "mkdir /srv/data")
+    done = lab.alpha.ctl_ok("--json", "mount", "r0", "/srv/data", "--mkfs", "ext4", *BY_FUSE)
+    assert json.loads(done)["warnings"]
+    shell(lab.alpha, "echo kept > /srv/data/file")
+    for node in lab.nodes:
+        (blocker,) = node.wait_blocker("MOUNT_STAYS")["failover"]["blockers"]
+        assert blocker["node"] == "alpha" and failover_status(node) == (10, {"MOUNT_STAYS"})
+
+    line, unmount, restart = re.findall(r"  (.*?)(?:  |; then|$)", blocker["next"])
+    shell(lab.alpha, unmount)
+    lab.beta.wait_volume(lambda v: not blockers(v), "learns of the unmount")
+    for node in (lab.beta, lab.alpha):
+        node.write_config(f"{node.config_text()}{line}\n")
+        shell(node, restart)
+    primary = lab.wait_ready()
+    lab.power_off(primary)
+    lab.other(primary).ctl_ok("wait", "r0", "--for", "services", "--timeout", "50")
+    shell(lab.other(primary), "grep kept /srv/data/file")
+
+
+def test_new_volume_follows_with_the_option_and_says_so_without(lab):
+    create = ("--json", "volume", "create", "--size", "16M")
+    notes = json.loads(lab.beta.ctl_ok(*create, "r2"))["notes"]
+    assert any("--mount" in note for note in notes)
+    created = json.loads(lab.alpha.ctl_ok(*create, "r1", "--mount", "/srv/new dir"))
+    shell(lab.beta, created["run_on_peer"])
+    lab.wait_serving("r1")
+    shell(lab.alpha, created["notes"][-1].rpartition(":  ")[2])
+    assert lab.wait_ready("r1") is lab.alpha
+    lab.alpha.ctl_ok("switch", "r1")
+    shell(lab.beta, "mountpoint '/srv/new dir'")
