@@ -37,6 +37,7 @@ CODES: dict[str, str] = {
     "CLUSTER_BUNDLE": "The bundle is unreadable or damaged, or its certificates are not valid now.",
     "CLUSTER_WRONG_MACHINE": "This machine does not have the address that the bundle is for.",
     "CLUSTER_CONFLICT": "The installed files or the running voters do not match the cluster.",
+    "CLUSTER_ETCD_TOO_OLD": "The machine's etcd is older than 3.4, or than the other voters'.",
     "CLUSTER_VOTER_LOST": "The machine's voter has lost its data, and needs a new bundle.",
     "CLUSTER_MACHINE_ALIVE": "The voter of the machine that is to be replaced still answers.",
     "CLUSTER_BUSY": "Another cluster command is working in the same directory.",

@@ -39,6 +39,8 @@ CODES: Final[dict[str, str]] = {
     # The voters of etcd.
     "VOTER_DOWN": "A voter does not answer or has no leader, and the loss of one more machine "
     "would leave no majority.",
+    "VOTER_BEHIND": "A voter answers but falls behind the others, as when its disk hangs. The loss "
+    "of one more machine would leave no majority.",
     "VOTERS_TOO_FEW": "The etcd cluster has fewer than three voting members.",
     "VOTERS_DIFFER": "The members of the etcd cluster are not those in `[failover] endpoints`.",
     "VOTERS_SPLIT": "The endpoints belong to different etcd clusters.",

@@ -60,10 +60,18 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class Client:
-    """One daemon, named by the path of its control socket. Each call is one connection."""
+    """One daemon, named by the path of its control socket. Each call is one connection.
 
-    def __init__(self, socket_path: str) -> None:
+    `explain_absence` takes that path, and may return a better error than "start the daemon".
+    """
+
+    def __init__(
+        self,
+        socket_path: str,
+        explain_absence: Callable[[str], errors.ReplError | None] = lambda _path: None,
+    ) -> None:
         self.socket_path = socket_path
+        self._explain_absence = explain_absence
 
     def status(self) -> dict[str, Any]:
         """Return the status of the node and all its volumes."""
@@ -202,7 +210,7 @@ class Client:
             ConnectionRefusedError: "nothing listens on it",
         }
         reason = reasons.get(type(failure), failure.strerror or str(failure))
-        return errors.DaemonUnreachable(
+        return self._explain_absence(self.socket_path) or errors.DaemonUnreachable(
             f"No repld responds on {self.socket_path}.",
             f"{reason}; repld is not running, or it uses another socket (--socket, $REPL_SOCKET)",
             _START,

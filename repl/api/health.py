@@ -6,8 +6,8 @@ the primary, or clients that wait for a volume without a primary. DEGRADED is lo
 stopped volume, an unfit node, a silent worker, a slow peer, any other waiting client, services that
 are held or would not start, an automatic failover that would not work, a peer that takes no
 forwarded requests, replicas that differ, or a grow that this node cannot follow. The node is also
-DEGRADED by a listener that waits for its address, a certificate that expires or is unusable, or
-files that a reload found invalid.
+DEGRADED by a listener that waits for its address, a certificate that expires or is unusable, an
+etcd that is nearly full, or files that a reload found invalid.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -287,6 +287,7 @@ def _concerns(node: Node) -> list[str]:
     found += [problem.why.rstrip(".") for problem in node.certificate_problems]
     if node.watchdog_problem is not None:
         found.append(node.watchdog_problem.why)
+    found += [warning.why for warning in node.voter_warnings]
     # Another refusal leaves files with which the daemon would start.
     failure = node.reload_failure
     if failure is not None and failure.code in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):

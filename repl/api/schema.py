@@ -125,7 +125,7 @@ class HandshakeStatus(TypedDict):
 
 
 class ProblemStatus(TypedDict):
-    """A problem with a link or a certificate."""
+    """A problem with a link, a certificate or a voter."""
 
     code: Annotated[str, "Its stable code."]
     why: Annotated[str, "What is wrong."]
@@ -584,8 +584,9 @@ class VoterStatus(TypedDict):
 
     endpoint: Annotated[str, "Its entry in `[failover] endpoints`."]
     name: Annotated[str, "Its name in etcd; empty until a voter has answered."]
-    usable: Annotated[bool, "True while it answers and has a leader."]
+    usable: Annotated[bool, "True while it answers, has a leader and keeps up with the others."]
     why: Annotated[str, "Why it is not usable; empty if it is."]
+    warning: NotRequired[Annotated[ProblemStatus | None, "Set if its database is nearly full."]]
 
 
 class HookStatus(TypedDict):

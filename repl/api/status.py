@@ -328,6 +328,8 @@ class Node:
     uptime_s: float | None = None
     waiting_listeners: tuple[WaitingListener, ...] = ()
     certificate_problems: tuple[Blocker, ...] = ()
+    #: At most one, because all voters hold the same data.
+    voter_warnings: tuple[Blocker, ...] = ()
     reload_failure: Problem | None = None
     #: Each reloaded key that is not in effect yet, and what makes it so.
     pending_keys: tuple[tuple[str, str], ...] = ()
@@ -355,6 +357,11 @@ def read_node(status: Mapping[str, object]) -> Node:
             for certificate in node.get("certificates", ())
             if (problem := certificate.get("problem"))
         ),
+        voter_warnings=tuple(
+            _reason(warning)
+            for voter in node.get("voters", ())
+            if (warning := voter.get("warning"))
+        )[:1],
         reload_failure=_error(config.get("failure"), "it was refused") if config else None,
         pending_keys=tuple(
             (change.get("key") or UNKNOWN, change.get("next", ""))

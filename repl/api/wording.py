@@ -189,7 +189,7 @@ def node_explanations(node: Node) -> Iterator[Line]:
     for listener in node.waiting_listeners:
         yield "Why", f"{listener.why}."
         yield "Next", listener.next_step
-    for problem in node.certificate_problems:
+    for problem in (*node.certificate_problems, *node.voter_warnings):
         yield from _advice("Why", problem)
     if node.watchdog_problem is not None:
         yield from _advice("Why", node.watchdog_problem)

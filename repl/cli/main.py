@@ -18,6 +18,7 @@ from repl import __version__
 from repl.api.client import Client
 from repl.cli.output import ReaderGone, Session, report, write_data
 from repl.cli.verbs import LazyCommands
+from repl.cli.witness import explain_absence
 from repl.config.constants import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
 from repl.errors import ReplError, UsageError
 from repl.spawn import open_closed_streams
@@ -35,7 +36,7 @@ def _client(socket: str) -> Client:
             f"its path must have 1 to {UNIX_PATH_BYTES_MAX} bytes",
             "name the daemon's control socket:  replctl --socket /run/repl/repld.sock status",
         )
-    return Client(socket)
+    return Client(socket, explain_absence)
 
 
 def _on_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:

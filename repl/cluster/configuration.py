@@ -44,6 +44,8 @@ def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
             certificates=os.path.relpath(files.VOTER_TLS, files.SETTINGS),
             lease_s=cluster.lease_s,
         )
+        for key in ("user", "password_file"):  # these voters ask for no login
+            table["failover"].pop(key, None)
     elif table.get("failover", {}).get("engine") not in (None, "manual", "pacemaker"):
         del table["failover"]
     return table

@@ -17,6 +17,7 @@ from pathlib import Path
 from repl.cluster.description import Machine
 from repl.errors import Refused, ReplError
 
+VERSION_TIMEOUT_S = 20.0
 _SYSTEM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin")
 #: A path that needs no quoting, in a unit or in a shell command inside a unit.
 _PLAIN_PATH = re.compile(r"[\w/.+@-]+")
@@ -43,6 +44,25 @@ def find_program(name: str, image: Path | None) -> str:
         f"install it, then join again:  {install}",
         code="TOOL_MISSING",
     )
+
+
+def etcd_version() -> tuple[int, int] | None:
+    """Return the major and minor version of the installed etcd; None if it does not say."""
+    machine = os.uname().machine
+    # Some builds do not even print their version on these processors without the variable.
+    arch = "arm64" if machine == "aarch64" else "arm" if machine.startswith("arm") else machine
+    try:
+        printed = subprocess.run(
+            [find_program("etcd", None), "--version"],
+            env={"PATH": os.environ.get("PATH", os.defpath), "ETCD_UNSUPPORTED_ARCH": arch},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=VERSION_TIMEOUT_S,
+        ).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    found = re.search(rb"^etcd Version: (\d+)\.(\d+)\.", printed, re.MULTILINE)
+    return (int(found[1]), int(found[2])) if found else None
 
 
 def has_packaged_units(root: Path, image: Path | None) -> bool:

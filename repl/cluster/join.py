@@ -9,16 +9,26 @@ import shlex
 import shutil
 import stat
 import tempfile
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
-from repl.cluster import description, files, host
+from repl.cluster import description, files, host, voter
 from repl.cluster.bundle import Bundle
-from repl.cluster.description import REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT
+from repl.cluster.description import (
+    REPLICATION_PORT,
+    VOTER_CLIENT_PORT,
+    VOTER_PEER_PORT,
+    Cluster,
+    Machine,
+)
 from repl.cluster.plan import Plan, lost_voter, make_plan
 from repl.errors import Refused
 from repl.tls.ca import validity_of_pem
 from repl.tls.files import TlsFiles
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,19 +102,46 @@ def _check_machine(plan: Plan) -> None:
                     "set the clock, or make new bundles:  replctl cluster renew --dir DIR",
                     code="CLUSTER_BUNDLE",
                 )
-    if plan.is_voter_new and _has_voted(bundle):
-        raise lost_voter(machine.name, "the other voters have seen it run")
+    if bundle.cluster.has_voters:
+        _check_voter(plan)
 
 
-def _has_voted(bundle: Bundle) -> bool:
-    from repl.cluster.membership import has_voted
+def _check_voter(plan: Plan) -> None:
+    """Raise Refused if the voter would exit at its start."""
+    from repl.cluster.membership import cluster_version, has_voted
 
+    bundle, installed = plan.bundle, host.etcd_version()
+    _check_version(installed, voter.ETCD_VERSION_MIN, "the voter's settings need")
+    if not plan.is_voter_new:
+        return
+    if _ask_others(has_voted, bundle):
+        raise lost_voter(bundle.machine.name, "the other voters have seen it run")
+    # Founders agree on their lowest version. During a rebuild, the old voters may still answer.
+    if not bundle.machine.is_founder:
+        _check_version(installed, _ask_others(cluster_version, bundle), "the other voters need")
+
+
+def _check_version(installed: tuple[int, int] | None, needed: tuple[int, int], who: str) -> None:
+    if installed is not None and installed < needed:
+        has, wanted = ("{}.{}".format(*each) for each in (installed, needed))
+        raise Refused(
+            f"etcd {has} is too old.",
+            f"{who} {wanted} or later; nothing was changed",
+            f"install etcd {wanted}, then join again with the same bundle:  etcd --version",
+            code="CLUSTER_ETCD_TOO_OLD",
+        )
+
+
+def _ask_others(
+    ask: Callable[[Cluster, Machine, TlsFiles], Coroutine[None, None, _T]], bundle: Bundle
+) -> _T:
+    """Ask the other voters with the bundle's certificate, which is not installed yet."""
     with tempfile.TemporaryDirectory(prefix="repl-") as folder:
         names = files.tls_names(files.VOTER_TLS, bundle.machine.name)
         paths = files.tls_names(folder, bundle.machine.name)
         for name, path in zip(names, paths, strict=True):
             Path(path).write_bytes(bundle.credentials[name])
-        return asyncio.run(has_voted(bundle.cluster, bundle.machine, TlsFiles(*paths)))
+        return asyncio.run(ask(bundle.cluster, bundle.machine, TlsFiles(*paths)))
 
 
 def _install(plan: Plan) -> list[str]:

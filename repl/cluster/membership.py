@@ -13,7 +13,9 @@ from typing import Any
 
 from repl.cluster.description import Cluster, Machine
 from repl.errors import Refused
-from repl.etcd.client import EtcdClient, EtcdError
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import EtcdClient
+from repl.etcd.voter_state import read_cluster_version
 from repl.tls.files import TlsFiles
 
 ANSWER_TIMEOUT_S = 2.0
@@ -30,7 +32,8 @@ class _Member:
 
 
 @contextlib.asynccontextmanager
-async def _connected(voters: Sequence[Machine], tls: TlsFiles) -> AsyncIterator[EtcdClient]:
+async def connected(voters: Sequence[Machine], tls: TlsFiles) -> AsyncIterator[EtcdClient]:
+    """Yield a client for these voters. Raises OSError."""
     context = ssl.create_default_context(cafile=tls.authority)
     context.load_cert_chain(tls.certificate, tls.key)
     client = EtcdClient([each.client_url for each in voters], context)
@@ -66,7 +69,7 @@ async def _members_or_none(client: EtcdClient, voter: Machine) -> list[_Member]:
 async def has_voted(cluster: Cluster, machine: Machine, tls: TlsFiles) -> bool:
     """Return whether another voter remembers that the voter of `machine` has run."""
     others = [each for each in cluster.machines if each != machine]
-    async with _connected(others, tls) as client:
+    async with connected(others, tls) as client:
         lists = await asyncio.gather(*(_members_or_none(client, each) for each in others))
     started = [member for members in lists for member in members if member.has_started]
     if not machine.is_founder:
@@ -77,10 +80,18 @@ async def has_voted(cluster: Cluster, machine: Machine, tls: TlsFiles) -> bool:
     return any(member.id == str(int.from_bytes(digest.digest()[:8])) for member in started)
 
 
+async def cluster_version(cluster: Cluster, machine: Machine, tls: TlsFiles) -> tuple[int, int]:
+    """Return the version on which the other voters have agreed; (0, 0) if none answers."""
+    others = [each for each in cluster.machines if each != machine]
+    async with connected(others, tls) as client:
+        asked = (read_cluster_version(client, each.client_url) for each in others)
+        return max(filter(None, await asyncio.gather(*asked)), default=(0, 0))
+
+
 async def replace_member(cluster: Cluster, lost: Machine, new: Machine, tls: TlsFiles) -> None:
     """Remove the voter of `lost`, and add that of `new`. It can be repeated. Raises Refused."""
     others = [each for each in cluster.machines if each != lost]
-    async with _connected(others, tls) as client:
+    async with connected(others, tls) as client:
         if await _members_or_none(client, lost):
             raise Refused(
                 f"{lost.name} is not lost.",

@@ -11,6 +11,8 @@ from repl.cluster import files
 from repl.cluster.description import Cluster, Machine
 from repl.errors import ConfigInvalid
 
+#: The first release with `--pre-vote`, and with the JSON gateway at /v3.
+ETCD_VERSION_MIN = (3, 4)
 #: etcd's own default. A longer timeout would gain nothing.
 ELECTION_MS_MAX = 1000
 HEARTBEATS_PER_ELECTION = 10
@@ -40,8 +42,12 @@ case $(uname -m) in
     riscv64) export ETCD_UNSUPPORTED_ARCH=riscv64 ;;
 esac
 # A machine with several addresses may connect from one that its certificate does not name. The
-# certificate itself is still verified. This is no flag, because an unknown flag is fatal.
-export ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION=true
+# certificate itself is still verified. etcd 3.6 has renamed the setting, and exits if it finds both
+# names. This is no flag, because an unknown flag is fatal.
+case $({etcd} --version) in
+    *'etcd Version: 3.'[45].*) export ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION=true ;;
+    *) export ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true ;;
+esac
 
 exec {etcd} \\
     --initial-cluster-state="$state" \\

@@ -60,7 +60,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.LIVE, "tls", "certificate key authority"),
     # The peer relies on the lease that this node has announced, and on its choice of arbiter.
     **_each(Effect.DAEMON, "failover", "engine endpoints lease_s prefix fence_after_s"),
-    "failover.certificates": Effect.LIVE,
+    **_each(Effect.LIVE, "failover", "certificates user password_file"),
 }
 
 

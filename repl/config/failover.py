@@ -6,7 +6,7 @@ import hashlib
 import os
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from repl.config import kinds
@@ -17,6 +17,7 @@ from repl.tls.files import TlsFiles, problem_of
 
 VOTERS_MIN, VOTERS_MAX = 3, 7
 _PREFIX = re.compile(r"[A-Za-z0-9/._-]{1,100}", re.ASCII)
+PASSWORD_BYTES_MAX = 1024
 _PACEMAKERS_JOBS = {
     "start": "make the services resources of Pacemaker, with ocf:repl:mount for the filesystem",
     "prefer": "use a location constraint for the Promoted role",
@@ -32,6 +33,21 @@ class Endpoint:
 
     def __str__(self) -> str:
         return f"{'https' if self.is_encrypted else 'http'}://{self.address}"
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """A user of etcd."""
+
+    user: str
+    password: str = field(repr=False)
+
+
+def _user(value: Any, _place: Place) -> str:
+    expect(value, str, "text in quotes")
+    if not (value and value.isprintable()):
+        raise ValueError("must be the name of a user of etcd")
+    return str(value)
 
 
 def _endpoints(value: Any, place: Place) -> tuple[Endpoint, ...]:
@@ -61,7 +77,7 @@ class FailoverSettings:
             "engine",
             kinds.choice("manual", "etcd", "pacemaker"),
             "Who decides that a node continues without its peer: an operator, etcd or Pacemaker. "
-            "`endpoints`, `certificates` and `prefix` are for etcd.",
+            "`endpoints`, `certificates`, `user`, `password_file` and `prefix` are for etcd.",
         ),
         default="manual",
     )
@@ -81,6 +97,23 @@ class FailoverSettings:
             kinds.PATH,
             "The directory with `ca.crt`, `NODE.crt` and `NODE.key` for `https` endpoints. Give "
             "the voters a CA of their own: every certificate of that CA can write to etcd.",
+        ),
+        default=None,
+    )
+    user: str | None = setting(
+        Key(
+            "user",
+            Kind("a name", _user),
+            "For an etcd with authentication: the user as which this node logs in. Its role must "
+            "be allowed to read and write under `prefix`.",
+        ),
+        default=None,
+    )
+    password_file: str | None = setting(
+        Key(
+            "password_file",
+            kinds.PATH,
+            "The file with the password of `user`, on one line. A reload reads it again.",
         ),
         default=None,
     )
@@ -146,11 +179,25 @@ class FailoverSettings:
         names = (f"{node}.crt", f"{node}.key", "ca.crt")
         return TlsFiles(*(os.path.join(self.certificates, name) for name in names))
 
+    def read_login(self) -> Login | None:
+        """Return the user with its password. Raises ValueError with a message for the operator."""
+        if self.user is None or (path := self.password_file) is None:
+            return None
+        try:
+            with open(path, "rb") as file:
+                data = file.read(PASSWORD_BYTES_MAX + 1)
+        except OSError as error:
+            raise ValueError(f"{path}: {error.strerror}") from error
+        password = data.decode(errors="surrogateescape").rstrip("\r\n")
+        if not (password and password.isprintable()) or len(data) > PASSWORD_BYTES_MAX:
+            raise ValueError(f"{path} must hold only the password, as one line of UTF-8")
+        return Login(self.user, password)
+
 
 def check_failover(failover: FailoverSettings, node: str, contents: FileContents) -> None:
     """Report the mistakes between the keys of `[failover]`."""
     if failover.engine == "pacemaker":
-        for key in ("endpoints", "certificates", "prefix"):
+        for key in ("endpoints", "certificates", "user", "password_file", "prefix"):
             if contents.has("failover", key):
                 problem = 'is for engine = "etcd"; remove it, because Pacemaker needs no voters'
                 contents.report(("failover", key), problem)
@@ -159,6 +206,7 @@ def check_failover(failover: FailoverSettings, node: str, contents: FileContents
             problem = 'is for engine = "pacemaker"; remove it, because etcd fences no node'
             contents.report(("failover", "fence_after_s"), problem)
         _check_voters(failover, node, contents)
+        _check_login(failover, contents)
 
 
 def check_pacemaker_volume(volume: str, contents: FileContents) -> None:
@@ -167,6 +215,16 @@ def check_pacemaker_volume(volume: str, contents: FileContents) -> None:
         if contents.has("volumes", volume, key):
             problem = f'does not go with engine = "pacemaker"; {advice}'
             contents.report(("volumes", volume, key), problem)
+
+
+def _check_login(failover: FailoverSettings, contents: FileContents) -> None:
+    for key, other in (("user", "password_file"), ("password_file", "user")):
+        if contents.has("failover", other) and not contents.has("failover", key):
+            contents.report(("failover", key), f"required by {other}")
+    try:
+        failover.read_login()
+    except ValueError as problem:
+        contents.report(("failover", "password_file"), str(problem))
 
 
 def _check_voters(failover: FailoverSettings, node: str, contents: FileContents) -> None:

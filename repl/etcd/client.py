@@ -8,6 +8,9 @@ answer counts only if more than half of the endpoints last gave the same cluster
 
 A dead voter may leave a request unanswered. A read is therefore repeated at the next voter after a
 short time, and the first answer counts. A swap is sent once, to the voter that answered last.
+
+The client logs in only when a voter asks for that, and keeps the token. A login adds an entry to
+etcd's log that changes no key, and many such entries would hide a restore.
 """
 
 from __future__ import annotations
@@ -17,13 +20,18 @@ import base64
 import contextlib
 import json
 import os
+import re
 import ssl
-from collections.abc import Sequence
+import time
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import aiohttp
 
+from repl.config.failover import Login
+from repl.etcd import causes
+from repl.etcd.causes import EtcdError
 from repl.sanitize import one_line
 from repl.tls.files import TlsFiles
 
@@ -33,15 +41,22 @@ HEDGE_S: Final = 0.1
 READ_TIMEOUT_S: Final = 1.0
 SWAP_TIMEOUT_S: Final = 3.0
 CLOSE_TIMEOUT_S: Final = 1.0
+#: A refused login is not repeated sooner, because each costs the voter 0.1 s of a processor.
+LOGIN_PAUSE_S: Final = 5.0
 ANSWER_BYTES_MAX: Final = 16 << 10
+PAGE_BYTES_MAX: Final = 1 << 20
+_LOGIN_PATH: Final = "/v3/auth/authenticate"
+_TOKEN: Final = re.compile(r"[!-~]+")
+_DECIMAL: Final = re.compile(r"[0-9]{1,20}")
+_ETCDS_OWN: Final = re.compile(r"etcdserver: |auth: |context |connection (error|closed)|transport ")
 #: One character for each byte, so that any value can be read and compared again.
 _ENCODING: Final = "latin-1"
 _MINORITY: Final = "it answers, but most endpoints are not known to be of its etcd cluster"
 _CLOSED: Final = "it closed the connection; check http or https, and this node's certificate"
 
 
-class EtcdError(Exception):
-    """etcd gave no usable answer. After a swap, the swap may still take effect."""
+class _NoLoginError(EtcdError):
+    """The voter wants a login, or a newer one. The request has had no effect."""
 
 
 class _InterruptedError(EtcdError):
@@ -67,13 +82,27 @@ class EtcdClient:
         self._endpoints = list(endpoints)
         self._cluster_ids: dict[str, str] = {}
         self._context = context
+        self._revision = 0
+        self._login: Login | None = None
+        #: By endpoint: the token, the last login, and a refused login with the end of its pause.
+        self._tokens: dict[str, str] = {}
+        self._logins: dict[str, asyncio.Task[EtcdError | None]] = {}
+        self._refused: dict[str, tuple[EtcdError, float]] = {}
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
 
     def use_context(self, context: ssl.SSLContext | None) -> None:
         """Send later requests over new connections with this context. Running ones go on."""
         self._context = context
 
+    def use_login(self, login: Login | None) -> None:
+        """Log in as this user from now on, where a voter asks for a login."""
+        if login != self._login:
+            self._login, self._tokens, self._refused = login, {}, {}
+
     async def close(self) -> None:
+        for task in self._logins.values():
+            task.cancel()
+        await asyncio.gather(*self._logins.values(), return_exceptions=True)
         # A dead voter does not answer the end of a TLS session.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
@@ -93,7 +122,7 @@ class EtcdClient:
         waiting = list(self._endpoints)
         asked: dict[asyncio.Task[_Read], str] = {}
         answers: dict[str, _Read] = {}
-        failures: dict[str, str] = {}
+        failures: dict[str, EtcdError] = {}
         try:
             while waiting or asked:
                 if waiting:
@@ -108,7 +137,7 @@ class EtcdClient:
                     try:
                         answers[endpoint] = task.result()
                     except EtcdError as error:
-                        failures[endpoint] = str(error)
+                        failures[endpoint] = error
                 for endpoint, answer in answers.items():
                     if self._has_majority(answer.header["cluster_id"]):
                         self._endpoints.remove(endpoint)
@@ -118,8 +147,8 @@ class EtcdClient:
             for task in asked:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
-        failures |= {endpoint: f"{endpoint}: {_MINORITY}" for endpoint in answers}
-        raise EtcdError("; ".join(sorted(failures.values())))
+        failures |= {endpoint: EtcdError(f"{endpoint}: {_MINORITY}") for endpoint in answers}
+        raise causes.joined(failures)
 
     def _has_majority(self, cluster_id: str) -> bool:
         return 2 * list(self._cluster_ids.values()).count(cluster_id) > len(self._endpoints)
@@ -161,34 +190,112 @@ class EtcdClient:
     async def post(
         self, endpoint: str, path: str, body: dict[str, Any], timeout_s: float
     ) -> dict[str, Any]:
-        """Send one request to one voter, and return its answer. Raises EtcdError."""
-        data, timeout_s = b"", max(timeout_s, self._patience_s)
+        """Send one request to one voter, and return its answer. Raises EtcdError.
+
+        If the voter asks for a login, log in and send the request again, within the same timeout.
+        """
+        async with self._deadline(endpoint, timeout_s):
+            token = self._tokens.get(endpoint, "")
+            try:
+                return await self._post(endpoint, path, body, token)
+            except _NoLoginError:
+                if self._login is None:
+                    raise
+            if self._tokens.get(endpoint, "") in (token, ""):
+                await self._log_in(endpoint, self._login)
+            return await self._post(endpoint, path, body, self._tokens.get(endpoint, ""))
+
+    async def get(self, endpoint: str, path: str, timeout_s: float) -> str:
+        """Return one of a voter's pages that need no login, or its start. Raises EtcdError."""
+        async with self._deadline(endpoint, timeout_s):
+            status, data = await self._exchange("GET", endpoint, path, PAGE_BYTES_MAX)
+        if status != 200:
+            raise causes.plain_refusal(endpoint, status, data)
+        return data.decode(_ENCODING)
+
+    @contextlib.asynccontextmanager
+    async def _deadline(self, endpoint: str, timeout_s: float) -> AsyncIterator[None]:
+        timeout_s = max(timeout_s, self._patience_s)
         try:
-            async with (
-                asyncio.timeout(timeout_s),
-                self._session.post(
-                    endpoint + path, json=body, allow_redirects=False, ssl=self._context or True
-                ) as response,
-            ):
-                while len(data) <= ANSWER_BYTES_MAX and (more := await response.content.readany()):
-                    data += more
+            async with asyncio.timeout(timeout_s):
+                yield
         except TimeoutError:
             raise EtcdError(f"{endpoint}: no answer in {timeout_s:g} s") from None
-        except (aiohttp.ClientError, OSError) as error:
-            raise _failure(endpoint, error) from None
+
+    async def _log_in(self, endpoint: str, login: Login) -> None:
+        """Get a new token. All requests to a voter share one login, which outlives them."""
+        if endpoint not in self._logins or self._logins[endpoint].done():
+            refusal, until_s = self._refused.get(endpoint, (None, 0.0))
+            if refusal is not None and time.monotonic() < until_s:
+                raise EtcdError(str(refusal), refusal.remedy)
+            self._logins[endpoint] = asyncio.create_task(self._fetch_token(endpoint, login))
+        if (error := await asyncio.shield(self._logins[endpoint])) is not None:
+            raise EtcdError(str(error), error.remedy)
+
+    async def _fetch_token(self, endpoint: str, login: Login) -> EtcdError | None:
+        body = {"name": login.user, "password": login.password}
+        self._tokens.pop(endpoint, None)
+        try:
+            async with self._deadline(endpoint, SWAP_TIMEOUT_S):
+                token = (await self._post(endpoint, _LOGIN_PATH, body, "")).get("token")
+        except EtcdError as error:
+            if error.remedy and login is self._login:
+                self._refused[endpoint] = error, time.monotonic() + LOGIN_PAUSE_S
+            return None if "authentication is not enabled" in str(error) else error
+        if not isinstance(token, str) or not _TOKEN.fullmatch(token):
+            return EtcdError(f"{endpoint}: its answer does not fit the question")
+        self._tokens[endpoint] = token
+        return None
+
+    async def _post(
+        self, endpoint: str, path: str, body: dict[str, Any], token: str
+    ) -> dict[str, Any]:
+        headers = {"Authorization": token} if token else {}
+        status, data = await self._exchange(
+            "POST", endpoint, path, ANSWER_BYTES_MAX, json=body, headers=headers
+        )
         try:
             answer = json.loads(data) if len(data) <= ANSWER_BYTES_MAX else None
         except (ValueError, RecursionError):
             answer = None
         match answer:
-            case {"header": {"cluster_id": str(cluster_id)}} if response.status == 200:
+            case {"header": {"cluster_id": str(cluster_id)} as header} if status == 200:
                 self._cluster_ids[endpoint] = cluster_id
+                self._revision = number_in(header, "revision") or self._revision
                 return cast(dict[str, Any], answer)
             case {"message": "etcdserver: leader changed"}:
                 raise _InterruptedError(f"{endpoint}: the leader changed")
-            case {"message": str(message)}:
-                raise EtcdError(f"{endpoint}: {one_line(message[:120])}")
-        raise EtcdError(f"{endpoint}: the answer is not etcd's (HTTP status {response.status})")
+            # Another server's message may echo the password or the token.
+            case {"message": str(message)} if _ETCDS_OWN.match(message) or not (
+                token or path == _LOGIN_PATH
+            ):
+                error = causes.refusal(endpoint, path, message, self._revision)
+                if causes.NEEDS_LOGIN.search(message):
+                    raise _NoLoginError(str(error), error.remedy)
+                raise error
+        raise causes.plain_refusal(endpoint, status, data)
+
+    async def _exchange(
+        self, method: str, endpoint: str, path: str, bytes_max: int, **options: Any
+    ) -> tuple[int, bytes]:
+        """Return the HTTP status and the body. A body is cut off only after `bytes_max`."""
+        data = b""
+        try:
+            async with self._session.request(
+                method, endpoint + path, allow_redirects=False, ssl=self._context or True, **options
+            ) as response:
+                while len(data) <= bytes_max and (more := await response.content.readany()):
+                    data += more
+        except (aiohttp.ClientError, OSError) as error:
+            raise _failure(endpoint, error) from None
+        return response.status, data
+
+
+def number_in(fields: dict[str, Any], name: str) -> int | None:
+    """Return a 64-bit number, which the gateway sends as text. None if it is missing or invalid."""
+    text = fields.get(name)
+    is_valid = isinstance(text, str) and _DECIMAL.fullmatch(text) and not int(text) >> 64
+    return int(fields[name]) if is_valid else None
 
 
 def _encoded(text: str) -> str:
@@ -205,14 +312,16 @@ def client_context(files: TlsFiles) -> ssl.SSLContext:
 
 def _failure(endpoint: str, error: Exception) -> EtcdError:
     """Name the cause of a request that got no HTTP response."""
-    causes: list[BaseException] = [error]
-    while causes[-1].__cause__ is not None:
-        causes.append(causes[-1].__cause__)
-    cause = causes[-1]
+    cause: BaseException = error
+    while cause.__cause__ is not None:
+        cause = cause.__cause__
+    remedy = ""
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = f"this node rejects its certificate: {cause.verify_message.rstrip('.')}"
+        remedy = causes.CERTIFICATES_REMEDY
     elif isinstance(cause, ssl.SSLError) and "ALERT" in str(cause.reason):
         reason = f"it rejects this node's certificate or TLS version ({cause.reason})"
+        remedy = causes.CERTIFICATES_REMEDY
     elif isinstance(cause, ssl.SSLError):
         reason = f"TLS fails ({cause.reason}); does it use http?"
     elif isinstance(error, aiohttp.ClientConnectorError):
@@ -222,4 +331,4 @@ def _failure(endpoint: str, error: Exception) -> EtcdError:
         return _InterruptedError(f"{endpoint}: {_CLOSED}")
     else:
         reason = "the answer is not HTTP, or is incomplete"
-    return EtcdError(f"{endpoint}: {one_line(reason[:160])}")
+    return EtcdError(f"{endpoint}: {one_line(reason[:160])}", remedy)

@@ -11,16 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 import time
 from typing import Any, Final
 
 from repl.core.model.failover import LogPosition
-from repl.etcd.client import READ_TIMEOUT_S, EtcdClient, EtcdError
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import READ_TIMEOUT_S, EtcdClient, number_in
 
 #: How long a measurement is reused for requests that need no fresh one.
 REUSE_S: Final = 1.0
-_DECIMAL: Final = re.compile(r"[0-9]{1,20}")
 
 
 class PositionMeter:
@@ -74,8 +73,6 @@ class PositionMeter:
 
 
 def _number(fields: dict[str, Any], name: str) -> int:
-    """Return a 64-bit number, which the gateway sends as text. Raises EtcdError."""
-    text = fields.get(name)
-    if not isinstance(text, str) or not _DECIMAL.fullmatch(text) or int(text) >> 64:
+    if (number := number_in(fields, name)) is None:
         raise EtcdError(f"the answer has no valid {name}")
-    return int(text)
+    return number

@@ -7,42 +7,45 @@ one more voter. The watch only reports: no decision depends on it.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Final
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
-from repl.api.schema import VoterStatus
+from repl.api.schema import ProblemStatus, VoterStatus
 from repl.config.failover import VOTERS_MIN, FailoverSettings
 from repl.core.model.failover import Blocker
-from repl.etcd.client import EtcdClient, EtcdError
+from repl.etcd import causes
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import EtcdClient
+from repl.etcd.voter_state import (
+    QUOTA_DEFAULT_BYTES,
+    NoLeaderError,
+    VoterState,
+    read_quota_bytes,
+    read_state,
+)
 from repl.sanitize import escaped
 
 POLL_INTERVAL_S: Final = 2.0
 #: The interval for a voter whose last poll failed.
 RETRY_INTERVAL_S: Final = 1.0
-POLL_TIMEOUT_S: Final = 1.5
 #: One failed poll may be an election, or a connection that the voter had closed.
 FAILURES_UNTIL_DOWN: Final = 2
-_ALARM: Final = re.compile(r"alarm:([A-Z]{1,20})")
+#: A voter is behind if it lacks an entry that another had this long before. A claim that needs its
+#: vote would time out.
+BEHIND_S: Final = 4.0
+#: Enough for `BEHIND_S` and the time of a poll.
+INDEXES_KEPT: Final = 16
+QUOTA_INTERVAL_S: Final = 60.0
 #: A member's name goes into a command only if the shell takes it as one plain word.
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
-class _NoLeaderError(EtcdError):
-    """The voter runs, but is not part of a majority."""
-
-
-@dataclass(frozen=True, slots=True)
-class _View:
-    """What one voter says about itself and its cluster."""
-
-    cluster_id: str
-    member_id: str
-    #: The ids of the members that vote. A learner does not.
-    voting_ids: frozenset[str]
-    alarms: frozenset[str]
+class _BehindError(EtcdError):
+    """The voter answers and names a leader, but does not store the entries of the log in time."""
 
 
 class VoterWatch:
@@ -59,11 +62,18 @@ class VoterWatch:
         #: How many voters the loss of one machine can take. Voters on loopback stand for machines.
         self._lost_with_a_machine = 1 if settings.is_on_loopback else max(hosts.values())
         #: Each endpoint is in exactly one of `_views` and `_why_down`.
-        self._views: dict[str, _View] = {}
+        self._views: dict[str, VoterState] = {}
         self._why_down = {each: EtcdError(f"{each}: no answer yet") for each in self._endpoints}
         #: The name that etcd last listed for an endpoint. `replctl cluster` uses the machine's.
         self._names: dict[str, str] = {}
         self._failures: Counter[str] = Counter()
+        #: Each voter's last raft indexes, with the times at which they were known.
+        self._indexes: dict[str, deque[tuple[float, int]]] = {
+            each: deque(maxlen=INDEXES_KEPT) for each in self._endpoints
+        }
+        self._quotas: dict[str, int] = {}
+        self._quota_due_s: dict[str, float] = {}
+        self._warnings: dict[str, ProblemStatus | None] = {}
 
     async def run(self) -> None:
         """Poll the voters until cancelled."""
@@ -75,13 +85,11 @@ class VoterWatch:
             await asyncio.sleep(RETRY_INTERVAL_S if self._failures[endpoint] else POLL_INTERVAL_S)
 
     async def poll(self, endpoint: str) -> None:
-        """Ask one voter for its state. Neither request needs a majority or a disk write."""
+        """Ask one voter for its state."""
+        asked_s = time.monotonic()
         try:
-            status = await self._client.post(endpoint, "/v3/maintenance/status", {}, POLL_TIMEOUT_S)
-            listed = await self._client.post(
-                endpoint, "/v3/cluster/member/list", {}, POLL_TIMEOUT_S
-            )
-            view = _view(endpoint, status, listed)
+            view = await read_state(self._client, endpoint)
+            self._check_progress(endpoint, view, asked_s)
         except EtcdError as error:
             self._on_failure(endpoint, error)
             return
@@ -89,14 +97,50 @@ class VoterWatch:
             self._emit("VOTER_BACK", f"The voter {endpoint} is back.", endpoint=endpoint)
         self._why_down.pop(endpoint, None)
         self._views[endpoint] = view
-        for member in listed["members"]:
-            match member:
-                case {"name": str(name), "clientURLs": [str(url)]} if url in self._hosts:
-                    if _PLAIN_NAME.fullmatch(name):
-                        self._names[url] = name
+        for url, name in view.names.items():
+            if url in self._hosts and _PLAIN_NAME.fullmatch(name):
+                self._names[url] = name
+        await self._check_space(endpoint, view)
+
+    def _check_progress(self, endpoint: str, view: VoterState, asked_s: float) -> None:
+        """Raise _BehindError if the voter lacks an entry that another had `BEHIND_S` earlier.
+
+        So neither a busy log nor an idle one makes a healthy voter count as behind.
+        """
+        own = self._indexes[endpoint]
+        if own and view.raft_index < own[-1][1]:
+            for indexes in self._indexes.values():
+                indexes.clear()  # etcd was restored or rebuilt, or the voter has just restarted
+        own.append((time.monotonic(), view.raft_index))
+        due = max(
+            (
+                index
+                for other, state in self._views.items()
+                if state.cluster_id == view.cluster_id
+                for seen_s, index in self._indexes[other]
+                if seen_s <= asked_s - BEHIND_S
+            ),
+            default=0,
+        )
+        if view.raft_index < due:
+            raise _BehindError(
+                f"{endpoint}: it answers, but its log is more than {BEHIND_S:g} s behind"
+            )
+
+    async def _check_space(self, endpoint: str, view: VoterState) -> None:
+        if time.monotonic() >= self._quota_due_s.get(endpoint, -math.inf):
+            self._quota_due_s[endpoint] = time.monotonic() + QUOTA_INTERVAL_S
+            if quota_bytes := await read_quota_bytes(self._client, endpoint):
+                self._quotas[endpoint] = quota_bytes
+        warning = view.filling(endpoint, self._quotas.get(endpoint, QUOTA_DEFAULT_BYTES))
+        if warning is not None and self._warnings.get(endpoint) is None:
+            text = f"etcd is nearly full: {warning['why']}; {warning['next']}"
+            self._emit("VOTER_FILLING", text, endpoint=endpoint)
+        self._warnings[endpoint] = warning
 
     def _on_failure(self, endpoint: str, why: EtcdError) -> None:
         self._failures[endpoint] += 1
+        self._quota_due_s.pop(endpoint, None)  # it may come back with another quota
         if self._failures[endpoint] == FAILURES_UNTIL_DOWN:
             self._views.pop(endpoint, None)
             self._emit("VOTER_LOST", f"A voter cannot be used: {why}.", endpoint=endpoint)
@@ -111,6 +155,7 @@ class VoterWatch:
                 "name": self._names.get(each, ""),
                 "usable": each in self._views,
                 "why": escaped(str(self._why_down.get(each, ""))),
+                "warning": self._warnings.get(each) if each in self._views else None,
             }
             for each in self._endpoints
         ]
@@ -119,36 +164,54 @@ class VoterWatch:
         """Return the reasons why etcd could not grant a claim after the loss of a machine."""
         found = []
         if 2 * (len(self._views) - self._lost_with_a_machine) <= len(self._endpoints):
-            found += [self._down_blocker()] if self._why_down else []
-        if alarms := sorted({name for view in self._views.values() for name in view.alarms}):
-            why = f"etcd refuses writes because of its alarm {', '.join(alarms)}"
-            fix = "remove the cause, then:  etcdctl alarm disarm"
-            found.append(Blocker("VOTER_ALARM", why, fix))
+            down = dict(sorted(self._why_down.items()))
+            behind = {each: why for each, why in down.items() if isinstance(why, _BehindError)}
+            down = {each: why for each, why in down.items() if each not in behind}
+            found += [self._down_blocker(down)] if down else []
+            found += [self._behind_blocker(behind)] if behind else []
+        if alarm := next(filter(None, (view.alarm() for view in self._views.values())), None):
+            found.append(Blocker("VOTER_ALARM", alarm["why"], alarm["next"]))
         if (membership := self._membership_blocker()) is not None:
             found.append(membership)
         return found
 
-    def _down_blocker(self) -> Blocker:
-        """Return one blocker for all the voters that cannot be used."""
-        down = sorted(self._why_down)
-        has_majority = 2 * len(self._views) > len(self._endpoints)
-        if has_majority:
+    @property
+    def _has_majority(self) -> bool:
+        return 2 * len(self._views) > len(self._endpoints)
+
+    def _why(self, errors: Mapping[str, EtcdError]) -> str:
+        if self._has_majority:
             effect = "the loss of a machine would take etcd's majority"
         else:
             effect = "this node cannot use a majority of the voters"
-        silent = [each for each in down if not isinstance(self._why_down[each], _NoLeaderError)]
-        hosts = " and ".join(dict.fromkeys(self._hosts[each] for each in silent or down))
-        if not silent:
+        return f"{effect}: {causes.joined(errors)}"
+
+    def _hosts_of(self, endpoints: Iterable[str]) -> str:
+        return " and ".join(dict.fromkeys(self._hosts[each] for each in endpoints))
+
+    def _down_blocker(self, down: dict[str, EtcdError]) -> Blocker:
+        """Return one blocker for all the voters that do not answer as they should."""
+        silent = [each for each, why in down.items() if not isinstance(why, NoLeaderError)]
+        hosts = self._hosts_of(silent or down)
+        if remedy := causes.joined(down).remedy:
+            fix = remedy
+        elif not silent:
             fix = f"on {hosts}, find what cuts the voter off:  journalctl --unit repl-voter"
         else:
             fix = f"on {hosts}, check the network and start the voter:  systemctl start repl-voter"
-            if has_majority and (name := self._names.get(silent[0])):
+            if self._has_majority and (name := self._names.get(silent[0])):
                 fix += (
                     f"   (if {name} is lost:  replctl cluster replace {name} --dir DIR,  "
                     "where DIR is the directory that `cluster init` wrote)"
                 )
-        reasons = "; ".join(str(self._why_down[each]) for each in down)
-        return Blocker("VOTER_DOWN", f"{effect}: {reasons}", fix)
+        return Blocker("VOTER_DOWN", self._why(down), fix)
+
+    def _behind_blocker(self, behind: Mapping[str, EtcdError]) -> Blocker:
+        fix = (
+            f"on {self._hosts_of(behind)}, check the disk under the voter's data, and its link to "
+            "the other voters:  journalctl --unit repl-voter"
+        )
+        return Blocker("VOTER_BEHIND", self._why(behind), fix)
 
     def _membership_blocker(self) -> Blocker | None:
         views, wanted = self._views, len(self._endpoints)
@@ -173,18 +236,3 @@ class VoterWatch:
             if len(same) > 1:
                 return Blocker("VOTERS_DIFFER", f"{' and '.join(same)} are the same voter", fix)
         return None
-
-
-def _view(endpoint: str, status: dict[str, Any], listed: dict[str, Any]) -> _View:
-    """Read a voter's two answers. Raises EtcdError."""
-    if status.get("leader", "0") == "0":
-        raise _NoLeaderError(f"{endpoint}: it runs, but has no leader")
-    header, members = status["header"], listed.get("members")
-    if not isinstance(members, list) or not all(isinstance(each, dict) for each in members):
-        raise EtcdError(f"{endpoint}: its answer does not fit the question")
-    return _View(
-        cluster_id=header["cluster_id"],
-        member_id=str(header.get("member_id")),
-        voting_ids=frozenset(str(each.get("ID")) for each in members if not each.get("isLearner")),
-        alarms=frozenset(_ALARM.findall(str(status.get("errors")))),
-    )

@@ -215,6 +215,34 @@ def test_missing_etcd_is_found_before_anything_is_written(trial, programs, root,
     assert not os.listdir(root)
 
 
+def pretend_version(programs, version):
+    """Replace etcd by a program that prints this version, or else its environment."""
+    (programs / "etcd").unlink()
+    script = f'#!/bin/sh\n[ "$1" = --version ] || exec env\necho "etcd Version: {version}"\n'
+    files.write(programs / "etcd", script.encode(), 0o755)
+
+
+def test_etcd_that_lacks_the_voters_settings_is_refused(trial, programs, root):
+    pretend_version(programs, "3.3.25")
+    assert refusal("join", trial[0], "--root", root) == "CLUSTER_ETCD_TOO_OLD"
+    assert not os.listdir(root)
+
+
+@pytest.mark.parametrize(
+    ("version", "infix"),
+    [("3.4.23", "EXPERIMENTAL_"), ("3.5.16", "EXPERIMENTAL_"), ("3.6.4", ""), ("3.40.0", "")],
+)
+def test_voter_gets_only_its_versions_name_of_a_renamed_setting(
+    trial, programs, root, version, infix
+):
+    done("join", trial[0], "--root", root)
+    pretend_version(programs, version)
+    variables = subprocess.check_output(["sh", root / files.VOTER_SCRIPT], text=True).split()
+    assert [each for each in variables if "SAN_VERIFICATION" in each] == [
+        f"ETCD_{infix}PEER_SKIP_CLIENT_SAN_VERIFICATION=true"
+    ]
+
+
 @pytest.mark.parametrize("port", [7790, 7791, 7792])
 def test_port_in_use_is_found_before_anything_is_written(trial, root, port):
     with socket.create_server((trial[1], port)):

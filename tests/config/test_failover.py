@@ -22,12 +22,16 @@ PACEMAKER = 'engine = "pacemaker"'
 HOSTS = [f"10.0.0.{number}:7791" for number in range(1, 9)]
 THREE = endpoints(*HOSTS[:3])
 LOOPBACK = endpoints("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", scheme="http")
+USER = 'user = "repl"'
 GOOD = (ETCD, THREE, CERTIFICATES)
 
 
 @pytest.fixture
 def folder(tmp_path):
     make_certificates(tmp_path / "voter", "alpha")
+    passwords = {"password": b"p w\n", "empty": b"\n", "lines": b"p\nw", "binary": b"\xff"}
+    for name, data in passwords.items():
+        (tmp_path / name).write_bytes(data)
     return tmp_path
 
 
@@ -41,6 +45,7 @@ def folder(tmp_path):
         config(ETCD, CERTIFICATES, endpoints(*HOSTS[:4], "10.0.0.1:7792")),
         config(ETCD, CERTIFICATES, endpoints("[fd00::1]:7791", "b.example:7791", HOSTS[0])),
         config(ETCD, LOOPBACK),
+        config(*GOOD, USER, 'password_file = "password"'),
         config(PACEMAKER, "lease_s = 1", "fence_after_s = 30"),
         # Switching the engine off takes one line.
         config('engine = "manual"', THREE, 'certificates = "gone"', volume='prefer = "alpha"'),
@@ -54,6 +59,14 @@ def test_accepted(folder, text):
     ("text", "key"),
     [
         (config('engine = "zookeeper"'), "failover.engine"),
+        (config(*GOOD, USER), "failover.password_file"),
+        (config(*GOOD, 'password_file = "password"'), "failover.user"),
+        (config(*GOOD, 'user = ""', 'password_file = "password"'), "failover.user"),
+        *(
+            (config(*GOOD, USER, f'password_file = "{name}"'), "failover.password_file")
+            for name in ("missing", "empty", "lines", "binary")
+        ),
+        (config(PACEMAKER, USER), "failover.user"),
         (config(ETCD), "failover.endpoints"),
         (config(ETCD, CERTIFICATES, endpoints(*HOSTS[:2])), "failover.endpoints"),
         (config(ETCD, CERTIFICATES, endpoints(*HOSTS)), "failover.endpoints"),

@@ -4,6 +4,7 @@ The machines are roots in one folder, and run the commands that `cluster join --
 """
 
 import contextlib
+import json
 import os
 import shlex
 import shutil
@@ -17,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from repl.api.client import Client
-from repl.cluster import files, membership
+from repl.cluster import files, host, membership, voter
 from repl.errors import ReplError
 from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
 from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_for
@@ -128,7 +129,29 @@ def trial(monkeypatch):
                 print(log.name, *log.read_text().splitlines()[-25:], sep="\n")
 
 
-def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial):
+def test_status_on_the_witness_reports_its_voter(trial):
+    def replctl(*arguments):
+        socket = trial.client("witness").socket_path
+        command = ["replctl", "--socket", socket, *arguments]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    def problem():
+        found = json.loads(replctl("--json", "status").stdout)["voter"]["problem"]
+        return found and found["code"]
+
+    trial.join("witness")
+    assert (problem(), replctl("status", "--check").returncode) == ("VOTER_DOWN", 10)
+    trial.join("alpha", daemon=False)
+    wait_for(lambda: problem() is None)
+    assert replctl("status", "--check").returncode == 0
+    trial.kill("witness")
+    assert "systemctl start repl-voter" in replctl("status").stdout
+    for arguments in (("failover", "status"), ("status", "r0")):
+        refused = replctl(*arguments)
+        assert refused.returncode == 3 and "alpha or beta" in refused.stderr
+
+
+def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial, monkeypatch):
     for name in NAMES:
         trial.join(name, daemon=False)
     trial.wait_voters(trial.addresses)
@@ -142,6 +165,10 @@ def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial):
     done("replace", "witness", "--dir", trial.directory)
     # As after an interruption.
     done("replace", "witness", "--dir", trial.directory)
+    with monkeypatch.context() as patch:
+        patch.setattr(voter, "ETCD_VERSION_MIN", (3, 0))
+        patch.setattr(host, "etcd_version", lambda: (3, 3))
+        assert refusal(*trial.joining("witness")) == "CLUSTER_ETCD_TOO_OLD"
     trial.join("witness")
     trial.wait_voters(trial.addresses)
     trial.kill("alpha")

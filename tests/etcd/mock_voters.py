@@ -10,6 +10,7 @@ from repl.etcd.client import EtcdClient
 
 RANGE, TXN = "/v3/kv/range", "/v3/kv/txn"
 STATUS, MEMBERS = "/v3/maintenance/status", "/v3/cluster/member/list"
+LOGIN, METRICS = "/v3/auth/authenticate", "/metrics"
 #: In place of an answer: keep the connection open and say nothing.
 SILENCE = object()
 
@@ -30,6 +31,7 @@ class MockVoter:
         self.header = {"cluster_id": "7", "member_id": str(number)}
         members = [{"ID": str(each)} for each in range(count)]
         self.answers = {RANGE: {}, STATUS: {"leader": "1"}, MEMBERS: {"members": members}}
+        self.answers[METRICS] = http(b"", 404)
         self.asked = []
         self.endpoint = ""
 
@@ -37,7 +39,8 @@ class MockVoter:
         with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode().lower().split()
-                await reader.readexactly(int(head[head.index("content-length:") + 1]))
+                if head[0] == "post":
+                    await reader.readexactly(int(head[head.index("content-length:") + 1]))
                 self.asked.append(head[1])
                 answer = self.answers[head[1]]
                 if isinstance(answer, list):

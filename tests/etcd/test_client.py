@@ -1,13 +1,15 @@
 """The etcd client against voters that answer nonsense, stay silent or belong to other clusters."""
 
+import asyncio
 import base64
 
 import pytest
 import uvloop
 
+from repl.config.failover import Login
 from repl.etcd import client as client_module
-from repl.etcd.client import EtcdError
-from tests.etcd.mock_voters import RANGE, SILENCE, TXN, http, mock_voters
+from repl.etcd.causes import EtcdError
+from tests.etcd.mock_voters import LOGIN, RANGE, SILENCE, TXN, http, mock_voters
 
 
 def encoded(text):
@@ -126,5 +128,54 @@ def test_only_the_cluster_of_most_endpoints_is_believed():
             voters[2].header["cluster_id"], voters[2].answers[RANGE] = "b", holding("b")
             assert await client.read("k") == "b"
             assert await client.swap("k", "b", "w")
+
+    uvloop.run(scenario())
+
+
+NO_LOGIN = http({"message": "etcdserver: user name is empty"}, 400)
+
+
+def test_requests_share_one_login_and_a_swap_is_repeated_after_it():
+    async def scenario():
+        async with mock_voters(1) as ((voter,), client, _):
+            client.use_login(Login("repl", "hunter22"))
+            expired = http({"message": "etcdserver: invalid auth token"}, 401)
+            voter.answers |= {RANGE: [*[NO_LOGIN] * 5, {}], TXN: [expired, SWAPPED]}
+            voter.answers[LOGIN] = [{"token": "a.1"}, {"token": "b.2"}]
+            assert await asyncio.gather(*(client.read("k") for _ in range(5))) == [None] * 5
+            assert await client.swap("k", None, "v")
+            assert voter.asked.count(LOGIN) == 2
+
+    uvloop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [http(b"? hunter22", 400), http({"message": "? hunter22"}, 400), {"token": "hunter22\n"}],
+    ids=case_id,
+)
+def test_error_never_repeats_the_password(answer):
+    async def scenario():
+        async with mock_voters(1) as ((voter,), client, _):
+            client.use_login(login := Login("repl", "hunter22"))
+            voter.answers |= {RANGE: NO_LOGIN, LOGIN: answer}
+            with pytest.raises(EtcdError) as failure:
+                await client.read("k")
+            assert "hunter22" not in f"{failure.value} {login}"
+
+    uvloop.run(scenario())
+
+
+def test_refused_login_is_not_repeated_at_once_unless_the_password_is_new():
+    async def scenario():
+        async with mock_voters(1) as ((voter,), client, _):
+            refused = http({"message": "etcdserver: authentication failed"}, 400)
+            voter.answers |= {RANGE: NO_LOGIN, LOGIN: refused}
+            for password in ("a", "a", "a", "b"):
+                client.use_login(Login("repl", password))
+                with pytest.raises(EtcdError) as failure:
+                    await client.read("k")
+                assert "password_file" in failure.value.remedy
+            assert voter.asked.count(LOGIN) == 2
 
     uvloop.run(scenario())

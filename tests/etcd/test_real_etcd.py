@@ -5,20 +5,22 @@ import contextlib
 import shutil
 import signal
 import subprocess
+from functools import partial
 
 import pytest
 import uvloop
 
 from repl.config.addresses import parse_address
-from repl.config.failover import Endpoint, FailoverSettings
+from repl.config.failover import Endpoint, FailoverSettings, Login
 from repl.core.failover.register import sign_of_restore
-from repl.etcd.client import EtcdClient, EtcdError, client_context
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
 from repl.tls.files import TlsFiles
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS, STATE_DEADLINE_S
-from tests.support.etcd import ETCD, Voters
+from tests.support.etcd import ETCD, Voters, enabling_authentication
 
 
 async def eventually(ask, is_wanted=lambda _: True):
@@ -170,7 +172,7 @@ def test_replaced_voter_shows_no_restore():
 def test_tls_errors_name_their_cause(tmp_path):
     ours = make_certificates(tmp_path / "ours", "alpha")
     other = make_certificates(tmp_path / "other", "alpha")
-    port, plain, peer = (PORTS.take() for _ in range(3))
+    port, plain = PORTS.take(), PORTS.take()
 
     async def read(endpoint, authority=ours, own=ours):
         files = TlsFiles(f"{own}/alpha.crt", f"{own}/alpha.key", f"{authority}/ca.crt")
@@ -197,16 +199,91 @@ def test_tls_errors_name_their_cause(tmp_path):
             assert cause in str(failure.value).partition(": ")[2]
 
     urls = f"https://127.0.0.1:{port},https://127.0.0.2:{port},http://127.0.0.1:{plain}"
+    with lone_voter(ours, "alpha", urls):
+        uvloop.run(scenario())
+
+
+@contextlib.contextmanager
+def lone_voter(folder, certificate, urls, *flags):
+    """Run an etcd of one voter, which demands certificates of the CA in `folder`."""
+    peer = f"http://127.0.0.1:{PORTS.take()}"
     command = [
-        *(ETCD, f"--data-dir={tmp_path}/data", f"--listen-peer-urls=http://127.0.0.1:{peer}"),
-        f"--initial-advertise-peer-urls=http://127.0.0.1:{peer}",
-        f"--initial-cluster=default=http://127.0.0.1:{peer}",
+        *(ETCD, f"--data-dir={folder}/data", f"--listen-peer-urls={peer}", *flags),
+        *(f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=default={peer}"),
         *(f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}", "--client-cert-auth"),
-        *(f"--cert-file={ours}/alpha.crt", f"--key-file={ours}/alpha.key"),
-        f"--trusted-ca-file={ours}/ca.crt",
+        *(f"--cert-file={folder}/{certificate}.crt", f"--key-file={folder}/{certificate}.key"),
+        f"--trusted-ca-file={folder}/ca.crt",
     ]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as voter:
         try:
-            uvloop.run(scenario())
+            yield
         finally:
             voter.kill()
+
+
+def certify(folder, name, subject, use):
+    """Make a certificate for loopback as an operator's own CA might."""
+    command = [
+        *("openssl", "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"),
+        *("-nodes", "-keyout", f"{name}.key", "-out", f"{name}.crt", "-subj", subject),
+        *("-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:false"),
+        *("-addext", f"extendedKeyUsage={use}", "-addext", "subjectAltName=IP:127.0.0.1"),
+    ]
+    subprocess.run(command, cwd=folder, check=True, capture_output=True)
+
+
+async def remedy_of(endpoint, folder, name="alpha", login=None, key="/repl/k"):
+    """Read a missing key. Return the remedy of the error, or None if the read works."""
+    files = TlsFiles(f"{folder}/{name}.crt", f"{folder}/{name}.key", f"{folder}/ca.crt")
+    client = EtcdClient([endpoint], client_context(files), patience_s=STATE_DEADLINE_S)
+    client.use_login(login)
+    try:
+        return await client.read(key)
+    except EtcdError as error:
+        print(error)
+        return error.remedy
+    finally:
+        await client.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("use", "flags", "remedy"),
+    [
+        ("serverAuth", [], "clientAuth"),
+        ("serverAuth,clientAuth", ["--enable-grpc-gateway=false"], "enable-grpc-gateway"),
+    ],
+)
+def test_gateway_that_does_not_work_gets_its_remedy(tmp_path, use, flags, remedy):
+    folder, endpoint = make_certificates(tmp_path, "alpha"), f"https://127.0.0.1:{PORTS.take()}"
+    certify(folder, "voter", "/CN=voter", use)
+
+    async def scenario():
+        await eventually(lambda: remedy_of(endpoint, folder), bool)
+        for _ in range(20):
+            assert remedy in await remedy_of(endpoint, folder)
+
+    with lone_voter(folder, "voter", endpoint, *flags):
+        uvloop.run(scenario())
+
+
+@pytest.mark.slow
+def test_each_step_to_a_working_login_is_advised(tmp_path):
+    folder, endpoint = make_certificates(tmp_path, "alpha"), f"https://127.0.0.1:{PORTS.take()}"
+    certify(folder, "nameless", "/O=repl", "clientAuth")
+    good, ask = Login("repl", "a pässword"), partial(remedy_of, endpoint, folder)
+    etcdctl = [ETCD.with_name("etcdctl"), f"--endpoints={endpoint}", f"--cacert={folder}/ca.crt"]
+    etcdctl += [f"--cert={folder}/alpha.crt", f"--key={folder}/alpha.key"]
+
+    async def scenario():
+        await eventually(lambda: ask("alpha", good), lambda remedy: remedy is None)
+        for command in enabling_authentication(good.password):
+            await asyncio.to_thread(subprocess.run, [*etcdctl, *command], check=True)
+        assert "without a CN" in await ask("alpha", good)
+        assert "password_file" in await ask("nameless")
+        assert "password_file" in await ask("nameless", Login("repl", "wrong"))
+        assert "grant-permission" in await ask("nameless", good, "/other/k")
+        assert await ask("nameless", good) is None
+
+    with lone_voter(folder, "alpha", endpoint):
+        uvloop.run(scenario())

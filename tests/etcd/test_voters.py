@@ -1,10 +1,13 @@
 """Which blockers and events the watch derives from the voters' answers."""
 
+from types import SimpleNamespace
+
 import pytest
 import uvloop
 
+from repl.etcd import voters as voters_module
 from repl.etcd.voters import FAILURES_UNTIL_DOWN, VoterWatch
-from tests.etcd.mock_voters import MEMBERS, STATUS, http, mock_voters
+from tests.etcd.mock_voters import MEMBERS, METRICS, STATUS, http, mock_voters
 
 
 def members(*ids, learner=None):
@@ -95,5 +98,66 @@ def test_voter_is_down_until_it_answers_and_after_repeated_failures():
             assert (await poll(watch, voters, 3), events) == (["VOTER_DOWN"], ["VOTER_LOST"])
             voters[0].answers[STATUS] = healthy
             assert (await poll(watch, voters), events) == ([], ["VOTER_LOST", "VOTER_BACK"])
+
+    uvloop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("index_at", "is_behind"),
+    [
+        pytest.param(lambda _voter, _s: 9, False, id="idle"),
+        pytest.param(lambda _voter, s: 9 + s // 10, False, id="rare-writes"),
+        pytest.param(lambda voter, s: 5000 * (s + 2 - voter), False, id="busy-and-a-little-late"),
+        pytest.param(lambda _voter, s: 900 + s if s < 20 else s, False, id="restored"),
+        pytest.param(lambda voter, s: 9 if voter == 2 else 9 + s // 30, True, id="lacks-one-entry"),
+        pytest.param(lambda voter, s: 99 + s - (8 if voter == 2 else 0), True, id="always-late"),
+    ],
+)
+def test_only_a_voter_that_stays_behind_is_a_blocker(monkeypatch, index_at, is_behind):
+    async def scenario():
+        async with mock_voters() as (voters, client, settings):
+            events = []
+            watch = VoterWatch(client, settings, lambda code, _text, **_: events.append(code))
+
+            async def run(seconds, index_at):
+                for _ in range(seconds):
+                    for number, voter in enumerate(voters):
+                        voter.answers[STATUS]["raftIndex"] = str(index_at(number, clock.now_s))
+                        await watch.poll(voter.endpoint)
+                    clock.now_s += 1
+                return [blocker.code for blocker in watch.blockers()]
+
+            assert await run(40, index_at) == ["VOTER_BEHIND"] * is_behind
+            assert events == ["VOTER_LOST"] * is_behind
+            assert all(voters[2].endpoint in blocker.why for blocker in watch.blockers())
+            assert await run(1, lambda *_: 1 << 40) == []
+
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(voters_module, "time", clock)
+    uvloop.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "quota", "warns"),
+    [
+        (1 << 30, None, False),
+        (1800 << 20, None, True),
+        (1800 << 20, "8.589934592e+09", False),
+        (1800 << 20, "1.2.3", True),
+        (15 << 20, "1.6777216e+07", True),
+    ],
+)
+def test_database_near_its_quota_is_a_warning_and_no_blocker(size_bytes, quota, warns):
+    async def scenario():
+        async with mock_voters() as (voters, client, settings):
+            voters[0].answers[STATUS]["dbSize"] = str(size_bytes)
+            if quota is not None:
+                page = f"a 1\netcd_server_quota_backend_bytes {quota}\n"
+                voters[0].answers[METRICS] = http(page.encode())
+            events = []
+            watch = VoterWatch(client, settings, lambda code, _text, **_: events.append(code))
+            assert await poll(watch, voters) == []
+            assert events == ["VOTER_FILLING"] * warns
+            assert [bool(voter["warning"]) for voter in watch.voters()] == [warns, False, False]
 
     uvloop.run(scenario())

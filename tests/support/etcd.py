@@ -6,9 +6,11 @@ with Voters.make() as voters, Pair.make() as pair:
 """
 
 import contextlib
+import json
 import shutil
 import subprocess
 import tempfile
+import urllib.request
 from pathlib import Path
 
 from tests.support.daemon import PORTS, ROOT, wait_for
@@ -70,10 +72,16 @@ class Voters:
             "--initial-cluster=" + ",".join(f"v{n}={url}" for n, url in enumerate(self.peer_urls)),
         ]
 
-    def etcdctl(self, *arguments):
-        """Run `etcdctl` against the first voter."""
+    def etcdctl(self, *arguments, check=True):
+        """Run `etcdctl` against the first voter, and return whether it succeeded."""
         command = [ETCD.with_name("etcdctl"), f"--endpoints={self.endpoints[0]}", *arguments]
-        subprocess.run(command, check=True, capture_output=True)
+        return not subprocess.run(command, check=check, capture_output=True).returncode
+
+    def database_bytes(self):
+        """Return the first voter's `dbSize`."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"{self.endpoints[0]}/v3/maintenance/status", b"{}") as answer:
+            return int(json.load(answer)["dbSize"])
 
     def kill(self, *numbers):
         for number in set(numbers or range(3)) & set(self._processes):
@@ -93,6 +101,19 @@ class Voters:
             if snapshot is not None:
                 self.etcdctl("snapshot", "restore", snapshot, *self._identity(number))
         self.start()
+
+
+def enabling_authentication(password):
+    """Return the `etcdctl` commands after which only the user `repl` may use `/repl/`."""
+    return [
+        ("user", "add", "root:unused"),
+        ("user", "grant-role", "root", "root"),
+        ("user", "add", f"repl:{password}"),
+        ("role", "add", "repl"),
+        ("role", "grant-permission", "repl", "--prefix", "readwrite", "/repl/"),
+        ("user", "grant-role", "repl", "repl"),
+        ("auth", "enable"),
+    ]
 
 
 def wait_ready(pair):

@@ -4,8 +4,8 @@ from repl.api.remedies import NOTHING
 
 _PASSING = "It ends within seconds once both nodes are in sync and reach the arbiter."
 _VOTER = (
-    "Run `systemctl status repl-voter` on the voter's machine. Start it, or repair the network or "
-    "the certificate that the text names."
+    "Run `systemctl status repl-voter` on the voter's machine. Start it, or repair what the text "
+    "names: the network, a certificate, the login or its disk."
 )
 
 REMEDIES = {
@@ -35,8 +35,8 @@ REMEDIES = {
     "RECORD_SHARED": "Give the clone its own `[failover] prefix`. If the original reports it, "
     "then restart repld on its secondary.",
     "FAILOVER_NO_RECORD": "Run the command on the primary.",
-    "ARBITER_UNREACHABLE": "`replctl failover status` gives the cause. Start a majority of etcd's "
-    "voters, or Pacemaker on this node.",
+    "ARBITER_UNREACHABLE": "`replctl failover status` gives the cause and its remedy. Mostly, "
+    "that is to start a majority of etcd's voters, or Pacemaker on this node.",
     "CLAIM_GRANTED": "Find out why the peer was lost, and bring it back. Until it is in sync, "
     "only this node has the new writes.",
     "ARBITER_REACHABLE": NOTHING,
@@ -50,7 +50,11 @@ REMEDIES = {
         ("VOTERS_DIFFER", "VOTERS_SPLIT"),
         "Make `[failover] endpoints` list each voter of one etcd cluster, on both nodes.",
     ),
-    "VOTER_ALARM": "For `NOSPACE`, compact and defragment etcd, and run `etcdctl alarm disarm`.",
+    "VOTER_BEHIND": "Check the disk under that voter's data, and its link to the other voters.",
+    "VOTER_ALARM": "For `NOSPACE`, compact and defragment etcd, and run `etcdctl alarm disarm`. "
+    "For `CORRUPT`, replace the voter that `etcdctl alarm list` names.",
+    "VOTER_FILLING": "Compact and defragment etcd with the commands that `replctl status` gives. "
+    "Then start the voters with `--auto-compaction-retention=1h`.",
     "VOTERS_ON_LOOPBACK": "Unless this is a trial, run the voters on three machines.",
     "VOTER_BACK": NOTHING,
     # Pacemaker.
@@ -86,6 +90,7 @@ REMEDIES = {
     "`replctl cluster replace NAME=IP`.",
     "CLUSTER_CONFLICT": "The message names the difference. If the bundle is right, join with "
     "`--overwrite`.",
+    "CLUSTER_ETCD_TOO_OLD": "Install the version of etcd that the message names, and join again.",
     "CLUSTER_VOTER_LOST": "Run `replctl cluster replace NAME` in the cluster's directory, and join "
     "with the new bundle.",
     "CLUSTER_MACHINE_ALIVE": "Check the name. To replace that machine anyway, first run "

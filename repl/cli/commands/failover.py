@@ -97,7 +97,8 @@ def _render(report: dict[str, Any]) -> str:
     if report["prefer"]:
         facts.append(f"prefers {report['prefer']}")
     verdict = "a failover would work" if report["ready"] else "no automatic failover now"
-    if {blocker["code"] for blocker in report["blockers"]} == {"VOTER_DOWN"}:
+    codes = {blocker["code"] for blocker in report["blockers"]}
+    if codes and codes <= {"VOTER_DOWN", "VOTER_BEHIND"}:
         # A crash of the daemon takes no voter with it, and may still fail over.
         verdict = "no automatic failover if a machine is lost"
     lines = [f"{report['name']}: {verdict} ({', '.join(facts)})"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,9 +11,13 @@ from repl.api import health
 from repl.api.status import Node, read_node
 from repl.cli import names
 from repl.cli.output import Session, pass_session
-from repl.cli.render.status import render_status
+from repl.cli.render.status import render_status, render_witness
+from repl.cli.witness import no_daemon_on, witness_at
 from repl.errors import NoSuchThing
 from repl.sanitize import one_line
+
+if TYPE_CHECKING:
+    from repl.cluster.witness import Witness
 
 INTERVAL_S = 1.0
 
@@ -42,7 +46,7 @@ def status(
     """Show the volumes, and what to do next.
 
     The verdict comes first: OK, DEGRADED or CRITICAL. With --watch and --json, each reading is one
-    line of JSON.
+    line of JSON. On a witness, this shows its voter.
     """
     _check_options(check, watch, interval_s)
 
@@ -50,6 +54,10 @@ def status(
         reply = session.client.status()
         return reply if volume is None else _only(reply, volume)
 
+    if (witness := witness_at(session.client.socket_path)) is not None:
+        if volume is not None or watch:
+            raise no_daemon_on(witness)
+        return _report_witness(session, witness, check)
     if watch:
         from repl.cli.watch import watch_status
 
@@ -88,6 +96,32 @@ def _check(session: Session, node: Node) -> int:
     else:
         session.data(one_line(line))
     return level.value
+
+
+def _report_witness(session: Session, witness: Witness, check: bool) -> int:
+    problem, name = witness.find_problem(), witness.machine.name
+    is_usable = problem is None or problem["code"] not in ("VOTER_DOWN", "VOTER_BEHIND")
+    if problem is None:
+        sentence = f"the voter of this witness works for {' and '.join(witness.nodes)}."
+        finding = health.Finding(health.Level.OK, sentence)
+    else:
+        finding = health.Finding(health.Level.DEGRADED, f"{problem['why']}.")
+    level, line = finding.level, f"{finding.level.name} {finding.sentence}"
+    found: dict[str, Any] = {"node": name, "witness": True, "volumes": []}
+    if check and session.as_json:
+        verdict = {"level": level.name.lower(), "exit_status": level.value, "sentence": line}
+        session.object(found | verdict)
+    elif check:
+        session.data(one_line(line))
+    elif session.as_json:
+        voter = {"endpoint": witness.machine.client_url, "usable": is_usable, "problem": problem}
+        session.object(found | {"voter": voter, "health": finding.to_json()})
+    else:
+        lines = [("Voter", witness.machine.client_url)]
+        if problem is not None:
+            lines.append(("Next", f"{problem['next']}  [{problem['code']}]"))
+        session.data(render_witness(name, finding, lines, sys.stdout), styled=True)
+    return level.value if check else 0
 
 
 def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:

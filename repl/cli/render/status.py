@@ -10,7 +10,7 @@ from typing import TextIO
 
 from repl import units
 from repl.api import health, wording
-from repl.api.health import Level
+from repl.api.health import Finding, Level
 from repl.api.progress import describe, describe_verify, percent
 from repl.api.schema import NodeStatus, conform
 from repl.api.status import Node, Peer, Volume, read_node
@@ -40,7 +40,7 @@ def render_status(
     """
     node, page = read_node(status), Page(stream)
     fields = conform(NodeStatus, status) if verbose else None
-    _add_headline(page, node)
+    _add_headline(page, node, health.judge_node(node))
     names = [node.name, *(peer.name for volume in node.volumes for peer in volume.peers)]
     cells = max([_LABEL_CELLS, *(n for n in map(len, names) if n <= _LABEL_CELLS_MAX)])
     if fields is not None:
@@ -63,8 +63,15 @@ def render_status(
     return page.text()
 
 
-def _add_headline(page: Page, node: Node) -> None:
-    verdict = health.judge_node(node)
+def render_witness(name: str, verdict: Finding, lines: Iterable[Line], stream: TextIO) -> str:
+    """Return the status of a witness as text."""
+    page = Page(stream)
+    _add_headline(page, Node(name, ()), verdict)
+    _add_lines(page, _LABEL_CELLS, lines)
+    return page.text()
+
+
+def _add_headline(page: Page, node: Node, verdict: Finding) -> None:
     label, sentence = f" {verdict.level.name}  ", one_line(verdict.sentence)
     right = f"node {one_line(node.name)}"
     if node.uptime_s is not None:

@@ -6,17 +6,19 @@ It decides nothing. The rules are in the core, which expects that results may be
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus, VoterStatus
 from repl.background import spawn
-from repl.config.failover import FailoverSettings
+from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import RegisterRequest, RegisterResult
 from repl.errors import ConfigInvalid
-from repl.etcd.client import EtcdClient, EtcdError, client_context
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
 from repl.node.supervisor import file_work
@@ -30,6 +32,14 @@ PATIENCE_MAX_S: Final = 4.0
 POSITION_DEADLINE_S: Final = 4.5
 
 
+def _read_credentials(
+    settings: FailoverSettings, node: str
+) -> tuple[ssl.SSLContext | None, Login | None]:
+    """Read the files with which the node uses etcd. Raises OSError or ValueError."""
+    files = settings.tls_files(node)
+    return None if files is None else client_context(files), settings.read_login()
+
+
 class EtcdArbiter:
     """One node's use of etcd. Create it in a running loop, and `close` it.
 
@@ -39,11 +49,11 @@ class EtcdArbiter:
     def __init__(self, settings: FailoverSettings, node: str, emit: Callable[..., None]) -> None:
         self._prefix = settings.prefix
         self._node = node
-        files = settings.tls_files(node)
-        context = None if files is None else client_context(files)
+        context, login = _read_credentials(settings, node)
         # A long lease is for slow machines, where a TLS handshake can outlast a short timeout.
         patience_s = min(settings.lease_s / 2, PATIENCE_MAX_S)
         self._client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
+        self._client.use_login(login)
         self._meter = PositionMeter(self._client)
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch = VoterWatch(self._client, settings, emit)
@@ -70,17 +80,16 @@ class EtcdArbiter:
         return False
 
     async def prepare(self, config: Config, _undo: AsyncExitStack) -> Commit | None:
-        """Read the certificates for a reload. Only new connections to the voters use them."""
-        if (files := config.failover.tls_files(self._node)) is None:
-            return None
+        """Read the certificates and the password for a reload. Only new requests use them."""
         try:
-            context = await file_work.run(client_context, files)
-        except OSError as error:
-            what = f"Cannot use the certificates in {config.failover.certificates}."
+            context, login = await file_work.run(_read_credentials, config.failover, self._node)
+        except (OSError, ValueError) as error:
+            what = "Cannot use the certificates or the password of [failover]."
             raise ConfigInvalid(what, str(error), f"replctl config check {config.file}") from None
 
         async def commit() -> None:
             self._client.use_context(context)
+            self._client.use_login(login)
 
         return commit
 
@@ -105,7 +114,7 @@ class EtcdArbiter:
                 swapped = await self._client.swap(key, request.expected, request.value)
                 result = RegisterResult(number, swapped=swapped)
         except EtcdError as error:
-            result = RegisterResult(number, error=str(error))
+            result = RegisterResult(number, error=str(error), remedy=error.remedy)
         is_fresh = request.needs_fresh_position
         if not result.error and (request.value is None or (result.swapped and is_fresh)):
             with suppress(TimeoutError):

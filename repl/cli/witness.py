@@ -1,0 +1,35 @@
+"""What `replctl` does on a witness, where no daemon is meant to run."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from repl.errors import DaemonUnreachable
+
+if TYPE_CHECKING:
+    from repl.cluster.witness import Witness
+
+
+def witness_at(socket_path: str) -> Witness | None:
+    """Return the witness that is installed in place of a daemon with this control socket."""
+    if os.path.lexists(socket_path):
+        return None
+    from repl.cluster.witness import find_witness
+
+    return find_witness(socket_path)
+
+
+def explain_absence(socket_path: str) -> DaemonUnreachable | None:
+    """Return the error for a missing control socket, if this machine is a witness."""
+    witness = witness_at(socket_path)
+    return None if witness is None else no_daemon_on(witness)
+
+
+def no_daemon_on(witness: Witness) -> DaemonUnreachable:
+    """Return the error for a command that needs a daemon."""
+    return DaemonUnreachable(
+        f"This machine is the witness {witness.machine.name}.",
+        "it runs only a voter, and has no repld and no volumes",
+        f"run the command on {' or '.join(witness.nodes)}. To check the voter:  replctl status",
+    )
