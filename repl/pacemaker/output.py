@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 _ATTRIBUTE: Final = re.compile(r'^name="[^"]*" host="([^"]*)" value="(.*)"$', re.MULTILINE)
 #: The action "on" is unfencing.
 _FENCING_ACTIONS: Final = ("off", "reboot")
+_FIRST_OPTIONS: Final = "cib-bootstrap-options"
 #: Since Pacemaker 2.1.7, a node's `in_ccm` and `crmd` hold a time, or 0 while it is away.
 _AWAY: Final = ("false", "offline", "0")
 
@@ -66,6 +67,8 @@ class Summary:
     may_act: bool
     #: Each resource that Pacemaker manages, with a node on which it is active.
     managed: frozenset[tuple[str, str]]
+    #: This release's name for the option that switches fencing on. Pacemaker 3.0.2 has renamed it.
+    fencing_option: str = "stonith-enabled"
 
 
 def parse_history(text: str, node: str) -> History:
@@ -124,9 +127,11 @@ def parse_summary(text: str) -> Summary:
     if options is None or leader is None:
         raise PacemakerError("the output has no summary")
     resources = result.findall("resources//resource")
+    fencing_option = "fencing-enabled" if "fencing-enabled" in options.attrib else "stonith-enabled"
     return Summary(
+        fencing_option=fencing_option,
         nodes=frozenset(node.get("name", "") for node in result.iterfind("nodes/node")),
-        is_fencing_enabled=options.get("stonith-enabled") != "false",
+        is_fencing_enabled=options.get(fencing_option) != "false",
         has_fence_device=any(
             each.get("resource_agent", "").startswith("stonith:") and each.get("disabled") != "true"
             for each in resources
@@ -140,6 +145,16 @@ def parse_summary(text: str) -> Summary:
             for node in each.iterfind("node")
         ),
     )
+
+
+def parse_stays_off(text: str) -> bool:
+    """Read the CIB's `crm_config`. Return whether a fenced node is to stay switched off."""
+    # The first value counts, and Pacemaker reads this set before all others.
+    sets = sorted(_parse_xml(text, "crm_config"), key=lambda s: s.get("id") != _FIRST_OPTIONS)
+    for name in ("fencing-action", "stonith-action"):
+        for pair in (pair for each in sets for pair in each.iterfind(f"nvpair[@name='{name}']")):
+            return pair.get("value", "").lower() in ("off", "poweroff")
+    return False
 
 
 def describe_failure(stdout: str, stderr: str) -> str:

@@ -67,8 +67,13 @@ async def write_attribute(name: str, value: str, *, is_private: bool = False) ->
 
 
 async def fence(node: str) -> None:
-    """Have `node` rebooted, and return when it is fenced."""
-    await run(["stonith_admin", f"--reboot={node}", "--tag=repld"], FENCE_TIMEOUT_S)
+    """Have `node` rebooted or switched off, and return when it is fenced.
+
+    Only Pacemaker's scheduler reads `stonith-action`, so this function has to follow it.
+    """
+    options = await run(["cibadmin", "--query", "--scope=crm_config"])
+    action = "fence" if output.parse_stays_off(options) else "reboot"
+    await run(["stonith_admin", f"--{action}={node}", "--tag=repld"], FENCE_TIMEOUT_S)
 
 
 async def run(

@@ -16,12 +16,15 @@ from tests.pacemaker.captures import FOLDER
 from tests.support.attached import attaching_pair, frozen, mount_point, refusal, traces_of
 from tests.support.daemon import ROOT, wait_for
 from tests.support.lab_packages import with_packages
+from tests.support.pair import Pair
 from tests.support.probes import no_immutable_attribute, no_network_namespaces
+from tests.support.sickness import SICKNESSES
+from tests.support.small_disk import needs_loop
 
 AGENTS = ROOT / "deploy/pacemaker"
 PACEMAKER = ('engine = "pacemaker"',)
 CLONE = {"promoted_max": 1, "clone_max": 2, "clone_node_max": 1, "notify": "true"}
-ERROR, NOT_INSTALLED, NOT_CONFIGURED, NOT_RUNNING, PROMOTED = 1, 5, 6, 7, 8
+ERROR, NOT_INSTALLED, NOT_CONFIGURED, NOT_RUNNING, PROMOTED, FAILED_PROMOTED = 1, 5, 6, 7, 8, 9
 TOOLS = {
     "attrd_updater": 'echo "$*" >>"$0.calls"',
     "stonith_admin": f"cat {FOLDER}/history-empty.xml",
@@ -164,6 +167,42 @@ def test_stop_fails_while_a_daemon_that_cannot_be_asked_may_serve(small_pair):
     alpha.thaw()
     alpha.control.unlink()
     assert statuses(alpha, "monitor", "stop", timeout=1000) == [ERROR, ERROR]
+
+
+@pytest.mark.slow
+@needs_loop
+@pytest.mark.parametrize("is_peer_fit", [True, False])
+def test_primary_with_a_hung_disk_fails_only_beside_a_fit_peer_and_stops(is_peer_fit):
+    with Pair.make(timeouts={"disk_timeout_s": 3.0}) as pair:
+        alpha, beta = pair.nodes
+        faults = [SICKNESSES["disk hangs"].prepare(node, pair.mounts) for node in pair.nodes]
+        try:
+            start_promoted(pair)
+            for node in pair.nodes:
+                node.wait_volume(lambda v: v["failover"]["armed"], "is armed")
+            for fault in faults[:1] if is_peer_fit else faults:
+                fault.begin()
+            if is_peer_fit:
+                alpha.wait_volume(lambda v: v["fitness"]["withdrawn"], "has withdrawn")
+                assert statuses(alpha, "monitor", "demote", role="Promoted") == [FAILED_PROMOTED, 0]
+                assert statuses(beta, "promote", "monitor") == [0, PROMOTED]
+                secondary = alpha
+            else:
+                for node in pair.nodes:
+                    node.wait_volume(lambda v: not v["fitness"]["fit"], "is unfit")
+                assert statuses(alpha, "monitor", role="Promoted") == [PROMOTED]
+                secondary = beta
+            assert statuses(secondary, "monitor", role="Unpromoted") == [0]
+            assert secondary.volume()["failover"]["score"] is None
+            assert statuses(alpha, "stop", "monitor", timeout=60000) == [0, NOT_RUNNING]
+        finally:
+            for fault in faults:
+                fault.end()
+
+
+@pytest.mark.parametrize("agent", ["repl", "mount"])
+def test_agent_follows_ocf_1_1_and_ignores_further_arguments(agent):
+    assert b"<version>1.1<" in subprocess.check_output([AGENTS / agent, "meta-data", "more"])
 
 
 @pytest.mark.slow

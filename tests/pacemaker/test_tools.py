@@ -42,3 +42,25 @@ def test_cancelled_call_kills_its_tool(tmp_path):
 
     asyncio.run(cancel_when_running())
     wait_for(lambda: not Path("/proc", pid_file.read_text().strip()).exists())
+
+
+@pytest.mark.parametrize(
+    ("options", "flag"),
+    [
+        ({}, "--reboot=beta"),
+        ({"stonith-action": "off"}, "--fence=beta"),
+        ({"stonith-action": "poweroff"}, "--fence=beta"),
+        ({"fencing-action": "off"}, "--fence=beta"),
+        ({"stonith-action": "off", "fencing-action": "reboot"}, "--reboot=beta"),
+    ],
+)
+def test_fencing_follows_the_clusters_action(monkeypatch, options, flag):
+    async def run(command, *_timeout_s):
+        commands.append(command)
+        pairs = "".join(f'<nvpair name="{key}" value="{value}"/>' for key, value in options.items())
+        return f"<crm_config><cluster_property_set>{pairs}</cluster_property_set></crm_config>"
+
+    commands = []
+    monkeypatch.setattr(tools, "run", run)
+    asyncio.run(tools.fence("beta"))
+    assert flag in commands[-1]

@@ -231,7 +231,7 @@ class PacemakerLink:
         if summary is None or not peer:
             return
         if not summary.is_fencing_enabled:
-            advice = "crm_attribute --name stonith-enabled --update true"
+            advice = f"crm_attribute --name {summary.fencing_option} --update true"
             yield Blocker("FENCING_OFF", "Pacemaker's fencing is switched off", advice)
         elif not summary.has_fence_device:
             advice = "configure one; the agents are listed by:  stonith_admin --list-installed"

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.api.commands import VERBS, caller_gone
+from repl.api.schema import VolumeStatus
 from repl.background import spawn
 from repl.config.settings import Config
 from repl.errors import Refused, ReplError, TimedOut, UsageError
@@ -40,6 +41,11 @@ def move_advice(node: str) -> str:
     )
 
 
+def _gives_way(volume: VolumeStatus) -> bool:
+    fitness = volume.get("fitness")
+    return fitness is not None and fitness["gives_way"] and volume["problem"] is None
+
+
 class Resource:
     """The resource of one volume. `emit` takes an event's code, text and fields."""
 
@@ -61,6 +67,9 @@ class Resource:
         #: The role and the score that the worker last reported for the open volume.
         self._is_primary = False
         self._last_score: int | None = None
+        #: A monitor has reported that this primary gives way. With a score, Pacemaker would demote
+        #: it and promote it again.
+        self._has_given_way = False
         #: Since when the worker has been restarting, or waiting to resume its role.
         self._unsettled_since_s: float | None = None
         self._promotion: asyncio.Task[None] | None = None
@@ -104,8 +113,11 @@ class Resource:
         if action == "start":
             await self._lifecycle.start(BY, timeout_s, is_wanted)
         self._promote_if_unable_to_resume()
+        if _gives_way(self._worker.last_volume()):
+            self._has_given_way = True
+            self._on_status()
         score.repair()
-        if args.get("probe"):
+        if args.get("probe") or self._has_given_way:
             await score.wait_written(SCORE_WAIT_S)
         return self._state()
 
@@ -172,7 +184,8 @@ class Resource:
             return  # a restart of the worker must not move the role
         self._is_primary = volume["role"] == "primary" or volume.get("resume_pending", False)
         failover = volume.get("failover")
-        self._last_score = None if failover is None else failover["score"]
+        self._has_given_way &= _gives_way(volume)
+        self._last_score = None if failover is None or self._has_given_way else failover["score"]
         if self._score is not None:
             self._score.set(self._last_score)
 
@@ -190,8 +203,15 @@ class Resource:
         else:
             # A secondary with a failed disk only loses its score. A restart would not repair it.
             has_failed = bool(problem) or (self._is_primary and volume["disk_state"] == "failed")
-        role = "primary" if self._is_primary else "secondary"
-        return {"state": f"failed-{role}" if has_failed else role, "why": why}
+        role, fitness = "primary" if self._is_primary else "secondary", volume.get("fitness")
+        if fitness is not None and _gives_way(volume):
+            own = (each["why"] for each in fitness["ailments"] if each["node"] == self._node)
+            has_failed, why = True, next(own, why)
+        return {
+            "state": f"failed-{role}" if has_failed else role,
+            "why": why,
+            "withdrawn": fitness is not None and fitness["withdrawn"],
+        }
 
     # Notifications.
 

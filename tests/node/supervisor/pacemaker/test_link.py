@@ -75,6 +75,8 @@ class Cluster:
             history, self.reads = self.history, self.reads + 1
             await self.may_answer.wait()
             return history
+        if "--scope" in options:
+            return "<crm_config/>"
         if "--reboot" in options:
             self.reboots += 1
             if self.reboot_error:
@@ -271,6 +273,7 @@ async def test_failed_fencing_is_repeated_while_it_is_wanted(cluster, monkeypatc
     [
         ([], []),
         ([FENCING_OFF], ["FENCING_OFF"]),
+        ([('stonith-enabled="true"', 'fencing-enabled="false"')], ["FENCING_OFF"]),
         ([("stonith:fence_lab", "ocf:heartbeat:Dummy")], ["NO_FENCE_DEVICE"]),
         ([UNMANAGED], ["NOT_MANAGED"]),
         ([('<node name="beta"', '<node name="b.example"')], ["PEER_NOT_IN_CLUSTER"]),
@@ -340,3 +343,17 @@ async def test_monitor_raises_no_alarm_for_what_passes(
             c.workers["r0"].report(role, 10000)
             c.workers["r0"].report(**{"role": role, "score": 10000, **then})
             assert await c.act("monitor") == state
+
+
+@in_loop
+async def test_primary_that_gives_way_fails_its_monitor_and_has_no_score_meanwhile(cluster):
+    async with cluster() as c:
+        for gives_way, state, score in (
+            (False, "primary", "10000"),
+            (True, "failed-primary", ""),
+            (False, "primary", "10000"),
+        ):
+            fitness = {"gives_way": gives_way, "withdrawn": False, "ailments": []}
+            c.workers["r0"].report("primary", 10000, fitness=fitness)
+            assert await c.act("monitor") == state
+            assert c.attributes["master-r0"]["alpha"] == score
