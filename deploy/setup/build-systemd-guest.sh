@@ -53,7 +53,7 @@ debian_mirror() {
 
 install_debian() {
     local mirror
-    [[ -n $(debian_mirror) ]] || apt-get -q update
+    [[ -n $(debian_mirror) ]] || "$(dirname "$0")/await-apt.sh" apt-get -q update
     mirror=$(debian_mirror)
     [[ -n $mirror ]] || fail "apt knows no Debian mirror on this machine"
     eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"

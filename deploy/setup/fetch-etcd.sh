@@ -19,11 +19,12 @@ flock 9
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+update() { "$(dirname "$0")/await-apt.sh" apt-get -q update >>"$work/log"; }
 download() { (cd "$work" && apt-get -q download etcd-server etcd-client) >>"$work/log" 2>&1; }
 
 say "fetching etcd (12 MB)"
 # The lists may be missing, or older than the archive.
-if ! download && ! { apt-get -q update >>"$work/log" 2>&1 && download; }; then
+if ! download && ! { update && download; }; then
     tail -n 5 "$work/log" >&2
     say "apt gave no etcd-server. By hand: copy etcd and etcdctl into $folder, then"
     say "  touch $folder/complete"

@@ -36,6 +36,7 @@ current_package() {
     apt-cache depends "$META_PACKAGE" 2>/dev/null | awk '$1 == "Depends:" { print $2; exit }'
 }
 
+update() { "$(dirname "$0")/await-apt.sh" apt-get -q update >>"$work/log"; }
 download() {
     local package
     package=$(current_package)
@@ -45,7 +46,7 @@ download() {
 if [[ -z $given ]]; then
     say "fetching a kernel for the emulated machine of the tests (26 MB)"
     # The lists may be missing, or older than the archive.
-    if ! download && ! { apt-get -q update >>"$work/log" 2>&1 && download; }; then
+    if ! download && ! { update && download; }; then
         [[ ! -e $work/log ]] || tail -n 5 "$work/log" >&2
         say "apt gave no $META_PACKAGE. By hand: get the package that it depends on, then"
         say "  $0 $folder PACKAGE.deb"

@@ -15,6 +15,7 @@ work=$(mktemp -d "$folder/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
 # Debian 13 has a package for promtool alone.
+update() { "$(dirname "$0")/await-apt.sh" apt-get -q update >>"$work/log"; }
 download() {
     (cd "$work" && { apt-get -q download promtool || apt-get -q download prometheus; }) \
         >>"$work/log" 2>&1
@@ -22,7 +23,7 @@ download() {
 
 say "fetching promtool (20 MB)"
 # The lists may be missing, or older than the archive.
-if ! download && ! { apt-get -q update >>"$work/log" 2>&1 && download; }; then
+if ! download && ! { update && download; }; then
     tail -n 5 "$work/log" >&2
     say "apt gave no promtool. By hand: copy it into $folder"
     exit 1

@@ -31,6 +31,7 @@ rm -rf "$work"
 mkdir -p "$work"/{archives/partial,root/usr/{bin,sbin,lib,lib64,libexec,share},root/{etc,var/{lib,log}}}
 trap 'rm -rf "$work"' EXIT
 
+update() { "$(dirname "$0")/await-apt.sh" apt-get -q update >>"$work/log"; }
 download() {
     apt-get -q -y install --download-only --no-install-recommends --no-upgrade \
         -o Dir::Cache::archives="$work/archives" -o Debug::NoLocking=true \
@@ -39,7 +40,7 @@ download() {
 
 say "fetching Pacemaker and the recipes' servers (up to 100 MB); nothing is installed"
 # The lists may be missing, or older than the archive.
-if ! download && ! { apt-get -q update >>"$work/log" 2>&1 && download; }; then
+if ! download && ! { update && download; }; then
     tail -n 5 "$work/log" >&2
     say "apt could not download these packages: ${PACKAGES[*]}"
     say "run apt-get update as root, then run this again"

@@ -9,7 +9,7 @@
 #   setup.sh fuzz    also the coverage-guided fuzzer
 #
 # Missing Debian packages are installed through apt, as root or with a sudo that needs no password.
-# Otherwise the script prints the command that installs them.
+# Otherwise the script prints the command that installs them. It waits for another apt that runs.
 #
 # Packages of the benchmarks that cannot be installed are no failure: the benchmarks name them.
 #
@@ -117,9 +117,9 @@ install_packages() {
     say "installing Debian packages: ${missing[*]}"
     local log
     log=$(mktemp)
-    if ! { "${as_root[@]}" apt-get -q update &&
-        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
-            apt-get -q -y install --no-install-recommends "${missing[@]}"; } >"$log" 2>&1; then
+    local apt=(deploy/setup/await-apt.sh "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q)
+    if ! { "${apt[@]}" update &&
+        "${apt[@]}" -y install --no-install-recommends "${missing[@]}"; } >"$log"; then
         tail -n 20 "$log" >&2
         rm -f "$log"
         fail "apt failed (above). By hand, as root:  $by_hand"
