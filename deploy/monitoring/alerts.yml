@@ -1,6 +1,6 @@
 # Prometheus alert rules for repld. docs/operations/monitoring.md explains how to load them.
-# They expect a scrape job named "repl". With several pairs, give each pair's targets a label of its
-# own, such as cluster="a".
+# They expect a scrape job named "repl". With several pairs, give each pair's targets its own value
+# of the label `cluster`. Any other label may differ between the two nodes.
 groups:
   - name: repl-service
     rules:
@@ -28,7 +28,7 @@ groups:
           next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplNoPrimary
-        expr: max without (instance) (repl_volume_serving) == 0
+        expr: max by (job, cluster, volume) (repl_volume_serving) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -109,11 +109,13 @@ groups:
           summary: "A verify found that the replicas of {{ $labels.volume }} differ"
           next: "replctl verify {{ $labels.volume }} --show"
 
+      # repl-verify.timer may leave 49 days: it skips a volume that was verified within 14, and runs
+      # again after up to 35. A week is added for the verify itself.
       - alert: ReplVerifyOverdue
-        expr: time() - repl_verify_completed_timestamp_seconds > 40 * 86400
+        expr: time() - repl_verify_completed_timestamp_seconds > 56 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.volume }} was last verified over 40 days ago"
+          summary: "{{ $labels.volume }} was last verified over 8 weeks ago"
           next: "replctl verify {{ $labels.volume }}"
 
       - alert: ReplSectorsRepaired

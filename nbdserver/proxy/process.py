@@ -22,7 +22,7 @@ from collections import deque
 from typing import Any, Final, cast
 
 from nbdserver.linux import signals
-from nbdserver.linux.process import die_with_parent
+from nbdserver.linux.process import become_io_flusher, die_with_parent
 from nbdserver.net.event_loop import new_event_loop
 from nbdserver.net.listeners import SEND_BUFFER_BYTES, grow_send_buffer
 from nbdserver.proxy.pool import DRAIN_S, receive_packet
@@ -228,6 +228,8 @@ def main(argv: list[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     with contextlib.suppress(OSError):  # EOF on the channel also ends the proxy
         die_with_parent()
+    with contextlib.suppress(OSError):  # a client may be a block device of this machine
+        become_io_flusher()
     signals.ignore(signals.IGNORED_BY_PROXIES)
     loop = new_event_loop()
     asyncio.set_event_loop(loop)

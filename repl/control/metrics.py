@@ -52,6 +52,9 @@ from repl.api.schema import (
     VolumeStatus,
     WatchdogStatus,
 )
+from repl.control.server import http_logger
+from repl.control.web.access import is_loopback_host
+from repl.control.web.connections import Connections
 
 ROLES: Final = ("primary", "secondary")
 DISK_STATES: Final = (
@@ -706,6 +709,9 @@ METRICS: Final = (
 )
 
 
+_log = http_logger("repl.metrics")
+
+
 class VolumeCollector(Collector):
     """A collector that builds the metric families from the last known status."""
 
@@ -718,14 +724,21 @@ class VolumeCollector(Collector):
 
 
 class MetricsServer:
-    """The HTTP server for `GET /metrics`. Call `start`, `serve` for each socket, then `close`."""
+    """The HTTP server for `GET /metrics`. Call `start`, `serve` for each socket, then `close`.
 
-    def __init__(self, backend: Backend) -> None:
+    is_public: whether the configuration allows metrics beyond loopback now.
+    """
+
+    def __init__(self, backend: Backend, is_public: Callable[[], bool] = lambda: False) -> None:
+        self._is_public = is_public
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(VolumeCollector(backend))
         application = web.Application()
         application.add_routes([web.get("/metrics", self._metrics)])
-        self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S)
+        self._runner = web.AppRunner(
+            application, access_log=None, logger=_log, shutdown_timeout=CLOSE_TIMEOUT_S
+        )
+        self._connections = Connections(self._protocol, lambda: None, lambda: None)
         self._page = b""
         self._page_until_s = 0.0
 
@@ -733,20 +746,29 @@ class MetricsServer:
         await self._runner.setup()
 
     async def serve(self, listening: socket.socket) -> None:
-        """Accept scrapers on a listening socket until cancelled."""
-        assert self._runner.server is not None, "call `start` first"
-        loop = asyncio.get_running_loop()
-        server = await loop.create_server(self._runner.server, sock=listening)
+        """Accept scrapers on a listening socket until cancelled, then close the connections."""
         try:
-            await loop.create_future()
+            await self._connections.serve(listening)
         finally:
-            server.close()
+            self._connections.close_all()
 
     async def close(self) -> None:
         """Close the connections. Cancel `serve` first. Idempotent."""
         await self._runner.cleanup()
 
-    async def _metrics(self, _request: web.Request) -> web.Response:
+    def _protocol(self) -> asyncio.Protocol:
+        assert self._runner.server is not None, "call `start` first"
+        return self._runner.server()
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        # As for the web page: another site can make its own name resolve to 127.0.0.1. A browser
+        # always sends the header.
+        if not (self._is_public() or is_loopback_host(request.headers.get("Host", "localhost"))):
+            raise web.HTTPMisdirectedRequest(
+                text="Scrape this address as localhost or 127.0.0.1. Another host name needs "
+                "[node] metrics_public.\n"
+            )
+        self._connections.on_used(request.protocol)
         now_s = time.monotonic()
         if now_s >= self._page_until_s:
             self._page, self._page_until_s = generate_latest(self._registry), now_s + PAGE_S

@@ -26,6 +26,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 import repl
 from repl import build
@@ -50,7 +51,18 @@ CLOSE_TIMEOUT_S: Final = 2.0
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-_log = logging.getLogger("repl.control")
+
+def http_logger(name: str) -> logging.Logger:
+    """Return a logger for an HTTP server. It leaves out aiohttp's traceback of a malformed request.
+
+    Any client could flood the log with those.
+    """
+    log = logging.getLogger(name)
+    log.addFilter(lambda entry: not isinstance((entry.exc_info or (0, 0))[1], HttpProcessingError))
+    return log
+
+
+_log = http_logger("repl.control")
 
 
 class ControlServer:
@@ -65,7 +77,7 @@ class ControlServer:
         self._server: asyncio.AbstractServer | None = None
         self._has_readers = False
         self._runner = web.AppRunner(
-            self._application(), access_log=None, shutdown_timeout=CLOSE_TIMEOUT_S
+            self._application(), access_log=None, logger=_log, shutdown_timeout=CLOSE_TIMEOUT_S
         )
 
     async def start(self) -> None:

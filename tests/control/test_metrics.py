@@ -289,3 +289,35 @@ def test_events_are_counted_and_so_are_those_that_nobody_got() -> None:
         assert found[("repl_event_followers_dropped_total",)] == 6
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("target", "host", "is_public", "status"),
+    [
+        ("/metrics", "localhost:9790", False, 200),
+        ("/metrics", None, False, 200),
+        ("/metrics", "other.test", False, 421),
+        ("/metrics", "other.test", True, 200),
+        pytest.param("/" + "x" * 9000, "localhost", False, 400, id="overlong"),
+    ],
+)
+def test_guards_are_those_of_the_web_page(target, host, is_public, status, caplog) -> None:
+    async def scenario() -> None:
+        port = PORTS.take()
+        listener = listen_tcp(Endpoint("127.0.0.1", port))
+        server = MetricsServer(StatusBackend(), lambda: is_public)
+        await server.start()
+        serving = asyncio.create_task(server.serve(listener.sock))
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        header = f"Host: {host}\r\n" if host else ""
+        writer.write(f"GET {target} HTTP/1.0\r\n{header}\r\n".encode())
+        answer = await reader.read()
+        writer.close()
+        serving.cancel()
+        await asyncio.wait([serving])
+        await server.close()
+        listener.close()
+        assert int(answer.split()[1]) == status
+
+    run(scenario)
+    assert not caplog.records

@@ -64,7 +64,8 @@ TROUBLES = {
     "manual failover": ((), {(*VOLUME, "failover"): None}),
     "voter": (("ReplVoterLost",), {("voters", 0, "usable"): False}),
     "differ": (("ReplReplicasDiffer",), {(*VOLUME, "verify", "differing_bytes"): 512}),
-    "overdue": (("ReplVerifyOverdue",), {(*VOLUME, "verify", "verified_s"): -40 * DAY_S}),
+    "overdue": (("ReplVerifyOverdue",), {(*VOLUME, "verify", "verified_s"): -56 * DAY_S}),
+    "longest pause of the timer": ((), {(*VOLUME, "verify", "verified_s"): -(14 + 35 + 1) * DAY_S}),
     "never verified": ((), {(*VOLUME, "verify"): None}),
     "sectors": (
         ("ReplSectorsRepaired",),
@@ -167,6 +168,27 @@ def test_each_trouble_fires_exactly_its_alerts(tmp_path):
         for name, (alerts, changes) in TROUBLES.items()
     ]
     evaluate(tmp_path, cases)
+
+
+@pytest.mark.slow
+def test_primary_is_looked_for_in_the_whole_pair_whatever_labels_its_nodes_have(tmp_path):
+    serving = {("a", "alpha"): 1, ("a", "beta"): 0, ("b", "gamma"): 0, ("b", "delta"): 0}
+    series = [
+        {
+            "series": f'repl_volume_serving{{job="repl",volume="r0",cluster="{cluster}",'
+            f'instance="{node}",rack="{node}"}}',
+            "values": f"{value}x{MINUTES}",
+        }
+        for (cluster, node), value in serving.items()
+    ]
+    query = {
+        "expr": 'count by (cluster) (ALERTS{alertname="ReplNoPrimary",alertstate="firing"})',
+        "eval_time": f"{MINUTES}m",
+        "exp_samples": [{"labels": '{cluster="b"}', "value": 1}],
+    }
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}]
+    (tmp_path / "test.json").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
+    promtool("test", "rules", tmp_path / "test.json")
 
 
 @pytest.mark.slow

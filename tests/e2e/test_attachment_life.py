@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -16,7 +17,10 @@ from tests.support.attached import (
     traces_of,
 )
 from tests.support.daemon import ROOT, wait_for
+from tests.support.pair import Pair
+from tests.support.rebooting import AS_BOOTED
 from tests.support.released import released_tree
+from tests.support.services import configure, wait_services
 
 CONTENT = os.urandom(5 << 20)
 
@@ -42,6 +46,33 @@ def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
         assert traces.left() == []
         pair.alpha.ctl_ok("mount", "r0", str(here), *BY_FUSE)
         assert (here / "file").read_bytes() == CONTENT
+
+
+@pytest.mark.slow
+def test_device_of_the_fuse_driver_is_named_after_its_volume():
+    with attaching_pair() as pair:
+        here = mount_new(pair)
+        device = os.path.basename(traces_of(pair.alpha).record.device)
+        assert Path(f"/sys/block/{device}/loop/backing_file").read_text() == "/repl-volume-r0\n"
+        assert f"/repl-volume-r0 on {here} " in subprocess.check_output("mount", text=True)
+
+
+@pytest.mark.slow
+def test_daemon_with_another_boot_id_than_replctl_adopts_its_mount(make_lab):
+    """So it is in a container whose boot id the unit's own /proc does not show."""
+    lab = make_lab()
+    (other := lab.folder / "other_boot_id").write_text("of the host")
+    for node in lab.nodes:
+        node.machine.call("sh", "-c", "mount --make-rshared / && mkdir /srv/d").check_returncode()
+        unshare = ("unshare", "--mount", "--propagation", "slave")
+        node.wrapper = (*unshare, "sh", "-c", AS_BOOTED, "sh", str(other))
+        configure(node, "mount:/srv/d")
+    lab.start_voters()
+    Pair.start(lab)
+    wait_services(lab.alpha, "unformatted")
+    lab.alpha.ctl_ok("mount", "r0", "/srv/d", "--mkfs", "ext4", *BY_FUSE)
+    wait_services(lab.alpha, "running", blockers=[])
+    assert lab.alpha.volume()["attachment"]["mount_points"] == ["/srv/d"]
 
 
 @pytest.mark.slow

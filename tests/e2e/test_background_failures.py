@@ -101,3 +101,18 @@ def test_other_failures_are_logged_while_the_daemon_runs_on(start_with, program,
     else:
         node.wait_open()
     assert node.stop() == 0
+
+
+NOTE_FLUSHER = """
+import os
+import nbdserver.linux.process
+nbdserver.linux.process.become_io_flusher = lambda: print(f"flusher {os.getpid()}.", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_worker_becomes_an_io_flusher_and_the_parent_of_services_does_not(start_with):
+    node = start_with(NOTE_FLUSHER)
+    node.wait_open()
+    wait_for(lambda: f"flusher {node.worker_pid()}." in node.log_text())
+    assert f"flusher {node.process.pid}." not in node.log_text()

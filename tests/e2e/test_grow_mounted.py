@@ -15,6 +15,7 @@ from tests.support.attached import (
     shell,
 )
 from tests.support.daemon import MIB
+from tests.support.services import configure, wait_services
 
 #: The smallest XFS has 300 MiB.
 SIZE_BYTES = 320 * MIB
@@ -84,3 +85,20 @@ def test_a_mounted_ext4_grows_or_the_advice_grows_it():
             shell(alpha, error["next"].partition(":  ")[2])
         assert filesystem_bytes(folder) > 900 * MIB
         alpha.ctl_ok("umount", str(folder))
+
+
+@slow
+def test_a_service_s_ext4_grows_or_the_advice_grows_it_beside_the_daemon():
+    with attaching_pair(SIZE_BYTES) as pair:
+        alpha, folder = pair.alpha, mount_point(pair.alpha)
+        for node in pair.nodes:
+            configure(node, f"mount:{mount_point(node)}")
+        pair.start_in_sync(primary=alpha)
+        alpha.ctl_ok("mount", "r0", str(folder), "--mkfs", "ext4", *BY_FUSE)
+        wait_services(alpha, "running")
+        done = pair.beta.ctl("--json", "volume", "grow", "r0", "1G")
+        if done.returncode:
+            shell(alpha, json.loads(done.stdout)["error"]["next"].partition(":  ")[2])
+        wait_services(alpha, "running", blockers=[])
+        assert filesystem_bytes(folder) > 900 * MIB
+        alpha.ctl_ok("services", "stop", "r0")

@@ -1,6 +1,8 @@
-"""A FUSE filesystem whose root is one file, and whose reads and writes are NBD requests. No I/O.
+"""A FUSE filesystem with one file, whose reads and writes are NBD requests. No I/O.
 
-Only the loop driver opens the file. It reads, writes, syncs, punches holes and zeroes ranges, and
+Every name in the root directory leads to that file, so its opener chooses what it is called.
+
+Only the loop driver uses the file. It reads, writes, syncs, punches holes and zeroes ranges, and
 each of those becomes one NBD request. Its cookie is the FUSE request's number. All other FUSE
 requests get their reply at once.
 
@@ -34,10 +36,12 @@ WRITE_BYTES_MAX: Final = 1 << 20
 REQUEST_BYTES_MAX: Final = WRITE_BYTES_MAX + 4096
 #: How many reads and writes the kernel may have outstanding. A loop device queues 128.
 BACKGROUND_MAX: Final = 256
+ROOT_MODE: Final = stat.S_IFDIR | 0o700
 FILE_MODE: Final = stat.S_IFREG | 0o600
+ROOT_NODE, FILE_NODE = 1, 2
 
 FORGET, GETATTR, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC = 2, 3, 14, 15, 16, 17, 18, 20
-INIT, DESTROY, BATCH_FORGET, FALLOCATE = 26, 38, 42, 43
+LOOKUP, INIT, DESTROY, BATCH_FORGET, FALLOCATE = 1, 26, 38, 42, 43
 #: ASYNC_READ, BIG_WRITES, ASYNC_DIO and MAX_PAGES.
 _INIT_FLAGS: Final = 1 << 0 | 1 << 5 | 1 << 15 | 1 << 22
 #: DIRECT_IO and PARALLEL_DIRECT_WRITES.
@@ -62,8 +66,14 @@ _WRITE_OUT: Final = struct.Struct("=I4x")
 _INIT_IN: Final = struct.Struct("=4I")
 #: fuse_init_out: major, minor, read-ahead, flags, background, congestion, write, time unit, pages.
 _INIT_OUT: Final = struct.Struct("=4I2H2IH34x")
-#: fuse_attr_out: validity, inode, size, blocks, mode, links, block size.
-_ATTR_OUT: Final = struct.Struct("=Q8x3Q36x2I12xI4x")
+#: The node that a request is about, in its fuse_in_header.
+_NODE_IN: Final = struct.Struct("=16xQ")
+#: fuse_attr: inode, size, blocks, mode, links, block size.
+_ATTR: Final = struct.Struct("=3Q36x2I12xI4x")
+#: What precedes it in fuse_attr_out: its validity.
+_ATTR_OUT: Final = struct.Struct("=Q8x")
+#: What precedes it in fuse_entry_out: the node, the validity of the name and of the attributes.
+_ENTRY_OUT: Final = struct.Struct("=Q8x2Q8x")
 _OPEN_OUT: Final = struct.Struct("=8xI4x")
 #: fuse_kstatfs: block size, longest name, fragment size.
 _STATFS_OUT: Final = struct.Struct("=40x3I28x")
@@ -127,7 +137,7 @@ class FuseFile:
         kernel ignores the new ones whenever a write ends while it asks for them.
         """
         self._size_bytes = size_bytes
-        return _reply(0, -_NOTIFY_STORE, _STORE_OUT.pack(1, size_bytes - 1, 1) + b"\0")
+        return _reply(0, -_NOTIFY_STORE, _STORE_OUT.pack(FILE_NODE, size_bytes - 1, 1) + b"\0")
 
     def _describe(self, opcode: int, message: memoryview) -> bytes | None:
         """Return the body of the reply to a request that needs no server; None if unsupported."""
@@ -135,16 +145,19 @@ class FuseFile:
             _major, _minor, ahead_bytes, offered = _INIT_IN.unpack_from(message, IN_HEADER.size)
             limits = (BACKGROUND_MAX, BACKGROUND_MAX, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX // 4096)
             return _INIT_OUT.pack(7, 31, ahead_bytes, offered & _INIT_FLAGS, *limits)
+        if opcode == LOOKUP:
+            return _ENTRY_OUT.pack(FILE_NODE, _FOREVER_S, _FOREVER_S) + self._attributes(FILE_NODE)
         if opcode == GETATTR:
-            size_bytes = self._size_bytes
-            return _ATTR_OUT.pack(
-                _FOREVER_S, 1, size_bytes, size_bytes // 512, FILE_MODE, 1, _BLOCK_BYTES
-            )
+            return _ATTR_OUT.pack(_FOREVER_S) + self._attributes(*_NODE_IN.unpack_from(message))
         if opcode == OPEN:
             return _OPEN_OUT.pack(_OPEN_FLAGS)
         if opcode == STATFS:
             return _STATFS_OUT.pack(_BLOCK_BYTES, 255, _BLOCK_BYTES)
         return b"" if opcode in (RELEASE, DESTROY) else None
+
+    def _attributes(self, node: int) -> bytes:
+        size_bytes, mode = (0, ROOT_MODE) if node == ROOT_NODE else (self._size_bytes, FILE_MODE)
+        return _ATTR.pack(node, size_bytes, size_bytes // 512, mode, 1, _BLOCK_BYTES)
 
 
 def _reply(number: int, error: int, body: bytes | memoryview = b"") -> Reply:

@@ -26,12 +26,21 @@ from repl import log_stream
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop, take_file_size
+from repl.attach.drivers.loop_device import (
+    CONTROL,
+    NO_DISKSEQ,
+    binding_of,
+    lacks_diskseq,
+    open_loop,
+    take_file_size,
+)
 from repl.attach.host.processes import ProcessId
 from repl.errors import ReplError
 from repl.spawn import own_environment
 
 FUSE_DEVICE: Final = "/dev/fuse"
+#: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.
+FILE_PREFIX: Final = "repl-volume-"
 DETACH_TIMEOUT_S = 15.0
 #: How long the relay may take to exit once the loop device is gone.
 LEAVE_S: Final = 2.0
@@ -65,6 +74,8 @@ class FuseDriver:
         for path in (FUSE_DEVICE, CONTROL):
             if not Path(path).exists():
                 return Availability(False, f"the kernel has no {path}")
+        if lacks_diskseq():
+            return Availability(False, NO_DISKSEQ)
         try:
             os.close(_call(_FSOPEN, b"fuse", _CLOEXEC))
         except OSError as error:
@@ -79,7 +90,7 @@ class FuseDriver:
                     stack.callback(os.close, mount)
                     self._start(fuse.fileno())
                 # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
-                self._loop, device = open_loop(Path(f"/proc/self/fd/{mount}"))
+                self._loop, device = open_loop(Path(f"/proc/self/fd/{mount}/{FILE_PREFIX}{export}"))
             self.mark = binding_of(device)
         except OSError as error:
             self.force_detach(None)
@@ -158,11 +169,11 @@ class FuseDriver:
 
 
 def _mount(fuse: int) -> int:
-    """Create a FUSE filesystem whose root is a file, and return a descriptor of its mount."""
+    """Create a FUSE filesystem, and return a descriptor of its mount."""
     options = {
         "source": "repl",
         "fd": str(fuse),
-        "rootmode": f"{stat.S_IFREG:o}",
+        "rootmode": f"{stat.S_IFDIR:o}",
         "user_id": str(os.geteuid()),
         "group_id": str(os.getegid()),
     }

@@ -33,7 +33,7 @@ from repl.attach.drivers.kernel_reconnect import (
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
 from repl.attach.host.processes import ProcessId
-from repl.boot import boot_id
+from repl.boot import shared_boot_id
 from repl.errors import ReplError
 
 DETACH_TIMEOUT_S: Final = 15.0
@@ -130,7 +130,7 @@ class KernelDriver:
     def _owner(self, device: Path) -> str:
         """Return a unique id of the device's current configuration; "" if it has none."""
         try:
-            return f"{boot_id()}:{(self._sysfs / device.name / 'pid').read_text().strip()}"
+            return f"{shared_boot_id()}:{(self._sysfs / device.name / 'pid').read_text().strip()}"
         except OSError:
             return ""
 

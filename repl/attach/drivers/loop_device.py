@@ -17,9 +17,11 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from repl.boot import boot_id
+from repl.boot import shared_boot_id
 
 CONTROL: Final = "/dev/loop-control"
+SYSFS: Final = Path("/sys/block")
+NO_DISKSEQ: Final = "it needs Linux 5.15 or later, to recognise its loop device by diskseq"
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
 _SET_STATUS64: Final = 0x4C04
@@ -97,16 +99,21 @@ def _open(descriptor: int | None) -> int:
     return descriptor
 
 
+def lacks_diskseq() -> bool:
+    """Return whether this kernel's block devices have no diskseq, which `binding_of` needs."""
+    return any(SYSFS.glob("*/dev")) and not any(SYSFS.glob("*/diskseq"))
+
+
 def binding_of(device: str) -> str:
     """Return a unique id of the loop device's current binding; "" if it is not bound.
 
     The backing file's path cannot serve as the id: it changes when the file's filesystem is
     unmounted. Querying the device fails once the file's FUSE server is gone.
     """
-    block = Path("/sys/block") / Path(device).name
+    block = SYSFS / Path(device).name
     try:
         if not (block / "loop").is_dir():
             return ""
-        return f"{boot_id()}:{(block / 'diskseq').read_text().strip()}"
+        return f"{shared_boot_id()}:{(block / 'diskseq').read_text().strip()}"
     except OSError:
         return ""

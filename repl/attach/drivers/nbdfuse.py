@@ -27,7 +27,14 @@ from urllib.parse import quote
 
 from nbdserver.linux.process import die_with_parent
 from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import CONTROL, binding_of, open_loop, set_limit
+from repl.attach.drivers.loop_device import (
+    CONTROL,
+    NO_DISKSEQ,
+    binding_of,
+    lacks_diskseq,
+    open_loop,
+    set_limit,
+)
 from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
@@ -69,6 +76,8 @@ class NbdfuseDriver:
         for path in (FUSE_DEVICE, CONTROL):
             if not Path(path).exists():
                 return Availability(False, f"the kernel has no {path}")
+        if lacks_diskseq():
+            return Availability(False, NO_DISKSEQ)
         for program in ("nbdfuse", "fusermount3"):
             if not self._host.has(program):
                 return Availability(False, f"{program} is not installed")

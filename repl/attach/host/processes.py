@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from repl.boot import boot_id
+from repl.boot import shared_boot_id
 
 #: What a closed terminal sends, and what operators send to daemons to reload or rotate logs.
 HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -26,7 +26,7 @@ class ProcessId:
     @classmethod
     def of(cls, pid: int) -> ProcessId:
         """Identify a running process. For a dead pid, return an id that matches no process."""
-        return cls(pid, _start_of(pid) or -1, boot_id())
+        return cls(pid, _start_of(pid) or -1, shared_boot_id())
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> ProcessId:
@@ -43,7 +43,7 @@ class ProcessId:
     @property
     def alive(self) -> bool:
         """Whether the process is running. A zombie is not."""
-        return self.boot_id == boot_id() and _start_of(self.pid) == self.started_ticks
+        return self.boot_id == shared_boot_id() and _start_of(self.pid) == self.started_ticks
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal if the process is still running."""

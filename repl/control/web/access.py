@@ -53,7 +53,7 @@ class Access:
             return web.HTTPUnauthorized(text=text, headers=_CHALLENGE)
         # Another site can make its own name resolve to 127.0.0.1, and then read the page through
         # an operator's browser. Only the Host header shows that.
-        if self.is_public or _is_loopback(headers.get("Host", "")):
+        if self.is_public or is_loopback_host(headers.get("Host", "")):
             return None
         return web.HTTPMisdirectedRequest(
             text="Open this page as localhost or 127.0.0.1. Another host name needs "
@@ -71,7 +71,7 @@ def _offered_token(authorization: str) -> bytes:
         return b""
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether a Host header names loopback. An SSH tunnel may use any port."""
     match = _HOST.fullmatch(host)
     return match is not None and Address(match["v6"] or match["name"], 0).is_loopback

@@ -1,4 +1,4 @@
-"""The page's TCP connections, with limits on their number, their rate and their idle time.
+"""An HTTP server's TCP connections, with limits on their number, their rate and their idle time.
 
 They share the supervisor's descriptors and processor time with the handshakes of NBD clients and
 peers, so visitors must not be able to take much of either.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import socket
 import time
@@ -17,10 +16,9 @@ from importlib import resources
 from typing import Final
 
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 
 from repl.background import spawn
-from repl.control.server import Handler
+from repl.control.server import Handler, http_logger
 from repl.control.web.access import Access
 from repl.control.web.connections import CONNECTIONS_MAX, Connections
 from repl.control.web.feed import Feed
@@ -48,9 +46,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
 }
 
-_log = logging.getLogger("repl.web")
-# aiohttp logs a traceback for each malformed request, so any visitor could flood the log.
-_log.addFilter(lambda entry: not isinstance((entry.exc_info or (0, 0))[1], HttpProcessingError))
+_log = http_logger("repl.web")
 
 
 def read_files() -> dict[str, bytes]:

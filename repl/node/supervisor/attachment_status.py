@@ -9,7 +9,7 @@ from pathlib import Path
 from repl.api.schema import AttachmentStatus
 from repl.attach.host.mounts import parse_mounts
 from repl.attach.registry import Folder, Phase, Record
-from repl.boot import boot_id
+from repl.boot import shared_boot_id
 from repl.node.supervisor.waiting_clients import device_exists
 
 
@@ -34,6 +34,6 @@ def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:
 
 
 def _is_current(record: Record) -> bool:
-    if record.phase is Phase.ATTACHING or record.guardian.boot_id != boot_id():
+    if record.phase is Phase.ATTACHING or record.guardian.boot_id != shared_boot_id():
         return False
     return record.guardian.alive or device_exists(record)

@@ -257,7 +257,9 @@ class Supervisor:
         # Import it only if metrics are configured: the import takes 0.1 s.
         from repl.control.metrics import MetricsServer
 
-        server = MetricsServer(self)
+        server = MetricsServer(
+            self, lambda: self._config.node.metrics_public or self._config.node.insecure
+        )
         self._servers.push_async_callback(server.close)
         await server.start()
         return server.serve

@@ -15,7 +15,7 @@ from repl.api.schema import VolumeStatus
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.registry import Folder, Phase, Record
-from repl.boot import boot_id
+from repl.boot import shared_boot_id
 
 #: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
 RETRIES_MIN: Final = 3
@@ -157,7 +157,7 @@ def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
 
 def _device_waits(record: Record, volume: VolumeStatus) -> bool:
     """Return whether the attachment's device exists and gets no replies."""
-    if record.phase is Phase.ATTACHING or record.guardian.boot_id != boot_id():
+    if record.phase is Phase.ATTACHING or record.guardian.boot_id != shared_boot_id():
         return False
     if record.guardian.alive:
         return bool(record.frozen) or not volume["serving"]

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from nbdserver import terms
-from nbdserver.linux.process import die_with_parent
+from nbdserver.linux.process import become_io_flusher, die_with_parent
 from repl.api.commands import caller_gone
 from repl.core.model.fitness import Ailment
 from repl.errors import Refused, ReplError
@@ -249,6 +249,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--channel-fd", type=int, required=True)
     arguments = parser.parse_args(argv)
     die_with_parent()  # If the parent has died already, EOF on the channel reveals that.
+    # A local device's write-back waits for this process. The threads inherit the mark.
+    with contextlib.suppress(OSError):
+        become_io_flusher()
     # Objects created at import live forever, so exclude them from garbage collection.
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)
