@@ -92,13 +92,15 @@ def test_frozen_machine_is_fenced(make_pacemaker_lab, role):
 @slow
 def test_peer_that_neither_answers_nor_consents_is_fenced(make_pacemaker_lab):
     lab = make_pacemaker_lab(failover=("fence_after_s = 3",))
-    primary, secondary = start(lab)
+    primary, secondary = start(lab, "property stonith-action=off")
     with lab.writing() as writers:
         writers.wait_served_by(primary)
         secondary.freeze()  # only the daemon: Corosync sees nothing wrong
         lab.wait_fenced(secondary)
         writers.wait_served_by(primary)
         assert "FENCING_REQUESTED" in events(primary)
+        history = lab.run("stonith_admin", f"--history={secondary.name}", "--output-as=xml")
+        assert 'action="off"' in history
         lab.boot(secondary)
     assert assert_recovered(lab, fenced=[secondary]) is primary
 
@@ -186,6 +188,25 @@ def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(make_pacemaker_lab,
         failing.start()
         lab.run("crm_resource", "--cleanup", "--resource=r0")
     assert assert_recovered(lab) is healthy
+
+
+@slow
+def test_primary_whose_disk_hangs_gives_way_and_is_not_restarted(make_pacemaker_lab):
+    lab = make_pacemaker_lab(timeouts={"disk_timeout_s": 3.0}, failing_disks=True)
+    primary, secondary = start(lab)
+    worker_pid = primary.worker_pid()
+    with lab.writing() as writers:
+        writers.wait_served_by(primary)
+        primary.disk.hold("write")
+        try:
+            writers.wait_served_by(secondary)
+            assert lab.wait_role("r0", "Promoted", among=[secondary])
+            lab.wait_idle()
+            assert {each["exitcode"] for each in lab.failures()} <= {"9"}
+        finally:
+            primary.disk.release()
+    assert assert_recovered(lab) is secondary
+    assert primary.worker_pid() == worker_pid
 
 
 @slow
