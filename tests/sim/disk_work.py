@@ -165,7 +165,8 @@ class _Threads:
                 failure = error
             node.later(self._delay_s(), lambda: done(result, failure))
 
-        node.later(self._delay_s(), lambda: node.unless_held(self._kind, carry_out))
+        delay_s = self._delay_s() + node.health.delay_s
+        node.later(delay_s, lambda: node.unless_held(self._kind, carry_out))
 
     def _delay_s(self) -> float:
         """Usually next to nothing, and now and then several times a sync's."""
@@ -374,6 +375,10 @@ class DiskWork:
         if self._sync_waiting and not self._applier.sync_waits:
             number, self._sync_waiting = self._sync_waiting, 0
             self._disk.sync(self._on_sync_begun, number)
+
+    def watch(self, volume: Volume) -> None:
+        """As the engine does before each tick."""
+        volume.watch_disk(self._disk.running(), self._disk.ended)
 
     def look_for_room(self) -> None:
         """As the engine does at its ticks."""

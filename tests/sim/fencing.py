@@ -65,6 +65,12 @@ class Fencing:
         elif kind == Type.LEAVE:
             self._left.add(node.name)
 
+    def on_withdrawn(self, node: Node) -> None:
+        """The node sends a grant that it has not stored. It must have no way to serve alone."""
+        if node.core.is_primary or node.is_armed or node.stored_facts().alone:
+            raise Violation(Rule.CLAIM, f"{node.name} gives a grant, and could still serve")
+        self._left.add(node.name)
+
     def on_established(self, node: Node) -> None:
         self._left.discard(node.name)
         world = self._world

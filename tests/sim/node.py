@@ -21,13 +21,14 @@ from repl.core.volume import Volume
 from repl.errors import ReplError
 from repl.store.metadata.commit import Loaded, Metadata
 from repl.store.stamp import BackingKind, Stamp
-from tests.sim import growth_work
+from tests.sim import arbiter, growth_work
 from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import DataDisk, Loss, SectorDisk
 from tests.sim.disk_work import DiskWork, judge_backing, metadata_disk
 from tests.sim.forwarding.port import GatewayPort
+from tests.sim.health import Health
 from tests.sim.laws import Laws
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.network import Socket
@@ -82,6 +83,7 @@ class Node:
         self.work: DiskWork
         self.port = PeerPort(self)
         self.client_port = ClientPort(self)
+        self.health = Health(self)
         #: What is held back for now: "commits", "syncs", "reads", "zeroings"; and the
         #: events that wait.
         self.held: set[str] = set()
@@ -218,6 +220,7 @@ class Node:
         self.fuse = None
         self.request = None
         self.held.clear()
+        self.health.on_started()
         self._waiting.clear()
         self._answers.clear()
         self._seen = _NOTHING_SEEN
@@ -247,6 +250,7 @@ class Node:
         if self.volume is None:
             return
         self.later(self.volume.tick_s, self._tick)
+        self.health.tick()
         self.volume.tick()
         self.client_port.tick()
         self.work.look_for_room()
@@ -377,9 +381,14 @@ class Node:
     def release(self) -> None:
         """Nothing is held back any more."""
         self.held.clear()
+        self.health.on_released()
         waiting, self._waiting = self._waiting, []
         for action in waiting:
             self.later(0.0, action)
+
+    @property
+    def is_waiting_for_disk(self) -> bool:
+        return bool(self._waiting)
 
     def unless_held(self, what: str, action: Callable[[], None]) -> None:
         if what in self.held:
@@ -483,6 +492,8 @@ class Node:
             elif isinstance(message, ClusterRequest):
                 self.world.pacemaker.request(self, message)
             elif isinstance(message, RegisterRequest):
+                if arbiter.claimant(message.value) != arbiter.claimant(message.expected) == 0:
+                    self.health.check_claim()
                 self.world.register.request(self, message)
         if box.verify is not None:
             self.world.on_verify_jobs(self, box.verify)
@@ -511,6 +522,8 @@ class Node:
             self.work.sync(box.sync)
         for job in box.growth or ():
             growth_work.carry_out(self, job)
+        if box.probe is not None:
+            self.health.probe(box.probe)
         if box.abandon_clients:
             self.client_port.abandon()
         for op in box.forget:
@@ -608,11 +621,18 @@ class Node:
 
         self.admin(ask, answered)
 
-    def demote(self, answer: Callable[[Verdict], None], *, drop_clients: bool = True) -> None:
+    def demote(
+        self,
+        answer: Callable[[Verdict], None],
+        *,
+        drop_clients: bool = True,
+        hand_over_by: str = "",
+    ) -> None:
         """`replctl demote`."""
         self.note(Event.DEMOTE)
         self.was_demoted = True
-        self.admin(lambda number: self.core.demote(number, drop_clients=drop_clients), answer)
+        options = {"drop_clients": drop_clients, "hand_over_by": hand_over_by}
+        self.admin(lambda number: self.core.demote(number, **options), answer)
 
     def pause_failover(self, paused: bool, answer: Callable[[Verdict], None]) -> None:
         """`replctl failover pause` or `resume`."""

@@ -76,6 +76,7 @@ class Operators:
             node.dies_after_failure = 0
             node.release()
             node.full = False
+            node.health.heal()
             node.backlog.thaw()
             if node.volume is not None and node.volume.failed and not node.stopping:
                 node.crash()

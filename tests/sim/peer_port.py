@@ -141,6 +141,8 @@ class PeerPort:
         node = self._node
         node.laws.sent(job)
         node.world.fencing.on_sent(node, job[0])
+        if job[0] == Type.GOODBYE and b'"grants"' in cast(bytes, job[6]):
+            node.world.fencing.on_withdrawn(node)
         kind, seq, offset, length, generation, flags, source = job
         payload = b""
         if kind == Type.WRITE:

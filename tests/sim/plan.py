@@ -82,6 +82,8 @@ class Plan:
     bad_sectors: bool = False
     #: The run ends with the drills of `sick_disks.py`.
     sick_disks: bool = False
+    #: With a disk timeout: one of `unfit.DRILLS`.
+    fitness_drill: str = ""
 
     @property
     def has_engine(self) -> bool:

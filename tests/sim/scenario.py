@@ -10,7 +10,7 @@ from functools import partial
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, growth, orders, sick_disks, unmounted
+from tests.sim import actions, failover, growth, orders, sick_disks, unfit, unmounted
 from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -29,7 +29,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, growth, orders, unmounted, verifying)
+KINDS = (actions, failover, forwarding, growth, orders, unfit, unmounted, verifying)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -125,7 +125,9 @@ class Scenario:
                 growth.drill(self)
                 self.calm()
             if self.plan.drill:
-                self._drill()
+                self._drill(self.plan.drill, failover.DRILLS)
+            if self.plan.fitness_drill:
+                self._drill(self.plan.fitness_drill, unfit.DRILLS)
             if self.plan.load.rides:
                 forwarding.drill(self)
                 self.calm()
@@ -230,7 +232,7 @@ class Scenario:
         self._quiet()
 
     # covers: field/stuck-resync
-    def _drill(self) -> None:
+    def _drill(self, name: str, drills: dict[str, Callable[[Scenario, Node, Node], None]]) -> None:
         """Cause one fault in a pair that is ready for it, and require the failover in time."""
         world = self.world
         # An aim may have struck the arbiter after the other faults had stopped.
@@ -241,10 +243,10 @@ class Scenario:
         self._wait_until_well()
         primary = world.primary()
         assert primary is not None
-        world.fault("world", f"drill: {self.plan.drill}")
-        failover.DRILLS[self.plan.drill](self, primary, world.other(primary))
-        for name in world.nodes:
-            world.network.release(name)
+        world.fault("world", f"drill: {name}")
+        drills[name](self, primary, world.other(primary))
+        for node in world.nodes:
+            world.network.release(node)
         self.calm()
 
     def _wait_until_well(self) -> None:
@@ -275,6 +277,7 @@ class Scenario:
         return not any(
             node.stopping
             or node.unanswered
+            or node.core.state.fitness.ailments
             or node.core.state.is_changing_role
             or node.core.state.is_changing_generation
             for node in world.nodes.values()
@@ -422,7 +425,7 @@ def plan_of(seed: int) -> Plan:
         plan = forwarding.with_forwarding(plan)
     if verifying.has_verify(seed):
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
-    return plan
+    return unfit.with_fitness(plan)
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:

@@ -7,17 +7,19 @@
     power [all|some|none] NODE… the machines lose power, and of the unsynced sectors what is said
     freeze NODE | thaw NODE     SIGSTOP | SIGCONT
     cut | connect               break the link and keep it down | let it be made again
-    hold NODE commits|syncs|reads|zeroings|link     nothing of that kind goes on there until
-                                                    `release NODE`
+    hold NODE commits|syncs|transfers|reads|zeroings|link     nothing of that kind goes on there
+                                                              until `release NODE`
     full NODE | room NODE       no block can be added to its backing | there is room again
     fail NODE syncs|writes|reads    the disk refuses to, until the process is started again
     save NODE | restore NODE    take an image of both disks | put it back on a stopped node
     NODE write|zero|trim OFFSET LENGTH vN   NODE flush fN       (fua: `write! …`)
     NODE read OFFSET LENGTH rN              answered only with what was promised
     NODE promote [--peer-dead NODE] [--lose-data] [--accept-half-copied]
-    NODE demote | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
+    NODE demote [hand-over] | NODE adopt | NODE vanish-client | NODE resolve KEPT-NODE
     NODE continue | NODE compare | NODE discard
     ask                         alone = "ask" for processes that start from now on
+    watch 3s                    the disk timeout for processes that start from now on
+    sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
     eager BYTES                 a primary writes without receipts while at most so much is marked
     engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
@@ -37,7 +39,8 @@
 
 What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE disk STATE`,
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
-`NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`,
+`NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
+`NODE in-doubt yes|no`,
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
@@ -56,6 +59,7 @@ import json
 import math
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import repl
@@ -75,6 +79,12 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 EXPECT_S = 20.0
+_AILMENTS = {
+    "slow": ("delay_s", 1.5),
+    "probes": ("fails_probes", True),
+    "service": ("has_failed_service", True),
+    "supervisor": ("is_supervisor_stopped", True),
+}
 
 
 class ScriptError(AssertionError):
@@ -175,6 +185,8 @@ class Script:
             world.excuse("the script lets an operator lie")
         elif verb == "ask":
             world.alone_asks = True
+        elif verb == "watch":
+            world.timeouts = replace(world.timeouts, disk_timeout_s=float(words[0].rstrip("s")))
         elif verb == "eager":
             eager.EAGER_BYTES_MAX = _size(words[0])  # `applied` puts the old value back
         elif verb == "count":
@@ -270,6 +282,10 @@ class Script:
             node.backlog.thaw()
         elif verb in ("full", "room"):
             node.full = verb == "full"
+        elif verb == "sick":
+            setattr(node.health, *_AILMENTS[words[1]])
+        elif verb == "well":
+            node.health.heal()
         elif verb == "power":
             node.lose_power(loss, world.dice.disks)
         elif verb == "fail":
@@ -283,7 +299,7 @@ class Script:
             if words[1] == "link":
                 network.hold(node.name)
             else:
-                assert words[1] in ("commits", "syncs", "reads", "zeroings"), words[1]
+                assert words[1] in ("commits", "syncs", "transfers", "reads", "zeroings"), words[1]
                 node.held.add(words[1])
         elif verb == "release":
             network.release(node.name)
@@ -317,7 +333,7 @@ class Script:
             node.promote(request, self.verdicts.append)
         elif verb == "demote":
             self.verdicts.clear()
-            node.demote(self.verdicts.append)
+            node.demote(self.verdicts.append, hand_over_by="uid 0" if words else "")
         elif verb == "adopt":
             self.verdicts.clear()
             node.adopt(self.verdicts.append)
@@ -460,6 +476,8 @@ def _members(node: Node) -> str:
 _VALUES: dict[str, Callable[[Node], str]] = {
     "role": lambda node: node.core.state.role_text,
     "disk": lambda node: node.core.state.disk_state_text,
+    "ails": lambda node: ",".join(each.code for each in node.core.state.fitness.ailments) or "no",
+    "in-doubt": lambda node: "yes" if node.core.status()["fitness"]["in_doubt"] else "no",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
     **forwarding.VALUES,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim import failover, sick_disks
+from tests.sim import failover, sick_disks, unfit
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
 from tests.sim.swarm import Totals, run_batch
@@ -84,6 +84,14 @@ def test_no_seed_of_the_large_set_with_forwarding_breaks_a_promise(first: int) -
 @pytest.mark.parametrize("count", [1, pytest.param(40, marks=pytest.mark.slow)])
 def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
     assert _run(sick_disks.FIRST_SEED + 100, count).acked_writes >= ACKED_WRITES_MIN
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("hundreds", [6, 8, 12, 14, 15])
+def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
+    """With verifies, with forwarding, and plain under Pacemaker, under etcd and without either."""
+    assert _run(unfit.FIRST_SEED + hundreds * 100, 10).counted >= 7
 
 
 def test_a_seed_replays_exactly() -> None:

@@ -71,6 +71,8 @@ class Rule(enum.Enum):
     IDENTITY = "backing-identity"
     #: A resync overwrites a difference that a verify has listed, and keeps no undo version.
     LISTED = "listed-difference"
+    #: A sick node keeps or takes the volume beside a fit peer, or a fit node is given up.
+    FITNESS = "fitness"
 
 
 class Violation(AssertionError):
