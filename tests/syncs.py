@@ -43,6 +43,9 @@ _STAND_INS = {
 }
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
+    "repl/store/open.py::Store.probe_metadata": "store/test_probe.py::test_probe_of_the_metadata",
+    "repl/store/probe.py::probe_backing": "store/test_probe.py::test_probe_of_the_backing",
+    "repl/store/uncached.py::UncachedReader.sync": "store/test_probe.py::test_probe_of_the_backing",
     "repl/node/worker/datapath/loop.py::DataPath._sync": RECORDED,
     "repl/node/supervisor/state_dir.py::_make_durably": (
         "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"

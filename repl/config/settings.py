@@ -418,16 +418,6 @@ class TimeoutSettings:
         Key("ping_interval_s", kinds.seconds(0.05, 60), "How often an idle connection is tested."),
         default=1.0,
     )
-    disk_timeout_s: float = setting(
-        Key(
-            "disk_timeout_s",
-            kinds.seconds(0, 3600),
-            "How long a disk may take for one operation before the node is "
-            "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
-            "watched.",
-        ),
-        default=10.0,
-    )
     #: The minimum leaves room for several of the worker's heartbeats.
     worker_timeout_s: float = setting(
         Key(
@@ -444,6 +434,16 @@ class TimeoutSettings:
             "The longest pause between two attempts to connect to a peer.",
         ),
         default=2.0,
+    )
+    disk_timeout_s: float = setting(
+        Key(
+            "disk_timeout_s",
+            kinds.seconds(0, 3600),
+            "How long a disk may take for one operation before the node is "
+            "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
+            "watched.",
+        ),
+        default=10.0,
     )
 
 

@@ -140,7 +140,7 @@ def _unfit_why_and_next(volume: VolumeState) -> tuple[str, str] | None:
     is_primary = node in primaries or (node == volume.node and volume.is_primary)
     is_alone_unfit = {each for each, _ in found} == {node} and bool(volume.established_members())
     if is_primary and is_alone_unfit and ailment.code in DISK_UNFIT:
-        return ailment.why, f"{_serve_on_peer(volume)}; {ailment.next_step}"
+        return ailment.why, f"{ailment.next_step}; or {_serve_on_peer(volume)}"
     return ailment.why, ailment.next_step
 
 

@@ -37,6 +37,7 @@ def volume(minute):
         repaired_sectors={"total": 0, "recent": 0},
         undo={"versions": 1, "whole": 1, "used_bytes": 4096},
         growth=None,
+        fitness={"fit": True, "ailments": [], "disk_wait_s": 0.0},
     )
 
 

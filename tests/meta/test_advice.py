@@ -50,7 +50,7 @@ CLAUSES = {"repl/api/usage.py:dropping", "repl/core/cluster/promotion.py:peer_de
 ENDINGS = {
     "repl/core/status.py:_away_why_and_next",
     "repl/core/status.py:_claim_why_and_next",
-    "repl/core/status.py:_full_why_and_next",
+    "repl/core/status.py:_serve_on_peer",
     "repl/node/supervisor/waiting_clients.py:with_waiting_clients",
 }
 #: Functions that return a bare command. The strings that call them are checked.

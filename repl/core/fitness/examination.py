@@ -41,6 +41,8 @@ class Examination:
         #: When the running probe began, on the volume's clock; None if none runs.
         self._probing_since_s: float | None = None
         self._probed_s = volume.now
+        #: When the last probe with a sync began. Only such a probe proves the disks.
+        self._synced_s = volume.now
         self._probe_error = ""
         self._syncs_at_probe = 0
         #: By peer: the number of a connection, and the report last sent on it.
@@ -69,7 +71,7 @@ class Examination:
     def on_probe_done(self, error: str) -> None:
         """Take the end of the running probe."""
         assert self._probing_since_s is not None, "no probe runs"
-        if not error:
+        if not error and self._probing_since_s == self._synced_s:
             self._volume.on_disk_proven(self._probing_since_s)
         self._probing_since_s, self._probe_error = None, error
         self._update()
@@ -150,19 +152,21 @@ class Examination:
     def _probe_if_due(self) -> None:
         volume, syncs = self._volume, self._volume.syncs
         interval_s = min(PROBE_INTERVAL_S, volume.timeouts.disk_timeout_s / 2)
-        needs_proof = self._may_take_over_soon() and not self._probe_error
+        needs_proof = self._may_take_over_soon() and not (self._probe_error or syncs.is_running)
         waited_s = volume.now - self._probed_s
         if needs_proof or waited_s >= (PROBE_RETRY_S if self._probe_error else interval_s):
             has_synced = syncs.ended != self._syncs_at_probe and not needs_proof
-            volume.outbox.order_probe(Probe(syncs=not (has_synced or syncs.is_running)))
+            probe = Probe(syncs=not (has_synced or syncs.is_running))
+            volume.outbox.order_probe(probe)
+            self._synced_s = volume.now if probe.syncs else self._synced_s
             self._probing_since_s = self._probed_s = volume.now
             self._syncs_at_probe = syncs.ended
 
     def _may_take_over_soon(self) -> bool:
-        """Whether the primary has fallen silent since the last probe began."""
+        """Whether the primary has fallen silent since the disks were last proven."""
         volume = self._volume
         return not volume.is_primary and any(
-            self._probed_s <= peer.heard_s < volume.now - volume.lease_s / 2
+            volume.disk_proven_s <= peer.heard_s < volume.now - volume.lease_s / 2
             for peer in volume.peers.values()
             if volume.arbiter_id
         )
