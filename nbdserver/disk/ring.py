@@ -19,8 +19,6 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from nbdserver.linux.zeroing import is_on_fuse
-
 READ: Final = 0
 WRITE: Final = 1
 SYNC: Final = 2
@@ -45,6 +43,9 @@ class Ring:
 
     def __init__(self, name: str) -> None:
         self.name = name
+
+    def always_use_threads(self) -> None:
+        """Let the kernel try no operation inside `submit`, if this ring has that choice."""
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while `reap` has a result."""
@@ -73,7 +74,7 @@ OpenRing = Callable[[int, bool], tuple[Ring | None, str]]
 def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
     """Return the best ring that this process may use, and why that is not io_uring.
 
-    Linux AIO is asynchronous only for direct I/O, and not on FUSE.
+    Linux AIO is asynchronous only for direct I/O.
     """
     if os.uname().machine not in _AIO_CALLS or sys.maxsize < 1 << 32:
         return None, "io_uring is used only by 64-bit processes on x86-64 and arm64"
@@ -81,7 +82,7 @@ def open_ring(descriptor: int, direct: bool) -> tuple[Ring | None, str]:
         return IoUring(descriptor), ""
     except OSError as error:
         refusal = f"io_uring is not available: {error.strerror}"
-    if direct and not is_on_fuse(descriptor):
+    if direct:
         try:
             return LinuxAio(descriptor), refusal
         except OSError as error:
@@ -125,8 +126,7 @@ class IoUring(Ring):
     def __init__(self, descriptor: int) -> None:
         super().__init__("io_uring")
         self._descriptor = descriptor
-        # FUSE waits for the file's lock even in a call that must not block.
-        self._sqe_flags = _SQE_ASYNC if is_on_fuse(descriptor) else 0
+        self._sqe_flags = 0
         self._fd, params = _set_up_uring()
         self._fd_argument = _long(self._fd)
         # struct io_uring_params in 32-bit words: sq_off begins at 10, cq_off at 20.
@@ -155,6 +155,9 @@ class IoUring(Ring):
         self._unsubmitted = 0
         self._fence = threading.Lock()
         self._fence.acquire()
+
+    def always_use_threads(self) -> None:
+        self._sqe_flags = _SQE_ASYNC
 
     def fileno(self) -> int:
         return self._fd

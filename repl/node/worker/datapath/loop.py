@@ -165,7 +165,11 @@ class DataPath:
                 backing.use_direct_io()
             except DirectRefused as refusal:
                 refusals.append(f"{backing.path} is cached, because {refusal}")
-        ring, no_ring = ring_for(backing.fileno(), backing.direct is not None)
+        # FUSE waits for the file's lock even in a call that must not block. That rules out AIO.
+        is_fuse = is_on_fuse(backing.fileno())
+        ring, no_ring = ring_for(backing.fileno(), backing.direct is not None and not is_fuse)
+        if ring is not None and is_fuse:
+            ring.always_use_threads()
         self.fallback = "; ".join([*refusals, no_ring] if no_ring else refusals)
         sector_bytes = 1 if backing.direct is None else backing.direct.sector_bytes
         return DiskQueue(
