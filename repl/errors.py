@@ -125,6 +125,7 @@ CODES: dict[str, str] = {
     "NO_SERVICES": "The volume has no `start` list on this node.",
     "SERVICE_FAILED": "A service of the volume did not start, keep running or stop.",
     "SERVICE_UNAVAILABLE": "A service lacks its directory, unit, program or interface on a node.",
+    "PEER_UNFIT": "The disk of the node that is to become primary is stuck, full or failing.",
     "SWITCH_FAILED": "A switch began and did not complete. The text says which node is primary.",
     "SHUTTING_DOWN": "The daemon is stopping.",
     "EVENTS_FOLLOWERS": "The limit on clients that follow the events is reached.",

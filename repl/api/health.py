@@ -91,6 +91,9 @@ def _critical(volume: Volume) -> Finding | None:
         return Finding(Level.CRITICAL, clients.why)
     if _primary_services(volume) == "failed" and (blocker := services_blocker(volume)):
         return Finding(Level.CRITICAL, blocker.why)
+    for ailment in volume.ailments if _primary_services(volume) == "running" else ():
+        if ailment.code == "SERVICE_UNAVAILABLE" and _is_on_primary(volume, ailment):
+            return Finding(Level.CRITICAL, ailment.why)
     return None
 
 

@@ -44,10 +44,10 @@ REMEDIES = {
     "DEVICE_NOT_SYNCED": "If no other node has been primary and the device is still attached, "
     "promote this node again, and unmount. Otherwise its unsynced writes are lost, as in a crash.",
     "NO_SERVICES": "Add a `start` list to the volume on both nodes, or use `replctl mount`.",
-    "SERVICE_FAILED": "`replctl events VOL` gives the cause. Remove it, and run "
-    "`replctl services start VOL`.",
+    "SERVICE_FAILED": "`replctl events VOL` gives the cause. Remove it. The step is tried again "
+    "by itself, and `replctl services start VOL` tries at once.",
     "SERVICE_UNAVAILABLE": "Provide the directory, unit, program or interface on the node that "
-    "reports it.",
+    "reports it. If the interface has no carrier, check its cable.",
     **dict.fromkeys(
         ("SERVICES_MISSING", "SERVICES_DIFFER"),
         "Give the volume the same `start` list on both nodes.",
@@ -59,6 +59,7 @@ REMEDIES = {
     "stop VOL` and `replctl services start VOL`, which grows an ext4 unmounted if need be.",
     "MOUNT_STAYS": 'Add `start = ["mount:DIR"]` to the volume on both nodes, unmount it, reload, '
     "and restart the volume on each. A new volume gets that from `volume create --mount DIR`.",
+    "PEER_UNFIT": "Repair that node's disk as the message says, and switch again.",
     "LETTING_GO": "Unsynced writes are lost, as in a failover. If the node serves again, its "
     "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "

@@ -11,11 +11,12 @@ from typing import Final, TypedDict, cast
 from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.schema import BlockerStatus, ServicesStatus
+from repl.core.model.fitness import Ailment
 from repl.errors import ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.peer_calls import shortened
-from repl.node.supervisor.services.runner import Hold, Runner, State
+from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.sanitize import escaped_strings
 
@@ -49,6 +50,18 @@ def report_of(runner: Runner, site: Site) -> Report:
         "start": shortened(_start_list(runner), TEXT_CHARACTERS_MAX),
         "mounted": _hand_mount(runner, site)[:TEXT_CHARACTERS_MAX],
     }
+
+
+def ailments_of(runner: Runner, site: Site) -> list[Ailment]:
+    """Return why this node is unfit to run the services.
+
+    A primary is unfit only once it has tried. A blank volume is blank on the peer too, and a stop
+    of the daemon is no sickness.
+    """
+    if Hold.CLOSING in runner.holds or (runner.duty is Duty.RUN and not runner.is_down):
+        return []
+    found = [each for each in _own_blockers(runner, site) if each["code"] != "UNFORMATTED"]
+    return [Ailment(each["code"], each["why"], each["next"]) for each in found[:BLOCKERS_MAX]]
 
 
 def read_report(fields: Message) -> Report:
@@ -158,7 +171,7 @@ def _own_blockers(runner: Runner, site: Site) -> list[Message]:
         found.append(_blocker("UNFORMATTED", error, f"on {site.node}:  {step}"))
     elif error is not None:
         step = f"on {site.node}:  {error.next_step}" if error.next_step else "remove the cause"
-        retry = f"{step}; then:  replctl services start {site.volume}"
+        retry = f"{step}; it is tried again later, or now:  replctl services start {site.volume}"
         when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(runner.error_time_s))
         why = f"{error.what.rstrip('.')} at {when}; the cause then was: {error.why}"
         found.append({"code": "SERVICE_FAILED", "why": why, "next": retry})

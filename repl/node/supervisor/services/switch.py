@@ -9,24 +9,32 @@ The primary leads it, wherever the command was given:
 
 A secondary calls `give` to ask the primary for this. Every role change is a plain `promote` or
 `demote`, so no lost or late call can make two primaries.
+
+If the primary's disk is stuck or full, also only from the middle of step 2, it cuts its device off
+instead of syncing it. Its demotion is then a withdrawal, which ends the connection and all calls.
+The peer promotes itself, and each side reads the outcome from its own status.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from repl import errors
 from repl.api.commands import VERBS
-from repl.api.schema import VolumeStatus
+from repl.api.schema import AilmentStatus, VolumeStatus
 from repl.api.status import clients_that_hold
 from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
-from repl.errors import NoSuchThing, Refused, ReplError
+from repl.background import spawn
+from repl.core.model.fitness import DISK_FULL, DISK_STUCK, DISK_UNFIT
+from repl.errors import NoSuchThing, Refused, ReplError, TimedOut
 from repl.node.ipc import Message
+from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.peer_calls import PeerCalls
@@ -37,6 +45,12 @@ from repl.node.supervisor.worker_process import WorkerProcess
 #: How long the worker may take to notice that the client of a stopped service has gone.
 CLIENT_LEAVES_S: Final = 3.0
 CLIENT_PAUSE_S: Final = 0.02
+#: How long the peer of a withdrawn node may take to promote itself.
+SUCCESSION_S: Final = 30.0
+#: How long after a broken call the status may take to show that the primary has withdrawn.
+NEWS_S: Final = 2.0
+#: The pause between attempts to take the role again, after a switch that has left no primary.
+RETURN_PAUSE_S: Final = 2.0
 _LOCAL_CLIENT: Final = re.compile(r"unix pid (\d+)")
 
 
@@ -61,6 +75,14 @@ class Switch:
         self._runner = runner
         self._calls = calls
         self._emit = emit
+        #: Why the running switch has cut the device off; "" if it has not.
+        self._why_cut_off = ""
+        self._returning: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        if self._returning is not None:
+            self._returning.cancel()
+            await asyncio.wait([self._returning])
 
     async def run(self, to: str | None, drop_clients: bool, by: str) -> Message:
         """Make `to` the primary, and return the command's result. Raises ReplError.
@@ -80,7 +102,7 @@ class Switch:
         elif primary == node:
             result = await self.give(drop_clients, by)
         elif primary is not None:
-            result = await self._calls.call("give", args)
+            result = await self._ask_for_volume(args)
         elif to == node:
             result = await self.on_take(args)
         else:
@@ -90,14 +112,21 @@ class Switch:
             "former_primary": primary,
             "switched": to != primary,
             "unformatted": result.get("unformatted") is True,
+            "warnings": [self._loss_warning(primary)] if result.get("unsynced") is True else [],
         }
+
+    def _loss_warning(self, former: str | None) -> str:
+        return (
+            f"The disk of {former} is unfit, so writes that were not synced there are lost, as in "
+            f"a failover. See the services on the new primary:  replctl status {self._volume}"
+        )
 
     async def demote(self, by: str) -> Message:
         """Stop the services and demote. Raises ReplError, with the services started again."""
         with self._exclusive():
             status = await self._status()
             if not await self._foreign_clients(status):
-                return await self._step_back(False, by, asks_peer=False)
+                return await self._step_back(False, by, is_switch=False)
             # The worker words the refusal.
             return await self._request("demote", drop_clients=False, by=by)
 
@@ -118,8 +147,7 @@ class Switch:
             await self._calls.call("check")
             self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
             try:
-                await self._step_back(drop_clients, by, asks_peer=True)
-                result = await self._calls.call("take", {"by": by, "or_back": or_back})
+                result = await self._pass_on(drop_clients, by, or_back)
             except ReplError as error:
                 outcome = await self._go_back(by)
                 why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
@@ -130,19 +158,64 @@ class Switch:
                     advice = then_repeat(error, f"replctl switch {volume}")
                 raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
             self._emit("SWITCHED", f"{volume} has moved from {node} to {peer}", peer=peer, by=by)
-            return {"unformatted": result.get("unformatted") is True}
+            return {key: result.get(key) is True for key in ("unformatted", "unsynced")}
+
+    async def _pass_on(self, drop_clients: bool, by: str, or_back: bool) -> Message:
+        """Step back, and return when the peer serves. Raises ReplError."""
+        try:
+            with self._watching_disk():
+                demoted = await self._step_back(drop_clients, by, is_switch=True)
+            if not demoted.get("withdrew"):
+                result = await self._calls.call("take", {"by": by, "or_back": or_back})
+                return result | {"unsynced": bool(self._why_cut_off)}
+        except ReplError:
+            # With an engine, the core may have withdrawn by itself meanwhile.
+            if not _has_withdrawn(await self._worker.ask_volume()):
+                raise
+        if not await self._reaches(lambda s: s["export"]["primary"] == self._peer, SUCCESSION_S):
+            raise TimedOut(
+                f"{self._peer} has not taken {self._volume} over within {SUCCESSION_S:g} s.",
+                f"{self._site.node} has stepped down without its disk",
+                f"on {self._peer}:  replctl status {self._volume}",
+            )
+        return {"unsynced": True}
+
+    @contextlib.contextmanager
+    def _watching_disk(self) -> Iterator[None]:
+        """Cut the device off as soon as the disk is stuck or full, so that no stop waits for it."""
+
+        def on_status() -> None:
+            if not self._why_cut_off and (sick := self._own_sickness(self._worker.last_volume())):
+                self._why_cut_off = sick["why"]
+                if (found := attachment_of(self._site.run, self._volume)) is not None:
+                    text = f"{found['device']} is cut off without a sync: {sick['why']}"
+                    self._emit("DEVICE_NOT_SYNCED", text, device=found["device"])
+                self._runner.cut_off()
+
+        self._worker.watchers.append(on_status)
+        try:
+            on_status()
+            yield
+        finally:
+            self._worker.watchers.remove(on_status)
+
+    def _own_sickness(self, status: VolumeStatus) -> AilmentStatus | None:
+        return _ailment(status, self._site.node, frozenset({DISK_STUCK, DISK_FULL}))
 
     async def _check_movable(self, drop_clients: bool) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
         what, advice = f"Cannot switch {volume} to {self._peer}.", f"replctl status {volume}"
         if status["role"] != "primary":
             raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
+        _refuse_unfit(status, self._peer)
         if not is_peer_in_sync(status):
             advice = f"replctl wait {volume} --for in-sync"
             raise Refused(what, f"{self._peer} is not in sync", advice, code="PEER_NOT_IN_SYNC")
         record = self._site.attachment()
-        if record is not None and not await self._is_of_service(record.guardian.pid):
-            raise self._device_in_use(record.device)
+        is_useless = self._runner.is_down or self._own_sickness(status) is not None
+        is_foreign = record is not None and not await self._is_of_service(record.guardian.pid)
+        if record is not None and is_foreign and not (is_useless and drop_clients):
+            raise self._device_in_use(record.device, may_drop=is_useless)
         if not drop_clients and (clients := await self._foreign_clients(status)):
             raise Refused(
                 what,
@@ -151,12 +224,19 @@ class Switch:
                 code="DEMOTE_CLIENTS",
             )
 
-    def _device_in_use(self, device: str) -> Refused:
+    def _device_in_use(self, device: str, *, may_drop: bool = False) -> Refused:
         volume, node = self._volume, self._site.node
+        advice = (
+            f"on {node}:  replctl umount DIR   (if it is not mounted:  replctl detach {volume})"
+        )
+        if may_drop:
+            advice = (
+                f"cut it off, and lose unsynced writes:  replctl switch {volume} --drop-clients"
+            )
         return Refused(
             f"Cannot switch {volume} to {self._peer}.",
             f"it is attached on {node} as {device}, and no service in `start` removes that device",
-            f"on {node}:  replctl umount DIR   (if it is not mounted:  replctl detach {volume})",
+            advice,
             code="DEVICE_IN_USE",
         )
 
@@ -180,36 +260,61 @@ class Switch:
         ]
         return any([await service.has_client(pid) for service in started])
 
-    async def _step_back(self, drop_clients: bool, by: str, *, asks_peer: bool) -> Message:
+    async def _step_back(self, drop_clients: bool, by: str, *, is_switch: bool) -> Message:
         """Stop the services and demote. After a failure they start again, if still primary."""
-        had_services = self._runner.has_started
+        had_services, is_down = self._runner.has_started, is_switch and self._runner.is_down
         try:
-            await self._runner.stop(Hold.DEMOTION)
-            if had_services and asks_peer:
-                if (record := self._site.attachment()) is not None:
+            try:
+                await self._runner.stop(Hold.DEMOTION, force=is_down)
+            except ReplError:
+                if not self._why_cut_off:  # else the service has lost its data, as in a failover
+                    raise
+            if had_services and is_switch:
+                may_stay = self._why_cut_off or (is_down and drop_clients)
+                if (record := self._site.attachment()) is not None and not may_stay:
                     raise self._device_in_use(record.device)
                 # The stop may have taken long. Without the peer, there is no way back after this.
                 await self._calls.call("check")
             deadline_s = time.monotonic() + (CLIENT_LEAVES_S if had_services else 0)
-            while not drop_clients and time.monotonic() < deadline_s:
+            while not (drop_clients or self._why_cut_off) and time.monotonic() < deadline_s:
                 if not clients_that_hold(await self._status()):
                     break
                 await self._worker.changed(CLIENT_PAUSE_S)
-            if drop_clients and self._site.attachment() is not None:
+            if drop_clients and not self._why_cut_off and self._site.attachment() is not None:
                 await sync_device(self._site, await self._status())
-            return await self._request("demote", drop_clients=drop_clients, by=by)
+            # The worker counts the client of a device until the disk has ended its requests.
+            drop_clients |= bool(self._why_cut_off)
+            more = {"hand_over": True} if is_switch else {}
+            return await self._request("demote", drop_clients=drop_clients, by=by, **more)
         finally:
             self._runner.release(Hold.DEMOTION)
 
+    async def _return_when_possible(self, by: str) -> None:
+        """Take the role again once the core allows it, unless a node becomes primary first."""
+        while (status := self._worker.last_volume())["export"]["primary"] is None:
+            if self._worker.why_stopped is not None:
+                return
+            if status["promotable"]["ok"] and not self._own_sickness(status):
+                with contextlib.suppress(ReplError), self._exclusive():
+                    await self._request("promote", by=by)
+            await self._reaches(lambda s: s["export"]["primary"] is not None, RETURN_PAUSE_S)
+
     async def _go_back(self, by: str) -> str:
-        """Serve here again if the core allows it. Return the outcome in words."""
-        node = self._site.node
-        try:
-            await self._request("promote", by=by)
-        except ReplError as error:
+        """Serve here again if the core allows it, now or later. Return the outcome in words."""
+        node, why = self._site.node, "it has stepped down without its disk"
+        if not _has_withdrawn(await self._worker.ask_volume()):
+            try:
+                await self._request("promote", by=by)
+                why = ""
+            except ReplError as error:
+                why = error.why
+        if why:
             if (await self._worker.ask_volume())["export"]["primary"] == self._peer:
                 return f"{self._peer} is primary, but its services may not be running"
-            return f"{node} is not primary either ({error.why})"
+            if self._returning is None or self._returning.done():
+                loop, name = asyncio.get_running_loop(), f"take {self._volume} back"
+                self._returning = spawn(loop, self._return_when_possible(by), name)
+            return f"{node} is not primary either ({why}), and takes the role back when it can"
         try:
             await self._runner.await_start()
         except ReplError as error:
@@ -221,11 +326,29 @@ class Switch:
     async def on_check(self, _args: Message) -> Message:
         """Refuse if this node could not take the volume now."""
         self._check_idle()
+        _refuse_unfit(await self._worker.ask_volume(), self._site.node)
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = f"on {self._site.node}:  {error.next_step}"
             raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
         return {}
+
+    async def _ask_for_volume(self, args: Message) -> Message:
+        """Have the primary run the switch. If it withdraws, no reply comes."""
+        try:
+            return await self._calls.call("give", args)
+        except TimedOut:
+            if not await self._reaches(_is_peer_withdrawn, NEWS_S):
+                raise
+            if not await self._reaches(lambda status: status["serving"], SUCCESSION_S):
+                raise
+        try:
+            await self._runner.await_start()
+        except ReplError as error:
+            if error.code != "UNFORMATTED":
+                raise
+            return {"unsynced": True, "unformatted": True}
+        return {"unsynced": True}
 
     async def on_peer_take(self, args: Message) -> Message:
         """Handle the peer's request that this node become primary."""
@@ -242,7 +365,7 @@ class Switch:
                     return {"unformatted": True}
                 if args.get("or_back") is True and is_peer_in_sync(await self._status()):
                     with contextlib.suppress(ReplError):  # the peer finds this node still primary
-                        await self._step_back(True, args["by"], asks_peer=False)
+                        await self._step_back(True, args["by"], is_switch=False)
                 raise
             if not (await self._status())["serving"] or self._runner.holds:
                 what = f"{self._site.node} was promoted, but has stopped serving {self._volume}."
@@ -272,7 +395,7 @@ class Switch:
     @contextlib.contextmanager
     def _exclusive(self) -> Iterator[None]:
         self._check_idle()
-        self.is_busy = True
+        self.is_busy, self._why_cut_off = True, ""
         try:
             yield
         finally:
@@ -285,12 +408,40 @@ class Switch:
             raise errors.from_json(dict(status["problem"]))
         return status
 
+    async def _reaches(self, is_met: Callable[[VolumeStatus], bool], timeout_s: float) -> bool:
+        """Return whether the worker's status meets a condition within the time."""
+        while not is_met(self._worker.last_volume()):
+            if timeout_s <= 0:
+                return False
+            timeout_s -= await self._worker.changed(timeout_s)
+        return True
+
     async def _request(self, verb: str, **args: object) -> Message:
         """Change the role. The runner and the NBD listener know the new one on return."""
         try:
             return await self._worker.request(verb, args, VERBS[verb].timeout_s)
         finally:
             await self._worker.ask_volume()
+
+
+def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> AilmentStatus | None:
+    ailments = status["fitness"]["ailments"] if "fitness" in status else []
+    return next((each for each in ailments if each["node"] == node and each["code"] in codes), None)
+
+
+def _refuse_unfit(status: VolumeStatus, node: str) -> None:
+    if (ailment := _ailment(status, node, DISK_UNFIT)) is not None:
+        what = f"Cannot switch {status['name']} to {node}."
+        raise Refused(what, ailment["why"], ailment["next"], code="PEER_UNFIT")
+
+
+def _has_withdrawn(status: VolumeStatus) -> bool:
+    return "fitness" in status and status["fitness"]["withdrawn"]
+
+
+def _is_peer_withdrawn(status: VolumeStatus) -> bool:
+    problems = (peer.get("link_problem") for peer in status["peers"])
+    return status["serving"] or any(each and each["code"] == "LINK_PEER_DISK" for each in problems)
 
 
 def is_peer_in_sync(status: VolumeStatus) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Final
 
 from repl.api.schema import VolumeStatus
 from repl.attach.attachments import FORCE_TIMEOUT_S
@@ -92,7 +92,7 @@ class Tenure:
         primary = status["export"]["primary"]
         if status["problem"] is None and primary not in (None, self._site.node):
             return f"{primary} is primary"
-        if cast(Any, status).get("fitness", {}).get("in_doubt"):
+        if "fitness" in status and status["fitness"]["in_doubt"]:
             return "it has lost its peer and the arbiter, and may have been replaced"
         if self._is_long_absent and self._has_engine and not self._is_sole_survivor:
             return f"it has not served for {DOUBT_S:g} s, and may have been replaced"

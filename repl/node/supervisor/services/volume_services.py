@@ -1,7 +1,8 @@
 """One volume's services and switches, wired to its worker and to the peer's supervisor.
 
-`VolumeServices` derives the runner's duty from the worker's status, exchanges the services' state
-with the peer, and hands the volume over after a failed start.
+`VolumeServices` passes the worker's status to the `Tenure`, exchanges the services' state with the
+peer, and reports their failures to the core as ailments. When the core says that this node gives
+way, it runs the switch.
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ from repl.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services import local_device, reports
+from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.reports import Report
 from repl.node.supervisor.services.runner import Duty, Emit, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
-from repl.node.supervisor.services.switch import Switch, is_peer_in_sync
+from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
 from repl.node.supervisor.worker_process import WorkerProcess
 
@@ -40,9 +42,10 @@ NOTICE_TIMEOUT_S: Final = 5.0
 #: A report may be lost, so it is repeated: seldom, or often while the peer's is missing.
 REPORT_PAUSE_S: Final = 5.0
 ASK_PAUSE_S: Final = 0.4
-HANDOVER_PAUSE_S: Final = 5.0
-#: After this many handovers that began and failed, the volume stays until an operator acts.
-FAILED_HANDOVERS_MAX: Final = 3
+#: The first and the longest pause after a handover that was refused or has failed.
+HANDOVER_PAUSES_S: Final = (2.0, 60.0)
+#: A service may fail because of a disk operation that has taken this long.
+DISTURBING_WAIT_S: Final = 5.0
 
 T = TypeVar("T")
 
@@ -86,8 +89,8 @@ class VolumeServices:
         self._theirs: Report | None = None
         self._sent: Report | None = None
         self._sent_s = 0.0
-        self._hand_over_at_s = 0.0
-        self._failed_handovers = 0
+        self._handover: asyncio.Task[None] | None = None
+        self._next_handover = Backoff(*HANDOVER_PAUSES_S, self._on_change)
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def open(self) -> None:
@@ -114,7 +117,9 @@ class VolumeServices:
         self._tenure.close()
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, self._calls.close(), return_exceptions=True)
+        closing = (self._switch.close(), self._calls.close())
+        await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
+        self._next_handover.cancel()
 
     @property
     def has_started(self) -> bool:
@@ -131,8 +136,13 @@ class VolumeServices:
         status = reports.status_of(self._runner, self._site, self._peer, self._theirs)
         failover = volume.get("failover")
         if failover is not None:
-            blockers: list[BlockerStatus] = [*failover["blockers"]]
-            blockers += status["blockers"] if status is not None else ()
+            own = status["blockers"] if status is not None else []
+            # The core lists some of them as ailments.
+            listed = {(each["node"], each["code"]) for each in own}
+            blockers: list[BlockerStatus] = [
+                each for each in failover["blockers"] if (each["node"], each["code"]) not in listed
+            ]
+            blockers += own
             if self._moves_mounts:
                 blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
             volume = volume | {"failover": failover | {"blockers": blockers}}
@@ -212,11 +222,13 @@ class VolumeServices:
                 await second()
 
     async def _on_retry(self, _args: Message) -> Message:
-        self._failed_handovers = 0
+        self._next_handover.reset()
         self._runner.retry()
         await self._runner.look_for_losses()
         await self._runner.check()
         await self._runner.await_start()
+        if self._runner.is_down and self._runner.obstacles:
+            raise self._runner.obstacles[0]
         return {}
 
     # The worker.
@@ -227,7 +239,8 @@ class VolumeServices:
         is_served = status["serving"] and status["problem"] is None
         is_confirmed = is_served and (failover is None or failover["has_lease"])
         self._confirmed_until_s = volume_now_s() + CONFIRMED_S if is_confirmed else 0.0
-        if not is_confirmed or status.get("alone"):
+        disk_wait_s = status["fitness"]["disk_wait_s"] if "fitness" in status else 0.0
+        if not is_confirmed or status.get("alone") or disk_wait_s > DISTURBING_WAIT_S:
             self._disturbed_s = time.monotonic()
         if not _is_connected(status):
             self._theirs = self._sent = None
@@ -249,13 +262,14 @@ class VolumeServices:
     # The peer.
 
     def _on_change(self) -> None:
+        self._worker.set_ailments(reports.ailments_of(self._runner, self._site))
         has_news = self._runner.services or self._moves_mounts
         if has_news and _is_connected(self._worker.last_volume()):
             pause_s = ASK_PAUSE_S if self._theirs is None else REPORT_PAUSE_S
             is_due = time.monotonic() - self._sent_s > pause_s
             if is_due or self._sent != reports.report_of(self._runner, self._site):
                 self._send_report(asks=self._theirs is None)
-            self._hand_over_if_failed()
+            self._give_way_if_due()
 
     def _send_report(self, *, asks: bool) -> None:
         self._sent, self._sent_s = reports.report_of(self._runner, self._site), time.monotonic()
@@ -267,31 +281,25 @@ class VolumeServices:
             self._send_report(asks=False)
         self._on_change()
 
-    def _hand_over_if_failed(self) -> None:
-        """Give the volume to a peer whose services are not known to fail.
+    def _give_way_if_due(self) -> None:
+        """Run the switch that the core has decided on. For a sick disk, the core acts itself."""
+        runner, theirs, status = self._runner, self._theirs, self._worker.last_volume()
+        if self._switch.is_busy or (self._handover is not None and not self._handover.done()):
+            return
+        if not runner.is_down:
+            self._next_handover.reset()
+            return
+        is_due = "fitness" in status and status["fitness"]["gives_way"]
+        # Release 0.2 sends no ailments. And a peer without services is fit, but would run none.
+        is_ready = theirs and theirs["state"] == State.STOPPED.value and not theirs["blockers"]
+        if is_due and is_ready and not self._next_handover.is_pending:
+            self._handover = self._spawn(self._give_way())
 
-        A node reports its failure until its services have started or an operator asks for a retry.
-        So the volume moves at most once between two nodes that both fail.
-        """
-        runner, theirs = self._runner, self._theirs
-        if runner.state is State.RUNNING:
-            self._failed_handovers = 0
-        if runner.state is not State.FAILED or runner.duty is not Duty.RUN or runner.holds:
-            return
-        if theirs is None or theirs["state"] != State.STOPPED.value or theirs["blockers"]:
-            return
-        if not self._has_engine() or not is_peer_in_sync(self._worker.last_volume()):
-            return
-        is_due = time.monotonic() >= self._hand_over_at_s and not self._switch.is_busy
-        if is_due and self._failed_handovers < FAILED_HANDOVERS_MAX:
-            self._hand_over_at_s = time.monotonic() + HANDOVER_PAUSE_S
-            self._spawn(self._hand_over())
-
-    async def _hand_over(self) -> None:
+    async def _give_way(self) -> None:
         try:
             await self._switch.give(True, f"a failed service on {self._site.node}", or_back=False)
-        except ReplError as error:
-            self._failed_handovers += error.code == "SWITCH_FAILED"
+        except ReplError:  # an event has reported a switch that had begun
+            self._next_handover.start()
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
