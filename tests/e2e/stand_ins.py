@@ -142,8 +142,9 @@ def stop(unit):
 def show(unit, name):
     if name == "LoadState":
         return "loaded" if files_of(unit) else "not-found"
-    assert name == "ActiveState", name
-    return "active" if main_pid(unit) else "failed" if (STATE / unit).exists() else "inactive"
+    assert name.startswith("ActiveState,"), name
+    state = "active" if main_pid(unit) else "failed" if (STATE / unit).exists() else "inactive"
+    return f"ActiveState={state}"
 
 
 def systemctl(*arguments):
@@ -151,6 +152,9 @@ def systemctl(*arguments):
     units = [name.removesuffix(".service") + ".service" for name in names]
     if verb == "show":
         print(show(*units, arguments[1].removeprefix("--property=")))
+        return
+    if verb == "is-system-running":
+        print("running")
         return
     if verb in ("enable", "disable"):
         # With --root the real program only changes links, here in the machine's own /etc.

@@ -4,9 +4,11 @@ import json
 import os
 import signal
 import subprocess
+import time
 
 import pytest
 
+from tests.e2e.failover_checks import events
 from tests.support.daemon import wait_for
 from tests.support.lab import Lab
 from tests.support.pair import Pair
@@ -147,3 +149,49 @@ def test_address_outside_every_subnet_needs_its_interface_named():
         assert [(each["node"], each["code"]) for each in found] == [
             ("beta", "SERVICE_UNAVAILABLE")
         ] * 2
+
+
+@pytest.mark.slow
+def test_flap_is_ridden_out_and_a_lost_carrier_moves_the_volume_only_to_a_peer_with_one():
+    def set_carrier(node, state):
+        ip(lab.switch, f"link set {node.name}2 {state}")
+
+    def wait_unfit(node, *sick):
+        def is_met(volume):
+            return {each["node"] for each in volume["fitness"]["ailments"]} == set(sick)
+
+        return node.wait_volume(is_met, f"has ailments on {sick}")["health"]["level"]
+
+    with Lab.make(lease_s=2.0) as lab:
+        alpha, beta = lab.nodes
+        for node in lab.nodes:  # a network for the clients alone
+            pid = node.machine.pid
+            ip(lab.switch, f"link add {node.name}2 up type veth peer name eth2 netns {pid}")
+            ip(node.machine, f"address add 10.2.0.{node.machine.number}/24 dev eth2")
+            ip(node.machine, "link set eth2 up")
+            configure(node, "ip:10.2.0.9/24")
+        lab.start()
+        wait_services(alpha, "running")
+        set_carrier(alpha, "down")
+        time.sleep(1.0)
+        set_carrier(alpha, "up")
+
+        set_carrier(beta, "down")
+        assert wait_unfit(alpha, "beta") == "degraded"
+        assert "NODE_UNFIT" not in events(alpha)
+        set_carrier(alpha, "down")
+        assert [wait_unfit(node, "alpha", "beta") for node in lab.nodes] == ["critical"] * 2
+        assert outcome(alpha, "services", "start", "r0") == "SERVICE_UNAVAILABLE"
+        set_carrier(alpha, "up")
+        assert wait_unfit(alpha, "beta") == "degraded"
+        assert "SERVICE_STOPPED" not in events(alpha)
+
+        set_carrier(beta, "up")
+        wait_unfit(alpha)
+        set_carrier(alpha, "down")
+        wait_services(beta, "running", peer_state="stopped")
+        assert "SERVICE_FAILED" not in events(alpha)
+        has_it = ["10.2.0.9" in str(ip(n.machine, "address show dev eth2")) for n in lab.nodes]
+        assert has_it == [False, True]
+        set_carrier(alpha, "up")
+        assert lab.wait_ready() is beta
