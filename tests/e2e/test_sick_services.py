@@ -80,11 +80,12 @@ def mounted(*, engine=False, kind="ext4", options="", sickness=None, timeouts=No
         pair.start_in_sync(primary=None if engine else pair.alpha)
         if not plain:
             wait_services(pair.alpha, "unformatted")
-        pair.alpha.wait_volume(lambda v: v["serving"], "serves")
+        elif engine:  # a mount by hand is a failover blocker
+            wait_ready(pair)
         pair.alpha.ctl_ok("mount", "r0", str(mount_point(pair.alpha)), "--mkfs", kind)
         if not plain:
             wait_services(pair.alpha, "running", peer_state="stopped")
-        assert not engine or wait_ready(pair) is pair.alpha
+        assert plain or not engine or wait_ready(pair) is pair.alpha
         write(pair.alpha, "kept")
         yield pair
 
