@@ -136,7 +136,6 @@ def cache(mode):
         ),
         pytest.param("state frozen", "direct", SHORT, id="state frozen"),
         pytest.param("state and backing frozen", "direct", SHORT, id="all frozen-direct"),
-        pytest.param("state and backing frozen", "writeback", SHORT, id="all frozen-writeback"),
         pytest.param("state and backing full", "direct", SHORT, id="all full"),
         pytest.param("disk hangs", "direct", {}, id="default timeout"),
     ],
@@ -168,6 +167,19 @@ def test_sick_primary_gives_way_and_rejoins(make_ward, sickness, mode, timeouts)
     assert ward.assert_recovers() is beta
     assert outcome(alpha, "switch", "r0", "--drop-clients")["primary"] == "alpha"
     judge_over_nbd(ward.ledger, alpha.uri())
+
+
+def test_primary_whose_worker_waits_for_its_disk_is_replaced(make_ward):
+    """In writeback mode the event loop does small writes itself, so a freeze stops it."""
+    ward = make_ward(alpha="state and backing frozen", options=cache("writeback"))
+    alpha, beta = ward.nodes
+    with ward.writing() as writers:
+        writers.wait_served_by(alpha, 100)
+        ward.faults["alpha"].begin()
+        writers.wait_served_by(beta)
+        alpha.wait_volume(lambda v: v["health"]["level"] != "ok", "is not OK")
+        ward.faults["alpha"].end()
+    assert ward.assert_recovers() is beta
 
 
 def test_primary_whose_supervisor_is_stopped_gives_way(make_ward):

@@ -13,7 +13,15 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.cluster.roles import Roles
 from repl.core.failover.readiness import Readiness
 from repl.core.model.failover import PACEMAKER
-from repl.core.model.fitness import DISK_SLOW, DISK_STUCK, DISK_UNFIT, SUPERVISOR_SILENT, Withdrawal
+from repl.core.model.fitness import (
+    DISK_ERRORS,
+    DISK_FULL,
+    DISK_SLOW,
+    DISK_STUCK,
+    DISK_UNFIT,
+    SUPERVISOR_SILENT,
+    Withdrawal,
+)
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -61,7 +69,7 @@ class GivingWay:
     def is_due(self) -> bool:
         """Whether this node is an unfit primary, and the engine could move the volume now."""
         volume = self._volume
-        if not any(ailment.code != DISK_SLOW for ailment in volume.fitness.ailments):
+        if not any(self._counts(ailment.code) for ailment in volume.fitness.ailments):
             return False
         heir = self._heir()
         if heir is None or self._readiness is None or not self._readiness.would_serve(heir):
@@ -73,6 +81,15 @@ class GivingWay:
             is_only_slow = all(ailment.code == DISK_SLOW for ailment in theirs.ailments)
             return is_only_slow and volume.disk.wait_s >= WAIT_RATIO * theirs.wait_s
         return not theirs.ailments
+
+    def _counts(self, code: str) -> bool:
+        """Whether this ailment is a reason to give way by now."""
+        if code not in (DISK_FULL, DISK_ERRORS):
+            return code != DISK_SLOW
+        # A full filesystem often has room again at once, and a probe may fail only once.
+        volume, since_s = self._volume, self._troubled_s
+        grace_s = volume.timeouts.disk_timeout_s / 2
+        return since_s is not None and volume.disk.clock_s - since_s >= grace_s
 
     def _heir(self) -> Peer | None:
         """Return the peer of this primary if it has every write, and was heard lately."""
@@ -88,11 +105,8 @@ class GivingWay:
     def _give_way(self, heir: Peer) -> None:
         volume, ailments = self._volume, self._volume.fitness
         is_managed = volume.arbiter_id == PACEMAKER
-        if any(ailment.code in DISK_UNFIT for ailment in ailments.ailments):
-            # A full filesystem often has room again at once, and a probe may fail only once.
-            troubled_s = 0.0 if self._troubled_s is None else volume.disk.clock_s - self._troubled_s
-            if ailments.has(DISK_STUCK) or troubled_s >= volume.timeouts.disk_timeout_s / 2:
-                self._withdraw(heir, "" if is_managed else f"the unfit disk of {volume.node}")
+        if any(each.code in DISK_UNFIT and self._counts(each.code) for each in ailments.ailments):
+            self._withdraw(heir, "" if is_managed else f"the unfit disk of {volume.node}")
         elif ailments.has(SUPERVISOR_SILENT) and not is_managed:
             self._announce(heir)
             self._roles.demote(0, drop_clients=True)
