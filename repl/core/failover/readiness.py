@@ -88,8 +88,9 @@ class Readiness:
             number, blockers = self._received.get(peer.name, (0, []))
             if number == peer.connection_number:
                 found += [(peer.name, each) for each in blockers]
-        for node, report in volume.fitness_reports():
-            found += [(node, Blocker(*ailment)) for ailment in report.ailments]
+        # The ailments come first, because they cause most of the rest.
+        reports = volume.fitness_reports()
+        found[:0] = [(node, Blocker(*each)) for node, report in reports for each in report.ailments]
         return {
             "engine": failover.policy.engine,
             "lease_s": failover.policy.lease_s,

@@ -62,6 +62,8 @@ class Examination:
             running["probe", self._probing_since_s] = "a probe"
         writing_s = syncs.covered_bytes / SYNC_BYTES_PER_S_MIN if syncs.is_running else 0.0
         self._disk.sample(volume.now, running, ended + commits.ended, min(writing_s, timeout_s))
+        if not (volume.is_primary or any(peer.phase in AGREED for peer in volume.peers.values())):
+            self._disk.forget_stalls()  # a node that returns is judged by its next resync
 
     def on_supervisor(self, ailments: Sequence[Ailment]) -> None:
         """Take the ailments that the supervisor has found."""

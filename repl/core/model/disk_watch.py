@@ -60,6 +60,11 @@ class DiskWatch:
                 self._first_stall_s = clock_s
             self._last_stall_s = clock_s
 
+    def forget_stalls(self) -> None:
+        """End the series of stalls, unless an operation still waits."""
+        if self.wait_s < STALL_S:
+            self._last_stall_s = -math.inf
+
     @property
     def recent_wait_s(self) -> float:
         """The longest wait of about the last `MEMORY_S`."""
