@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from pathlib import Path
 
@@ -13,11 +14,14 @@ import pytest
 
 from tests.support.daemon import DeadlineMissed
 from tests.support.ledger import LedgerViolated
-from tests.torture.plan import Kind, Load, RoundPlan, Strike
+from tests.torture import demand
+from tests.torture.plan import LASTING, Kind, Load, RoundPlan, Strike, may_last_at_primary
 from tests.torture.run import Tally, main, play_round, torture
-from tests.torture.scene import Scene, TortureFailed
+from tests.torture.scene import Scene, TortureFailed, can_sicken
 
 LOAD = Load(16, 4, flush_every=20, fua_every=7, zero_every=0, overlapping=False)
+
+needs_hardware = pytest.mark.skipif(not can_sicken(), reason="needs root, FUSE, loop and netns")
 
 
 def calm_round(*strikes: Strike) -> RoundPlan:
@@ -49,6 +53,33 @@ def test_rounds_with_the_engine_need_no_operator(tmp_path: Path) -> None:
     assert tally.rounds == 3 and tally.struck[Kind.TAKE_OVER] and tally.struck[Kind.WIPE_VOTERS]
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@needs_hardware
+@pytest.mark.parametrize("engine", ["etcd", "manual"])
+def test_service_returns_beside_each_lasting_sickness(engine: str) -> None:
+    tally = Tally()
+    with Scene.make(1, engine, sicken=True) as scene:
+        for kind in (kind for kind in Kind if kind in LASTING):
+            at_primary = may_last_at_primary(kind, has_operator=engine == "manual")
+            play_round(scene, calm_round(Strike(kind, at_primary, 0.0, math.inf)), tally)
+    assert set(tally.struck) == LASTING and not tally.waived
+
+
+@pytest.mark.slow
+@needs_hardware
+def test_round_fails_if_no_client_reaches_the_floating_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(demand, "SERVICE_DEADLINE_S", 1.0)
+    with Scene.make(1, sicken=True) as scene:
+        for hardware in scene.hardware.values():
+            hardware.unplug()
+        with pytest.raises(TortureFailed, match="no node served"):
+            demand.demand_service(scene, calm_round(), None)
+        scene.stop_clients()
+
+
 def test_judge_finds_a_spoilt_block_and_a_bug_in_a_log() -> None:
     """The same bytes are spoilt in both copies, so that nothing but the book can know."""
     with Scene.make(1) as scene:
@@ -77,9 +108,9 @@ def test_a_failed_round_says_how_to_repeat_it_and_keeps_the_evidence(
     monkeypatch.setattr("tests.torture.run.plan_round", lambda *_: calm_round(strike))
     monkeypatch.setattr(Scene, "judge", fail)
     with pytest.raises(DeadlineMissed):
-        main(["--seed", "5", "--rounds", "1", "--keep", str(tmp_path)])
+        main(["--seed", "5", "--rounds", "1", "--keep", str(tmp_path), "--no-sickness"])
     said = capsys.readouterr().out
-    assert "python -m tests.torture --seed 5 --first-round 1 --rounds 1" in said
+    assert "python -m tests.torture --seed 5 --no-sickness --first-round 1 --rounds 1" in said
     assert strike.kind.value in said
     kept = tmp_path / "seed-5-round-1"
     for name in ("alpha", "beta"):

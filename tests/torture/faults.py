@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from tests.support import libnbd
 from tests.support.daemon import Node, wait_for
+from tests.support.failing_disk import KINDS
 from tests.support.pair import is_in_sync
 from tests.support.small_disk import fill_up, make_room
 from tests.torture.plan import Kind
@@ -22,6 +24,7 @@ from tests.torture.scene import SIZE_BYTES, VOLUME, WELL_DEADLINE_S, Mend, Scene
 ROOM_BYTES = 256 << 10
 #: A backing is put back by this many writes of each client.
 WRITES_AFTER_THE_IMAGE = 300
+SLOW_WRITE_S = 1.5
 
 Fault = Callable[[Scene, Node], Mend | None]
 
@@ -39,6 +42,12 @@ def _restart(scene: Scene, *nodes: Node) -> Mend:
     return mend
 
 
+def _unstick(scene: Scene, node: Node) -> None:
+    """Let killed processes end. What they had sent to their disk reaches it only now."""
+    if node.name in scene.stuck:
+        scene.cure(node)
+
+
 def kill_worker(scene: Scene, node: Node) -> Mend | None:
     if node.process is None:
         return None
@@ -50,6 +59,7 @@ def kill_daemon(scene: Scene, node: Node) -> Mend | None:
     if node.process is None:
         return None
     os.kill(node.process.pid, signal.SIGKILL)
+    _unstick(scene, node)
     node.await_exit()
     scene.frozen.discard(node.name)
     return _restart(scene, node)
@@ -58,6 +68,8 @@ def kill_daemon(scene: Scene, node: Node) -> Mend | None:
 def kill_node(scene: Scene, node: Node) -> Mend | None:
     if node.process is None:
         return None
+    os.killpg(node.process.pid, signal.SIGKILL)
+    _unstick(scene, node)
     node.kill()
     scene.frozen.discard(node.name)
     return _restart(scene, node)
@@ -148,14 +160,65 @@ def disconnect(scene: Scene, node: Node) -> Mend | None:
     return mend
 
 
+def _afflict(
+    scene: Scene, node: Node, begin: Callable[[], None], cure: Mend, *, is_stuck: bool = False
+) -> Mend | None:
+    """Begin a fault of the node's disks, unless they have one already."""
+    if node.name in scene.cures:
+        return None
+    scene.cures[node.name] = cure
+    if is_stuck:
+        scene.stuck.add(node.name)
+    begin()
+
+    def mend() -> None:
+        if scene.cures.get(node.name) is cure:
+            scene.cure(node)
+
+    return mend
+
+
+def hang_disk(scene: Scene, node: Node) -> Mend | None:
+    device = scene.hardware[node.name].device
+
+    def hold() -> None:
+        for kind in KINDS:
+            device.hold(kind)
+
+    return _afflict(scene, node, hold, device.release, is_stuck=True)
+
+
+def slow_disk(scene: Scene, node: Node) -> Mend | None:
+    device = scene.hardware[node.name].device
+    slow_down = partial(device.slow_down, "write", SLOW_WRITE_S)
+    return _afflict(scene, node, slow_down, device.heal, is_stuck=True)
+
+
+def freeze_state(scene: Scene, node: Node) -> Mend | None:
+    state = scene.hardware[node.name].state
+    return _afflict(scene, node, state.freeze, state.thaw, is_stuck=True)
+
+
+def fill_state(scene: Scene, node: Node) -> Mend | None:
+    state = scene.hardware[node.name].state
+    return _afflict(scene, node, state.fill, state.make_room)
+
+
+def lose_carrier(scene: Scene, node: Node) -> Mend | None:
+    hardware = scene.hardware[node.name]
+    hardware.unplug()
+    return hardware.plug
+
+
 def fill_disk(scene: Scene, node: Node) -> Mend | None:
-    if node.disk_folder is None or not node.backing().exists():
+    if node.disk_folder is None or node.name in scene.cures or not node.backing().exists():
         return None
     if scene.calm:
         # Otherwise the export may be out of reach, and this would wait for ever.
         _make_holes(scene)
-    fill_up(node, ROOM_BYTES)
-    return lambda: make_room(node)
+    if (hardware := scene.hardware.get(node.name)) is not None:
+        return _afflict(scene, node, hardware.backing.fill, hardware.backing.make_room)
+    return _afflict(scene, node, partial(fill_up, node, ROOM_BYTES), partial(make_room, node))
 
 
 def _make_holes(scene: Scene) -> None:
@@ -335,4 +398,9 @@ FAULTS: dict[Kind, Fault] = {
     Kind.WIPE_VOTERS: wipe_voters,
     Kind.ROLL_BACK: roll_back,
     Kind.BLANK: blank,
+    Kind.HANG_DISK: hang_disk,
+    Kind.SLOW_DISK: slow_disk,
+    Kind.FREEZE_STATE: freeze_state,
+    Kind.FILL_STATE: fill_state,
+    Kind.LOSE_CARRIER: lose_carrier,
 }

@@ -7,6 +7,7 @@ to the microsecond, so a plan that failed may need several runs to fail again.
 from __future__ import annotations
 
 import enum
+import math
 import random
 from dataclasses import dataclass
 
@@ -16,6 +17,8 @@ LASTS_MIN_S, LASTS_MAX_S = 0.05, 6.0
 #: The faults of one round begin within this time.
 SPREAD_S = 3.0
 STRIKES_MAX = 3
+#: The share of the rounds in which one node stays sick until service has been demanded.
+LASTING_SHARE = 0.4
 
 
 class Kind(enum.Enum):
@@ -45,6 +48,11 @@ class Kind(enum.Enum):
     WIPE_VOTERS = "etcd wiped"
     ROLL_BACK = "secondary killed, and its backing put back to an older state"
     BLANK = "secondary killed, and its backing blanked"
+    HANG_DISK = "hung disk"
+    SLOW_DISK = "slow disk"
+    FREEZE_STATE = "frozen filesystem under state_dir"
+    FILL_STATE = "full filesystem under state_dir"
+    LOSE_CARRIER = "no carrier for the floating address"
 
 
 #: How often each is drawn.
@@ -73,10 +81,23 @@ WEIGHTS = {
     Kind.WIPE_VOTERS: 2,
     Kind.ROLL_BACK: 2,
     Kind.BLANK: 1,
+    Kind.HANG_DISK: 3,
+    Kind.SLOW_DISK: 2,
+    Kind.FREEZE_STATE: 2,
+    Kind.FILL_STATE: 1,
+    Kind.LOSE_CARRIER: 2,
 }
 #: These need a pair in sync, since an operator vouches in them, a takeover must follow or a replica
 #: is lost: first in a round or not at all.
 ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER, Kind.ROLL_BACK, Kind.BLANK})
+#: These need the nodes' `Hardware`.
+SICKNESSES = frozenset(
+    {Kind.HANG_DISK, Kind.SLOW_DISK, Kind.FREEZE_STATE, Kind.FILL_STATE, Kind.LOSE_CARRIER}
+)
+#: These may outlast the other faults of their round.
+LASTING = SICKNESSES | {Kind.FILL_DISK, Kind.FREEZE_DAEMON}
+#: These cost no node its place in the in-sync set, or its right to claim.
+HARMLESS = frozenset({Kind.KILL_VOTER, Kind.KILL_VOTERS, Kind.FREEZE_VOTER, Kind.FREEZE_VOTERS})
 _BY_AN_OPERATOR = frozenset({Kind.DISCONNECT, Kind.SWITCH, Kind.FAIL_OVER})
 _WITH_VOTERS = frozenset(
     {
@@ -95,11 +116,13 @@ class Strike:
     kind: Kind
     at_primary: bool
     at_s: float
+    #: Infinite for a sickness that lasts until service has been demanded.
     lasts_s: float
 
     def __str__(self) -> str:
         where = "primary" if self.at_primary else "secondary"
-        return f"{self.at_s:.2f} s: {self.kind.value} ({where}) for {self.lasts_s:.2f} s"
+        length = "lasting" if math.isinf(self.lasts_s) else f"for {self.lasts_s:.2f} s"
+        return f"{self.at_s:.2f} s: {self.kind.value} ({where}) {length}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,8 +163,23 @@ def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"])
         lasts_s = LASTS_MIN_S * (LASTS_MAX_S / LASTS_MIN_S) ** chance.random()
         strikes.append(Strike(kind, chance.random() < 0.6, at_s, lasts_s))
     loads = tuple(_plan_load(chance) for _ in range(chance.randint(1, 2)))
+    preferred = chance.randint(0, 1)
+    if kinds >= LASTING and chance.random() < LASTING_SHARE:
+        others = [strike for strike in strikes[1:] if chance.random() < 0.7]
+        strikes = [_plan_lasting(chance, has_operator=Kind.SWITCH in kinds), *others]
     ordered = tuple(sorted(strikes, key=lambda strike: strike.at_s))
-    return RoundPlan(number, loads, ordered, chance.randint(0, 1))
+    return RoundPlan(number, loads, ordered, preferred)
+
+
+def _plan_lasting(chance: random.Random, *, has_operator: bool) -> Strike:
+    kind = chance.choice([kind for kind in Kind if kind in LASTING])
+    at_primary = may_last_at_primary(kind, has_operator=has_operator) and chance.random() < 0.7
+    return Strike(kind, at_primary, 0.0, math.inf)
+
+
+def may_last_at_primary(kind: Kind, *, has_operator: bool) -> bool:
+    """A primary that is merely slow keeps the volume. No command reaches a stopped supervisor."""
+    return kind is not Kind.SLOW_DISK and not (kind is Kind.FREEZE_DAEMON and has_operator)
 
 
 def _plan_load(chance: random.Random) -> Load:

@@ -6,8 +6,10 @@ Owns the command line and the clock of a round; decides nothing that the plan ha
 from __future__ import annotations
 
 import argparse
+import contextlib
 import heapq
 import itertools
+import math
 import re
 import secrets
 import shutil
@@ -18,10 +20,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.daemon import ROOT
-from tests.torture.faults import FAULTS
-from tests.torture.plan import KINDS, Kind, RoundPlan, Strike, plan_round
-from tests.torture.scene import Mend, Scene, can_mount
+from tests.support.daemon import ROOT, Node
+from tests.torture.demand import demand_service
+from tests.torture.faults import FAULTS, nothing_to_mend
+from tests.torture.plan import KINDS, SICKNESSES, Kind, RoundPlan, Strike, plan_round
+from tests.torture.scene import Mend, Scene, can_mount, can_sicken
 
 #: Where a failed round's logs, metadata and copies are kept.
 KEPT = ROOT / ".cache" / "torture"
@@ -40,18 +43,23 @@ class Tally:
     acknowledged: int = 0
     flushes: int = 0
     struck: Counter[Kind] = field(default_factory=Counter)
+    longest_outage_s: float = 0.0
+    #: Rounds in which the fit node could not serve without the sick one.
+    waived: int = 0
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
         return (
             f"{self.rounds} rounds, {self.acknowledged} writes and {self.flushes} flushes "
-            f"acknowledged, {self.struck.total()} faults: {faults}"
+            f"acknowledged, service after {self.longest_outage_s:.1f} s at most "
+            f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}"
         )
 
 
-def possible_kinds(engine: str) -> frozenset[Kind]:
+def possible_kinds(engine: str, sicken: bool) -> frozenset[Kind]:
     """The faults that this machine can make."""
-    return KINDS[engine] - (frozenset() if can_mount() else {Kind.FILL_DISK})
+    kinds = KINDS[engine] - (frozenset() if can_mount() else {Kind.FILL_DISK})
+    return kinds if sicken else kinds - SICKNESSES
 
 
 def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
@@ -63,7 +71,11 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     clients = scene.clients
     for client in clients:
         client.wait_acknowledged(WARM_UP_WRITES)
-    _strike_and_mend(scene, plan.strikes, tally)
+    sick, cure = _strike_and_mend(scene, plan.strikes, tally)
+    outage_s = demand_service(scene, plan, sick)
+    tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
+    tally.waived += outage_s is None
+    cure()
     scene.become_well(scene.pair.nodes[plan.preferred])
     for client in clients:
         client.wait_acknowledged(WRITES_AFTER)
@@ -74,8 +86,14 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     tally.flushes += sum(client.flushes for client in clients)
 
 
-def _strike_and_mend(scene: Scene, strikes: tuple[Strike, ...], tally: Tally) -> None:
-    """Begin and end the faults in the order of the plan's times; all are mended at the end."""
+def _strike_and_mend(
+    scene: Scene, strikes: tuple[Strike, ...], tally: Tally
+) -> tuple[Node | None, Mend]:
+    """Begin and end the faults in the order of the plan's times.
+
+    Return the node whose sickness lasts, if any, and what ends it. All else is mended.
+    """
+    lasting: tuple[Node | None, Mend] = (None, nothing_to_mend)
     begun_s = time.monotonic()
     order = itertools.count()
     due: list[tuple[float, int, Strike, Mend | None]] = [
@@ -98,7 +116,11 @@ def _strike_and_mend(scene: Scene, strikes: tuple[Strike, ...], tally: Tally) ->
             at_work += 1
             tally.struck[strike.kind] += 1
             ends_s = time.monotonic() - begun_s + strike.lasts_s
-            heapq.heappush(due, (ends_s, next(order), strike, mend))
+            if math.isinf(ends_s):
+                lasting = (node, mend)
+            else:
+                heapq.heappush(due, (ends_s, next(order), strike, mend))
+    return lasting
 
 
 def torture(
@@ -107,6 +129,8 @@ def torture(
     ends_s: float,
     keep: Path,
     engine: str = "manual",
+    *,
+    sicken: bool = False,
 ) -> Tally:
     """Play rounds until they are over or the monotonic clock shows `ends_s`; print each.
 
@@ -114,11 +138,11 @@ def torture(
     repeat it.
     """
     tally = Tally()
-    with Scene.make(seed, engine) as scene:
+    with Scene.make(seed, engine, sicken=sicken) as scene:
         for number in rounds:
             if time.monotonic() >= ends_s and tally.rounds:
                 break
-            plan = plan_round(seed, number, possible_kinds(engine))
+            plan = plan_round(seed, number, possible_kinds(engine, sicken))
             begun_s = time.monotonic()
             try:
                 play_round(scene, plan, tally)
@@ -126,20 +150,23 @@ def torture(
                 print(f"before round {number}, every promise was kept; {tally}", flush=True)
                 raise
             except BaseException:
-                _keep_evidence(scene, plan, seed, engine, keep)
+                _keep_evidence(scene, plan, seed, _command(seed, engine, sicken), keep)
                 raise
             faults = "; ".join(str(strike) for strike in plan.strikes)
             print(f"round {number}, {time.monotonic() - begun_s:.1f} s: {faults}", flush=True)
     return tally
 
 
-def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, engine: str, keep: Path) -> None:
+def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, command: str, keep: Path) -> None:
     """Copy both nodes' folders (logs, metadata, copies) and say what was done to them."""
     place = keep / f"seed-{seed}-round-{plan.number}"
     shutil.rmtree(place, ignore_errors=True)
+    scene.cure(*scene.pair.nodes)
     for node in scene.pair.nodes:
-        sockets = shutil.ignore_patterns("*.sock", "filler")
-        shutil.copytree(node.folder, place / node.name, ignore=sockets)
+        ignored = shutil.ignore_patterns("*.sock", "filler", "device", "*.ext4")
+        # A file that a daemon has replaced meanwhile must not hide the failure.
+        with contextlib.suppress(shutil.Error):
+            shutil.copytree(node.folder, place / node.name, ignore=ignored)
     print(f"round {plan.number} FAILED; logs, metadata and both copies: {place}")
     for load in plan.loads:
         print(f"  {load}")
@@ -147,16 +174,17 @@ def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, engine: str, keep: 
         print(f"  {strike}")
     print(
         f"repeat this round (or, with --rounds, many like it):\n"
-        f"  {_command(seed, engine)} --first-round {plan.number} --rounds 1\n"
+        f"  {command} --first-round {plan.number} --rounds 1\n"
         f"repeat all that led to it:\n"
-        f"  {_command(seed, engine)} --rounds {plan.number}",
+        f"  {command} --rounds {plan.number}",
         flush=True,
     )
 
 
-def _command(seed: int, engine: str) -> str:
-    option = "" if engine == "manual" else f" --engine {engine}"
-    return f"python -m tests.torture --seed {seed}{option}"
+def _command(seed: int, engine: str, sicken: bool) -> str:
+    options = "" if engine == "manual" else f" --engine {engine}"
+    options += "" if sicken else " --no-sickness"
+    return f"python -m tests.torture --seed {seed}{options}"
 
 
 def parse_duration(text: str) -> int:
@@ -176,7 +204,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--first-round", type=int, default=1, help="begin with this one's plan: 1")
     parser.add_argument("--keep", type=Path, default=KEPT, help="folder for a failure's evidence")
     parser.add_argument("--engine", choices=KINDS, default="manual", help="etcd: no operator")
+    parser.add_argument("--no-sickness", action="store_true", help="fast disks, and no service")
     arguments = parser.parse_args(argv)
+    sicken = not arguments.no_sickness and can_sicken()
     seed = arguments.seed if arguments.seed is not None else secrets.randbelow(10**9)
     first = arguments.first_round
     rounds: range | itertools.count[int] = itertools.count(first)
@@ -187,11 +217,13 @@ def main(argv: list[str] | None = None) -> int:
     # which a shell starts with SIGINT ignored.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    print(f"seed {seed}: {_command(seed, arguments.engine)} repeats this plan", flush=True)
+    print(f"seed {seed}: {_command(seed, arguments.engine, sicken)} repeats this plan", flush=True)
     if not can_mount():
         print("without root no disk is filled up", flush=True)
+    if not sicken and not arguments.no_sickness:
+        print("without root, FUSE, loop devices and namespaces no node gets sick", flush=True)
     try:
-        tally = torture(seed, rounds, ends_s, arguments.keep, arguments.engine)
+        tally = torture(seed, rounds, ends_s, arguments.keep, arguments.engine, sicken=sicken)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         return 130

@@ -4,6 +4,8 @@ The operator heals everything at the end of a round and gives plain commands onl
 dead node (`faults.fail_over`) only where he knows that it is dead and that nothing was acknowledged
 without the other. So every violation that the ledger finds is a bug.
 
+The nodes of a scene with `Hardware` can get sick.
+
 With the etcd engine there are three voters too, and no command is ever given.
 """
 
@@ -32,8 +34,10 @@ from tests.support.lab import is_ready
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair, is_in_sync
+from tests.support.probes import no_network_namespaces
 from tests.support.small_disk import small_disk
 from tests.support.wire import CountingProxy
+from tests.torture.hardware import Hardware
 from tests.torture.plan import Load, RoundPlan
 
 VOLUME = "r0"
@@ -41,7 +45,10 @@ SIZE_BYTES = 16 * MIB
 BLOCK_BYTES = 4096
 #: Short, so that a round of seconds outlasts them; the configuration takes no less for a worker.
 TIMEOUTS = {"peer_timeout_s": 2.0, "reconnect_grace_s": 0.5, "worker_timeout_s": 3.0}
+SICK_TIMEOUTS = TIMEOUTS | {"disk_timeout_s": 3.0}
 LEASE_S = 1.0
+#: Each node's probe has so many blocks at the end of the volume.
+PROBE_BLOCKS = 32
 #: From the last fault's end until both copies are in sync and served again. A peer that was dropped
 #: right after joining waits up to 16 s before it joins again.
 WELL_DEADLINE_S = 180.0
@@ -63,6 +70,12 @@ def can_mount() -> bool:
     return os.geteuid() == 0
 
 
+def can_sicken() -> bool:
+    """Whether this user may give the nodes `Hardware`."""
+    has_devices = all(map(os.path.exists, ("/dev/fuse", "/dev/loop-control")))
+    return can_mount() and has_devices and not no_network_namespaces()
+
+
 @dataclass
 class Scene:
     """Two nodes that run, one of them primary."""
@@ -81,30 +94,44 @@ class Scene:
     clients: list[LedgerClient] = field(default_factory=list)
     #: Under an engine: a client that waits at the secondary, and writes at once after a takeover.
     standby: LedgerClient | None = None
+    #: The clients with which service is demanded.
+    probes: list[LedgerClient] = field(default_factory=list)
+    #: By the node's name. Empty if the nodes cannot get sick.
+    hardware: dict[str, Hardware] = field(default_factory=dict)
+    #: By the node's name: what ends the fault of its disks. A node has one such fault at a time.
+    cures: dict[str, Mend] = field(default_factory=dict)
+    #: Nodes whose disks hang or crawl. Their processes do not end before the cure.
+    stuck: set[str] = field(default_factory=set)
     _log_read_bytes: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, seed: int, engine: str = "manual") -> Iterator[Scene]:
+    def make(cls, seed: int, engine: str = "manual", *, sicken: bool = False) -> Iterator[Scene]:
         """Start two nodes with alpha primary; take everything down at the end."""
         specs = (VolumeSpec(VOLUME, SIZE_BYTES),)
         with (
             Voters.make() if engine == "etcd" else contextlib.nullcontext() as voters,
-            Pair.make(specs, TIMEOUTS, counted=True) as pair,
+            Pair.make(specs, SICK_TIMEOUTS if sicken else TIMEOUTS, counted=True) as pair,
         ):
             if voters is not None:
                 voters.serve(pair, LEASE_S)
-            if can_mount():
-                for node in pair.nodes:
+            hardware = {}
+            for node in pair.nodes:
+                if sicken:
+                    hardware[node.name] = Hardware.install(node, pair.mounts)
+                elif can_mount():
                     disk = small_disk(node.folder / "disk")
                     node.disk_folder = pair.mounts.enter_context(disk)
                     node.write_config()
             pair.start_in_sync(primary=pair.alpha if voters is None else None)
             assert pair.wire is not None
             book = Ledger(SIZE_BYTES // BLOCK_BYTES, seed=seed, block_bytes=BLOCK_BYTES)
-            scene = cls(pair, pair.wire, book, pair.alpha, voters)
+            scene = cls(pair, pair.wire, book, pair.alpha, voters, hardware=hardware)
             scene.become_well(pair.alpha)
-            yield scene
+            try:
+                yield scene
+            finally:
+                scene.cure(*pair.nodes)
 
     @property
     def secondary(self) -> Node:
@@ -112,7 +139,14 @@ class Scene:
 
     def answers(self, node: Node) -> bool:
         """Whether the node can be given a command now."""
-        return node.process is not None and node.name not in self.frozen
+        return node.process is not None and node.name not in self.frozen | self.stuck
+
+    def cure(self, *nodes: Node) -> None:
+        """End the faults of these nodes' disks, if they have any."""
+        for node in nodes:
+            self.stuck.discard(node.name)
+            if (cure := self.cures.pop(node.name, None)) is not None:
+                cure()
 
     def worker_pids(self, node: Node) -> list[int]:
         """The node's worker processes, found without asking it."""
@@ -124,18 +158,30 @@ class Scene:
     def start_clients(self, plan: RoundPlan) -> None:
         """Start one client per load, each on a part of the volume of its own, so that no write of
         a dead connection can meet another client's."""
-        share = self.ledger.block_count // (len(plan.loads) + (self.voters is not None))
+        block_count = self.ledger.block_count - 2 * PROBE_BLOCKS
+        share = block_count // (len(plan.loads) + (self.voters is not None))
         for place, load in enumerate(plan.loads):
             region = range(place * share, (place + 1) * share)
             self.clients.append(self._client(load, region, plan.number, place).start())
         if self.voters is not None:
             region, uri = (
-                range(len(plan.loads) * share, self.ledger.block_count),
+                range(len(plan.loads) * share, block_count),
                 self.secondary.uri(),
             )
             self.standby = LedgerClient(
                 self.ledger, uri, seed=-plan.number, depth=4, region=region, reconnect=True
             ).start()
+
+    def start_probe(self, node: Node) -> LedgerClient:
+        """Start a new client of this node alone, which sends one small write at a time."""
+        end = self.ledger.block_count - self.pair.nodes.index(node) * PROBE_BLOCKS
+        region = range(end - PROBE_BLOCKS, end)
+        self.probes.append(
+            LedgerClient(
+                self.ledger, node.uri(), depth=1, run_blocks=1, region=region, reconnect=True
+            ).start()
+        )
+        return self.probes[-1]
 
     def _client(self, load: Load, region: range, number: int, place: int) -> LedgerClient:
         first, second = self.primary, self.secondary
@@ -156,8 +202,8 @@ class Scene:
 
     def stop_clients(self) -> None:
         """Let every client get its answers and go; none of them may have seen an error."""
-        clients, self.clients = [*self.clients, self.standby], []
-        self.standby = None
+        clients = [*self.clients, *self.probes, self.standby]
+        self.clients, self.probes, self.standby = [], [], None
         for client in filter(None, clients):
             client.stop()
             assert_no_error_reached(client)
@@ -202,8 +248,8 @@ class Scene:
                 self.promote(candidates[-1])
             assert len(primaries) == 1, f"primaries: {[node.name for node in primaries]}"
             self.primary = primaries[0]
-            assert all(is_in_sync(volume) for volume in volumes.values()), _brief(volumes)
-            assert self.voters is None or all(map(is_ready, volumes.values())), _brief(volumes)
+            assert all(is_in_sync(volume) for volume in volumes.values()), brief(volumes)
+            assert self.voters is None or all(map(is_ready, volumes.values())), brief(volumes)
             return True
 
         wait_for(well, WELL_DEADLINE_S, "both copies are in sync and one is served")
@@ -229,7 +275,8 @@ def _is_worker(pid: int) -> bool:
         return False
 
 
-def _brief(volumes: dict[str, Json]) -> str:
+def brief(volumes: dict[str, Json]) -> str:
+    """Return what matters of the volume's status on each node, as one line."""
     shown = {
         name: {
             "role": volume["role"],
@@ -239,7 +286,7 @@ def _brief(volumes: dict[str, Json]) -> str:
                 for peer in volume["peers"]
             ],
             "why": volume["why"],
-            "failover": volume.get("failover"),
+            **{key: volume.get(key) for key in ("failover", "fitness", "services")},
         }
         for name, volume in volumes.items()
     }

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 from tests.torture.faults import FAULTS
 from tests.torture.plan import (
     KINDS,
+    LASTING,
     LASTS_MAX_S,
     LASTS_MIN_S,
     ONLY_FIRST,
@@ -42,7 +45,15 @@ def test_strikes_come_in_order_and_within_their_bounds() -> None:
         strikes = plan_round(5, number).strikes
         times = [strike.at_s for strike in strikes]
         assert times == sorted(times) and times[0] == 0.0 and times[-1] <= SPREAD_S
-        assert all(LASTS_MIN_S <= strike.lasts_s <= LASTS_MAX_S for strike in strikes)
+        passing = strikes[math.isinf(strikes[0].lasts_s) :]
+        assert all(LASTS_MIN_S <= strike.lasts_s <= LASTS_MAX_S for strike in passing)
+
+
+def test_every_sickness_lasts_in_some_round_alone_and_in_some_beside_other_faults() -> None:
+    for kinds in KINDS.values():
+        plans = [plan_round(1, number, kinds).strikes for number in ROUNDS]
+        seen = {(first.kind, bool(rest)) for first, *rest in plans if math.isinf(first.lasts_s)}
+        assert seen == {(kind, has_others) for kind in LASTING for has_others in (False, True)}
 
 
 def test_a_fault_that_the_machine_cannot_make_is_never_planned() -> None:
