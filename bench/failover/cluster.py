@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke, missing_command
@@ -13,6 +13,7 @@ from tests.support.daemon import VolumeSpec
 from tests.support.etcd import ETCD
 from tests.support.lab import Lab
 from tests.support.lab_packages import PACKAGES
+from tests.support.pair import Pair
 
 VOLUME = VolumeSpec("r0", 64 << 20)
 
@@ -28,10 +29,23 @@ def missing() -> str:
 
 
 @contextlib.contextmanager
-def serving_cluster(lease_s: float, volume: VolumeSpec = VOLUME) -> Iterator[Lab]:
-    """Yield a cluster in which alpha serves and beta could take over. Raises ContenderBroke."""
+def serving_cluster(
+    lease_s: float,
+    volume: VolumeSpec = VOLUME,
+    *,
+    timeouts: dict[str, float] | None = None,
+    prepare: Callable[[Lab, contextlib.ExitStack], None] | None = None,
+    is_ready: bool = True,
+) -> Iterator[Lab]:
+    """Yield a cluster in which alpha serves. Raises ContenderBroke.
+
+    prepare: called before any daemon starts. Its stack ends before the machines do.
+    is_ready: whether to wait until beta could take over.
+    """
     try:
-        with Lab.make((volume,), lease_s=lease_s) as lab:
+        with Lab.make((volume,), timeouts, lease_s=lease_s) as lab, contextlib.ExitStack() as stack:
+            if prepare is not None:
+                prepare(lab, stack)
             for node in lab.nodes:
                 node.root = product_root()
             election_ms = election_timeout_ms(lease_s)
@@ -41,8 +55,10 @@ def serving_cluster(lease_s: float, volume: VolumeSpec = VOLUME) -> Iterator[Lab
                     f"--heartbeat-interval={election_ms // HEARTBEATS_PER_ELECTION}",
                     "--pre-vote=true",
                 ]
-            lab.start()
-            assert lab.alpha.volume()["serving"], "beta was promoted instead of alpha"
+            lab.start_voters()
+            Pair.start(lab)
+            primary = lab.wait_ready() if is_ready else lab.wait_serving()
+            assert primary is lab.alpha, "beta was promoted instead of alpha"
             yield lab
     except AssertionError as error:
         raise ContenderBroke(str(error)) from error

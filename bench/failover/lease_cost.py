@@ -1,4 +1,4 @@
-"""What the read lease costs: a pair with the engine beside a pair without one.
+"""What the read lease and the watch on the disks cost: a pair with each beside a pair without.
 
 The speed of a shared machine changes by tens of percent from one second to the next, which would
 hide a cost of a few percent. So the two clients take turns many times a second.
@@ -20,42 +20,60 @@ from bench.failover.cluster import VOLUME, serving_cluster
 from bench.processes import ContenderBroke
 from bench.scale.curves import Figures
 from bench.scale.pairs import start_serving, two_nodes
+from tests.support.daemon import Node
 
 READS = fio.Workload("randread", 4096, 32)
 SAMPLE_S = 4
+#: Longer, because the cost must show to a part of one percent.
+WATCH_SAMPLE_S = 20
 TURN_S = 0.02
 
 
 def reads(folder: Path, lease_s: float) -> Figures:
-    """Take one sample. The rates are those during a client's own turns."""
+    """Take one sample of the lease's cost."""
+    with serving_cluster(lease_s) as engine, two_nodes(folder, (VOLUME,)) as manual:
+        start_serving(manual, (VOLUME,))
+        return _compare({"etcd": engine.alpha, "manual": manual.alpha}, SAMPLE_S)
+
+
+def watched_reads(_folder: Path, lease_s: float) -> Figures:
+    """Take one sample of the cost of the disk's deadlines and probes."""
+    with (
+        serving_cluster(lease_s) as watched,
+        serving_cluster(lease_s, timeouts={"disk_timeout_s": 0}) as unwatched,
+    ):
+        return _compare({"watched": watched.alpha, "unwatched": unwatched.alpha}, WATCH_SAMPLE_S)
+
+
+def _compare(primaries: dict[str, Node], sample_s: int) -> Figures:
+    """Return what the first of two primaries loses against the second.
+
+    The rates are those during a client's own turns.
+    """
     cpus = sorted(os.sched_getaffinity(0))
     with contextlib.ExitStack() as stack:
-        engine = stack.enter_context(serving_cluster(lease_s))
-        manual = stack.enter_context(two_nodes(folder, (VOLUME,)))
-        start_serving(manual, (VOLUME,))
-        primaries = [engine.alpha, manual.alpha]
-        for node in primaries:
+        for node in primaries.values():
             pages.populate(node.backing())
             if not pages.cannot_hold(VOLUME.size_bytes):
                 stack.enter_context(pages.held(node.backing()))
             stack.enter_context(accounting.pinned(node.groups[-1:], cpus[-1]))
         os.sync()
         pinned = ["taskset", "--cpu-list", str(cpus[0])]
-        with_engine, without = in_turns(
-            [
-                [*pinned, *fio.arguments(READS, node.uri(), VOLUME.size_bytes, SAMPLE_S)]
-                for node in primaries
-            ]
-        )
+        commands = [
+            [*pinned, *fio.arguments(READS, node.uri(), VOLUME.size_bytes, sample_s)]
+            for node in primaries.values()
+        ]
+        first, second = in_turns(commands, sample_s)
+    first_name, second_name = primaries
     return {
-        "manual_IOPS": without.iops * len(primaries),
-        "etcd_IOPS": with_engine.iops * len(primaries),
-        "IOPS_lost_%": 100 * (1 - with_engine.iops / without.iops),
-        "fio_busy_%": 100 * without.fio_cpu_share * len(primaries),
+        f"{second_name}_IOPS": second.iops * len(primaries),
+        f"{first_name}_IOPS": first.iops * len(primaries),
+        "IOPS_lost_%": 100 * (1 - first.iops / second.iops),
+        "fio_busy_%": 100 * second.fio_cpu_share * len(primaries),
     }
 
 
-def in_turns(commands: Sequence[Sequence[str]]) -> list[fio.Measured]:
+def in_turns(commands: Sequence[Sequence[str]], sample_s: int) -> list[fio.Measured]:
     """Run each fio, with all but one of them stopped at any moment. Raises ContenderBroke."""
     with contextlib.ExitStack() as stack:
         clients = []
@@ -66,7 +84,7 @@ def in_turns(commands: Sequence[Sequence[str]]) -> list[fio.Measured]:
             clients.append(stack.enter_context(client))
             stack.callback(client.kill)
             client.send_signal(signal.SIGSTOP)
-        deadline_s = time.monotonic() + SAMPLE_S + fio.DEADLINE_EXTRA_S
+        deadline_s = time.monotonic() + sample_s + fio.DEADLINE_EXTRA_S
         # A client that has ended keeps its turn, or the last one would get more than its share.
         for client in itertools.cycle(clients):
             if all(each.poll() is not None for each in clients):

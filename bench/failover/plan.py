@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from bench.failover import clients, crashes, lease_cost, outages, pacemaker, saturation
+from bench.failover import clients, crashes, lease_cost, outages, pacemaker, saturation, sickness
 from bench.scale.measuring import Planned, Sampling
 from repl.core.model.failover import LEASE_DEFAULT_S
 from repl.units import format_size
@@ -71,6 +71,26 @@ def plan(saturated_s: int) -> list[Planned]:
             f"for {lease_cost.SAMPLE_S} s. The clients share one processor, and the primaries "
             "another. Where fio is fully busy, it hides a part of the cost.",
             {DEFAULT_LEASE: partial(lease_cost.reads, lease_s=LEASE_DEFAULT_S)},
+        ),
+        Planned(
+            "sick",
+            "Sick primary",
+            "fault",
+            "From the fault to the first write that the peer acknowledged, with the machines and "
+            "clients of the first table and the default timeouts. The fault lasts meanwhile. "
+            "After a lost carrier, the peer must also have the floating address. In the last two "
+            "lines, a `command:` with `monitor = true` writes and syncs a file on the volume's "
+            "ext4, and its next write on either node counts.",
+            sickness.LINES,
+        ),
+        Planned(
+            "watching",
+            "Cost of watching the disk",
+            "setting",
+            "The reads and turns of the lease's table, for "
+            f"{lease_cost.WATCH_SAMPLE_S} s. Both pairs have etcd, and one has "
+            "`disk_timeout_s = 0`, which switches the deadlines and the probes off.",
+            {DEFAULT_LEASE: partial(lease_cost.watched_reads, lease_s=LEASE_DEFAULT_S)},
         ),
         Planned(
             "saturated",

@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,7 @@ def saturated(folder: Path, lease_s: float, duration_s: int) -> Figures:
     """Write to the volume for `duration_s` beside the load, and count what the nodes decided."""
     with serving_cluster(lease_s) as pair:
         writer = Writer(pair.alpha, part=0)
+        ready_s = time.time()
         with writer.client, load(folder, duration_s + LOAD_EXTRA_S) as groups:
             began_s, ticks, disk_s = time.monotonic(), machine.processor_ticks(), _busy_s(folder)
             while time.monotonic() - began_s < duration_s:
@@ -49,6 +50,7 @@ def saturated(folder: Path, lease_s: float, duration_s: int) -> Figures:
             event
             for node in pair.nodes
             for event in Client(str(node.control)).events(None, "r0", follow=False)
+            if event["time_s"] >= ready_s
         ]
         for node in pair.nodes:
             if node.volume()["serving"]:
@@ -63,10 +65,15 @@ def saturated(folder: Path, lease_s: float, duration_s: int) -> Figures:
     }
 
 
-def decisions(events: Iterable[dict[str, Any]]) -> Figures:
-    """Count the granted claims in the events of both nodes, by their purpose."""
-    claims = [event["fields"]["takeover"] for event in events if event["code"] == "CLAIM_GRANTED"]
-    return {"takeovers": claims.count(True), "peer_left_behind": claims.count(False)}
+def decisions(events: Sequence[dict[str, Any]]) -> Figures:
+    """Count the promotions, and the generations that dropped a replica, in both nodes' events.
+
+    A sick primary hands over without a claim, so the claims would not show everything.
+    """
+    changes = [event["fields"] for event in events if event["code"] == "SET_CHANGED"]
+    drops = {change["generation_id"] for change in changes if change["left"]}
+    handovers = sum(event["code"] == "PROMOTED" for event in events)
+    return {"handovers": handovers, "replicas_dropped": len(drops)}
 
 
 @contextlib.contextmanager

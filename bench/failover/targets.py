@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
-from bench.failover import crashes
+from bench.failover import crashes, sickness
 from bench.failover.plan import DEFAULT_LEASE, DEFAULT_TOKEN, SHORT_LEASE_S, SHORT_TOKEN, cut_label
 from bench.markdown import table
 from bench.scale.tables import Point, ScaleRun
@@ -40,8 +40,10 @@ BOUNDS = (
         for label in crashes.LINES
     ),
     Bound("lease: % of 4 KiB reads lost", "lease", DEFAULT_LEASE, "IOPS_lost_%", 3, True),
-    Bound("saturated: takeovers", "saturated", DEFAULT_LEASE, "takeovers", 0),
-    Bound("saturated: peer left behind", "saturated", DEFAULT_LEASE, "peer_left_behind", 0),
+    *(Bound(f"{label}: seconds", "sick", label, "s", 20) for label in sickness.LINES),
+    Bound("watching: % of 4 KiB reads lost", "watching", DEFAULT_LEASE, "IOPS_lost_%", 1, True),
+    Bound("saturated: handovers", "saturated", DEFAULT_LEASE, "handovers", 0),
+    Bound("saturated: replicas dropped", "saturated", DEFAULT_LEASE, "replicas_dropped", 0),
     Bound(
         "Pacemaker: seconds more than an empty resource",
         "pacemaker",

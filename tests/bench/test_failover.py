@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from bench import __main__ as commands
 from bench import machine
-from bench.failover import cluster, crashes, plan, saturation, targets
+from bench.failover import cluster, crashes, lease_cost, plan, saturation, targets
 from bench.failover.clients import Writer
 from bench.scale.measuring import Measuring, Planned
 from bench.scale.tables import Point
@@ -36,7 +36,7 @@ def test_every_target_names_a_line_of_the_plan():
             (
                 "saturated",
                 LEASE,
-                {"duration_s": (seconds,), "takeovers": (0,), "peer_left_behind": (left,)},
+                {"duration_s": (seconds,), "handovers": (0,), "replicas_dropped": (left,)},
                 reached,
             )
             for seconds, left, reached in [
@@ -54,10 +54,13 @@ def test_a_target_is_reached_only_by_a_whole_run_that_keeps_it(key, label, figur
     assert [row.endswith("| yes |") for row in rows] == reached
 
 
-def test_takeovers_and_peers_left_behind_are_counted_apart():
-    claims = [{"code": "CLAIM_GRANTED", "fields": {"takeover": it}} for it in (True, False, False)]
-    events = [{"code": "PEER_SLOW", "fields": {}}, *claims]
-    assert saturation.decisions(events) == {"takeovers": 1, "peer_left_behind": 2}
+def test_handovers_are_counted_and_a_drop_that_both_nodes_report_counts_once():
+    changes = [("a", []), ("b", ["beta"]), ("b", ["beta"]), ("c", ["alpha"])]
+    events = [
+        *({"code": "SET_CHANGED", "fields": {"generation_id": g, "left": it}} for g, it in changes),
+        *({"code": code, "fields": {}} for code in ("PEER_SLOW", "PROMOTED")),
+    ]
+    assert saturation.decisions(events) == {"handovers": 1, "replicas_dropped": 2}
 
 
 def test_a_writer_notes_the_times_of_its_acknowledgements(tmp_path, monkeypatch):
@@ -86,11 +89,13 @@ def test_a_user_who_is_not_root_is_told_before_anything_starts(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("key", [each.key for each in plan.plan(1)])
 def test_every_table_is_measured_on_a_real_cluster(key, tmp_path, monkeypatch):
     monkeypatch.setattr(commands, "prepare", lambda: None)
     monkeypatch.setattr(machine, "LOOK_S", 0.1)
     monkeypatch.setattr(saturation, "FILE_BYTES", 8 << 20)
+    monkeypatch.setattr(lease_cost, "WATCH_SAMPLE_S", 2)
     for name, value in {"SIZE_BYTES": 1 << 30, "COLD_BYTES": 16 << 20, "WRITES": 1000}.items():
         monkeypatch.setattr(crashes, name, value)
     path = tmp_path / "failover.json"
