@@ -123,7 +123,7 @@ bench-scale: ## what grows with volumes, clients, dirty blocks; how long changes
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench scale $(REPEATED)
 
-bench-failover: ## power cuts, switches, crashes, the lease's cost and a saturated machine; as root, 30 minutes
+bench-failover: ## power cuts, switches, crashes, sick nodes and a saturated machine; as root, an hour
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench failover $(REPEATED)
