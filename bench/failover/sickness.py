@@ -65,10 +65,14 @@ def _run(node: Node, line: str) -> str:
 
 
 def _takeover_s(
-    lab: Lab, strike: Callable[[], object], is_up: Callable[[], object] = lambda: True
+    lab: Lab,
+    strike: Callable[[], object],
+    is_up: Callable[[], object] = lambda: True,
+    end: Callable[[], object] = lambda: None,
 ) -> Figures:
     """Time from `strike` until beta has acknowledged a write, and `is_up`.
 
+    `end` ends a fault that would keep alpha's clients from disconnecting.
     Raises AssertionError if beta lacks a write that alpha acknowledged.
     """
     old, new = Writer(lab.alpha, part=0), Writer(lab.beta, part=1)
@@ -85,6 +89,7 @@ def _takeover_s(
             new.client.wait_acknowledged(1)
             wait_for(is_up, what="the service is up on beta")
             took_s = time.monotonic() - began_s
+            end()
     for writer in (old, new, fresh):
         writer.check_no_errors()
     judge_over_nbd(old, lab.beta.uri())
@@ -113,14 +118,15 @@ def sick_disk(_folder: Path, name: str) -> Figures:
             if SICKNESSES[name].needs_read:
                 reader.send()
 
-        return _takeover_s(lab, strike)
+        return _takeover_s(lab, strike, end=faults[0].end)
 
 
 def stopped_supervisor(_folder: Path) -> Figures:
     with serving_cluster(LEASE_DEFAULT_S) as lab:
         supervisor = lab.alpha.process
         assert supervisor is not None
-        return _takeover_s(lab, partial(supervisor.send_signal, signal.SIGSTOP))
+        send = supervisor.send_signal
+        return _takeover_s(lab, partial(send, signal.SIGSTOP), end=partial(send, signal.SIGCONT))
 
 
 def stalled_log(folder: Path) -> Figures:
