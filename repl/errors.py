@@ -71,6 +71,7 @@ CODES: dict[str, str] = {
     "PROMOTE_FRESH": "The volume has no generation of data yet.",
     "PROMOTE_PEER_REFUSED": "The connected peer does not agree to the promotion.",
     "PROMOTE_HANDSHAKE": "A handshake with the peer is in progress.",
+    "PROMOTE_UNRECORDED": "A forced promotion has not reached etcd, and has not waited 11 s yet.",
     "PROMOTE_SETTLING": "A resync between the two nodes has not finished.",
     "PROMOTE_RELEASED": "This node gave its peer a promotion grant when it stopped.",
     "CONTINUE_NOT_NEEDED": "The volume is not waiting for a permit to continue degraded.",

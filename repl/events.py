@@ -102,6 +102,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "FAILOVER_DISARMED": (WARNING, "This node may not claim the volume until it is armed again."),
     "FAILOVER_PAUSED": (WARNING, "An operator paused the volume's automatic failover."),
     "FAILOVER_RESUMED": (INFO, "An operator resumed the volume's automatic failover."),
+    "SERVES_AFTER_OUTAGE": (WARNING, "A node serves although its absent peer may have more."),
     "CLAIM_GRANTED": (WARNING, "The arbiter lets this node continue, or take over, alone."),
     "SERVICE_STARTED": (INFO, "A service of the volume was started, or found running."),
     "SERVICE_STOPPED": (INFO, "A service of the volume was stopped."),

@@ -26,6 +26,8 @@ CODES: Final[dict[str, str]] = {
     "DISK_FULL": "No space is left for the node's replica.",
     "DISK_SLOW": "The node's disk keeps taking over a second for an operation.",
     "SUPERVISOR_SILENT": "The main process of the node's daemon does not respond.",
+    "OUTAGE_UNPROVEN": "The peer is away, and the node cannot prove that it has every "
+    "acknowledged write. The reason says what is unknown.",
     # The volume's record.
     "NOT_ARMED": "The node may not claim the volume until it has asked the arbiter and then heard "
     "from its peer.",

@@ -377,6 +377,7 @@ class FailoverStatus(TypedDict):
     engine: Annotated[str, "`[failover] engine`."]
     lease_s: Annotated[float, "`[failover] lease_s`."]
     prefer: Annotated[str | None, "The volume's `prefer`."]
+    serve_after_outage_s: Annotated[float | None, "The volume's `serve_after_outage_s`."]
     paused: Annotated[bool, "True while an operator has paused it."]
     armed: Annotated[bool, "True while this node may claim the volume."]
     stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]

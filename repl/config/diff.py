@@ -49,7 +49,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.LIVE, "peers.*", "address addresses fingerprint"),
     "volumes.*": Effect.LIVE,
     "volumes.*.size": Effect.GROW,
-    **_each(Effect.LIVE, "volumes.*", "resync_rate_limit clients"),
+    **_each(Effect.LIVE, "volumes.*", "resync_rate_limit clients serve_after_outage_s"),
     **_each(Effect.VOLUME, "volumes.*", "backing peers preallocate alone export spin cache"),
     **_each(Effect.VOLUME, "volumes.*", "wide_intents writers prefer start undo_size"),
     # No lease depends on these: they decide when a node gives up, not what it has promised.

@@ -374,6 +374,18 @@ class VolumeSettings:
         ),
         default="",
     )
+    serve_after_outage_s: float = setting(
+        Key(
+            "serve_after_outage_s",
+            kinds.seconds(1, 86400),
+            'With `engine = "etcd"`: after this time with a majority of etcd and without its peer, '
+            "a node serves although it cannot prove that it has every acknowledged write. It acts "
+            "as `--lose-data` does. See [One node after an outage]"
+            "(../operations/failover.md#one-node-after-an-outage).",
+            default_text="off",
+        ),
+        default=0.0,
+    )
     start: tuple[ServiceSettings, ...] = setting(
         Key(
             "start",
@@ -678,5 +690,7 @@ def _check_failover(config: Config, contents: FileContents) -> None:
         if volume.alone == "ask" and engine != "manual":
             problem = f'"ask" needs an operator, but [failover] lets {engine} decide'
             contents.report((*path, "alone"), problem)
+        if volume.serve_after_outage_s and engine != "etcd":
+            contents.report((*path, "serve_after_outage_s"), 'needs [failover] engine = "etcd"')
         if engine == "pacemaker":
             check_pacemaker_volume(volume.name, contents)

@@ -97,6 +97,8 @@ class Parts:
         if self.failover is not None and new.released:
             # LEAVE follows this commit. The peer then continues without asking the arbiter.
             self.failover.arbiter.disarm("it has handed the volume over to its peer")
+        if self.failover is not None:
+            self.failover.on_record_stored()
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         self.verification.on_handshake_agreed(peer)

@@ -63,6 +63,8 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     why, next_step = _why_and_next(parts, cut_by, link or LinkAdvice())
     if parts.failover is not None and parts.failover.is_stranded:
         next_step = _to_unblock_takeover(volume, parts.failover) + next_step
+    if parts.failover is not None and (outage := parts.failover.outage_blocker()) is not None:
+        why, next_step = f"{why}; {outage.why}", f"{next_step}; {outage.next_step}"
     return {
         "name": volume.name,
         "size_bytes": volume.served_bytes,
@@ -557,10 +559,13 @@ def _why_and_next(parts: Parts, cut_by: str, link: LinkAdvice) -> tuple[str, str
             return why, "nothing to do"
         if cut_by:
             return f"{why}; {cut_by} disconnected it from {peers}", f"replctl connect {name}"
-        return (
-            f"{why}, which may have been promoted meanwhile and is not connected",
-            f"start {peers}; {peer_dead_advice(volume, peers)}",
-        )
+        why += ", which may have been promoted meanwhile and is not connected"
+        if resort := last_resort(volume):
+            return why, (
+                f"start {peers}; if it is gone for good, give up the writes that only it has: "
+                f"{resort}"
+            )
+        return why, f"start {peers}; {peer_dead_advice(volume, peers)}"
     if away:
         return _away_why_and_next(volume, away, cut_by, link)
     if volume.record.fresh and not volume.peers:

@@ -570,6 +570,11 @@ class Volume:
         """Use other timeouts from the next tick on. No lease depends on them."""
         self.state.timeouts = timeouts
 
+    def set_failover_policy(self, policy: FailoverPolicy) -> None:
+        """Take the settings of a reload. Only `serve_after_outage_s` may differ."""
+        if self.parts.failover is not None:
+            self.parts.failover.policy = policy
+
     def set_throttle(self, number: int, throttle_settings: ThrottleSettings) -> None:
         """Set this node's pause and rate limit for resyncs."""
         throttling.set_throttle(self.state, number, throttle_settings)
@@ -661,6 +666,11 @@ class Volume:
     def lease_s(self) -> float:
         """The longest read lease that this node gives to a peer; 0 if it gives none."""
         return self.state.lease_s or max((p.lease_s for p in self.state.peers.values()), default=0)
+
+    @property
+    def forced_wait_s(self) -> float:
+        """How long the caller may have to repeat a forced promotion; see `Forcing`."""
+        return 0.0 if self.parts.failover is None else self.parts.failover.forced_wait_s
 
     @property
     def wall_clock_s(self) -> int:

@@ -141,6 +141,7 @@ class WorkerSettings:
                 config.failover.lease_s,
                 volume.prefer,
                 config.failover.fence_after_s,
+                volume.serve_after_outage_s,
             ),
         )
 

@@ -74,7 +74,7 @@ class Register:
         self.paths = {"alpha": Path.UP, "beta": Path.UP}
         self._path_changes = {"alpha": 0, "beta": 0}
         self._delayed: dict[str, list[Callable[[], None]]] = {"alpha": [], "beta": []}
-        #: The serial that each daemon was told last. A daemon that found no record has none.
+        #: The serial that each node was told last since its boot, unless it found no record.
         self._seen: dict[str, int] = {}
         #: Counts the losses of data. Each restarts the arbiter, which ends the requests under way.
         self._epoch = 0
@@ -85,8 +85,9 @@ class Register:
         self.failing_measurements: dict[str, float] = {"alpha": 0, "beta": 0}
         #: Whether other volumes, elections and compactions add to the log by chance.
         self.is_busy = False
-        #: By daemon: its last measurement with its time, and all the positions that it was told.
+        #: By daemon: its last measurement with its time.
         self._measured: dict[str, tuple[float, LogPosition | None]] = {}
+        #: By node: all the positions that it was told since its boot.
         self._positions: dict[str, list[LogPosition]] = {}
 
     @property
@@ -186,13 +187,16 @@ class Register:
         if result.position is not None:
             self._positions.setdefault(node.name, []).append(result.position)
         if result.swapped and claimant(request.value) == node.node_id:
-            self._world.fencing.on_grant(node)
+            self._world.fencing.on_grant(node, replaced=parse(request.expected))
         node.core.register_done(result)
 
     def on_daemon_ended(self, node: Node) -> None:
+        self._measured.pop(node.name, None)
+
+    def on_arming_lost(self, node: Node) -> None:
         """Forget what the node has seen."""
-        for memory in (self._seen, self._measured, self._positions):
-            memory.pop(node.name, None)
+        self._seen.pop(node.name, None)
+        self._positions.pop(node.name, None)
 
     # Faults.
 
@@ -233,6 +237,11 @@ class Register:
         self.values = {} if garbage is None else dict.fromkeys(self.values, garbage)
         self.log = Log(self.log.cluster_id) if garbage is None else self.log.after_writes(1)
 
+    def restart(self) -> None:
+        """Stop all voters and start them again."""
+        self._epoch += 1
+        self.log = self.log.after_restart()
+
     def restore(self, index: int, how: Restore) -> None:
         """Restore the backup that was taken when `history[index]` was the stored value."""
         self.values, self.log = dict([self.history[index]]), self._restored(index, how)
@@ -253,7 +262,16 @@ class Register:
             self._world.other(node).node_id in erased
             and self._seen.get(node.name, _NEVER) <= parse(backup)["serial"]
             and not self._has_lasting_sign(node, self._restored(index, how))
+            and not self._shows_restart(node, self._restored(index, how))
             for node in self._world.nodes.values()
+        )
+
+    def _shows_restart(self, node: Node, log: Log) -> bool:
+        """Whether the node's daemon is down, and its next one can tell that etcd has restarted."""
+        return not node.has_daemon and all(
+            log.term > seen.term
+            and log.index - log.revision > seen.raft_index - seen.revision_after + 1
+            for seen in self._positions.get(node.name, [])
         )
 
     def _has_lasting_sign(self, node: Node, log: Log) -> bool:

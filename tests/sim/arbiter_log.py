@@ -39,9 +39,13 @@ class Log:
     def after_election(self) -> Log:
         return replace(self, term=self.term + 1, index=self.index + 1)
 
+    def after_restart(self) -> Log:
+        """A majority of the voters starts again. Each of them publishes its attributes."""
+        return self.after_election().after_idle_entries(2)
+
     def restored(self, how: Restore, new_cluster_id: int) -> Log:
         """Return the log of a cluster that starts from a backup of this one."""
         if how is Restore.FILES:
-            return self.after_election()
+            return self.after_restart()
         cluster_id = new_cluster_id if how is Restore.NEW_TOKEN else self.cluster_id
         return Log(cluster_id, revision=self.revision)

@@ -10,15 +10,20 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.cluster.token_renewal import RENEWAL_INTERVAL_S
 from repl.core.failover.fence import EAGER_INTERVAL_S
+from repl.core.failover.forcing import FORCED_WAIT_S
+from repl.core.failover.register import READ_INTERVAL_S
+from repl.core.failover.restart import AWAY_MAX_S
 from repl.core.model.failover import PACEMAKER, FailoverPolicy
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
-from tests.sim.arbiter import GARBAGE, Path
+from tests.sim.arbiter import GARBAGE, REUSE_S, Path
 from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
 from tests.sim.ledger import Op, OpKind
-from tests.sim.node import Node, with_engine
+from tests.sim.node import LEAVE_TIMEOUT_S, Node, with_engine
 from tests.sim.plan import NODE_NAMES, Plan, draw_round
 from tests.sim.violation import Rule, Violation
 
@@ -30,13 +35,16 @@ if TYPE_CHECKING:
 FIRST_SEED = 1_000_000
 #: From this seed on, every other hundred with an engine has Pacemaker instead of etcd.
 FIRST_PACEMAKER_SEED = 2_000_000
-#: Steps that only one of the engines has.
-_ONLY_ETCD = frozenset({"wipe", "restore", "restore-unseen", "pause-failover"})
+#: Steps and drills that only one of the engines has.
+_ONLY_ETCD = frozenset(
+    {"wipe", "restore", "restore-unseen", "pause-failover"}
+    | {"restart-survivor", "force-unseen", "outage", "secondary_restarts", "secondary_is_restored"}
+)
 _ONLY_PACEMAKER = frozenset({"fence", "promote-unfenced"})
 #: Steps that only an attending operator takes.
 _COMMANDS = frozenset(
     {"promote", "promote-both", "switch", "vouch", "come-back", "compare-all", "continue"}
-    | {"resolve", "adopt", "new-disk", "unmounted", "freeze", "engine"}
+    | {"resolve", "adopt", "new-disk", "unmounted", "freeze", "engine", "force-unseen"}
 )
 #: What a failover may take beyond the wait for the lease: ticks, the arbiter, a sync and a commit.
 MARGIN_S = 1.0
@@ -73,6 +81,11 @@ def with_failover(plan: Plan) -> Plan:
     prefer = choice.choice(("", "", *NODE_NAMES))
     first = with_engine(lease_s, prefer)
     second = with_engine(choice.choice((lease_s, lease_s, 0.5, 3.0)), prefer)
+    if is_attended:
+        delays_s = choice.choice(((0.0, 0.0), (2.0, 2.0), (1.0, 6.0), (0.0, 3.0)))
+        first = replace(first, serve_after_outage_s=delays_s[0])
+        second = replace(second, serve_after_outage_s=delays_s[1])
+    drills = sorted(name for name in DRILLS if not (is_managed and name in _ONLY_ETCD))
     return replace(
         plan,
         policies=(with_pacemaker(first), with_pacemaker(second)) if is_managed else (first, second),
@@ -82,7 +95,7 @@ def with_failover(plan: Plan) -> Plan:
         load=replace(plan.load, depth=min(plan.load.depth, 4), pause_s=0.1, read=0.3, roams=True),
         clients=2,
         rounds=tuple(draw_round(choice.getrandbits(30), choice, likely, targets) for _ in range(5)),
-        drill=choice.choice(sorted(DRILLS)),
+        drill=choice.choice(drills),
     )
 
 
@@ -182,9 +195,99 @@ def lose_primary(scenario: Scenario, node: Node, values: Values) -> None:
 
 @action("kill", failover=True)
 def kill(scenario: Scenario, node: Node, values: Values) -> None:
-    """The whole daemon dies, so that its next worker inherits nothing."""
+    """The whole daemon dies, so that its next worker inherits only by the restart rule."""
     actions.crash(scenario, node, values)
     node.end_daemon()
+
+
+# One node is left.
+
+
+def _end(scenario: Scenario, node: Node, how: str) -> None:
+    """End the node's daemon by the step `how`, and wait for that."""
+    ACTIONS[how].do(scenario, node, ())
+    scenario.run_until(LEAVE_TIMEOUT_S + 1, lambda: not node.running)
+
+
+def _start(node: Node) -> None:
+    if not node.running:
+        node.say("starts")
+        node.start()
+
+
+def _draw_restart(choice: random.Random) -> Values:
+    times_s = (choice.uniform(0, 3), choice.choice((0.0, 0.5, 3.0, 9.5, 12.0)))
+    etcd = choice.choice(("", "", "elects", "restarts", "restore"))
+    return (choice.choice(("kill", "power")), choice.choice(("kill", "stop")), *times_s, etcd)
+
+
+def _meanwhile(scenario: Scenario, node: Node, etcd: object) -> None:
+    """Something may happen to the arbiter while the node is down."""
+    register = scenario.world.register
+    if etcd == "elects":
+        register.log = register.log.after_election()
+    elif etcd == "restarts":
+        register.restart()
+    elif etcd == "restore":
+        restore(scenario, node, _draw_restore(scenario.world.dice.arbiter))
+
+
+@action("restart-survivor", _draw_restart, aimed=False, failover=True)
+def restart_survivor(scenario: Scenario, node: Node, values: Values) -> None:
+    """A node's peer dies, and its own daemon is restarted before or during its claim."""
+    _end(scenario, scenario.world.other(node), cast(str, values[0]))
+    scenario.run(cast(float, values[2]))
+    _end(scenario, node, cast(str, values[1]))
+    scenario.run(cast(float, values[3]))
+    _meanwhile(scenario, node, values[4])
+    _start(node)
+    scenario.run(7.0)
+
+
+def _draw_force(choice: random.Random) -> Values:
+    path = choice.choice((Path.UP, Path.DOWN, *Path)).value
+    return (path, choice.choice(("", "", "restarts", "restore")), choice.random() < 0.3)
+
+
+@action("force-unseen", _draw_force, aimed=False, failover=True)
+def force_unseen(scenario: Scenario, node: Node, values: Values) -> None:
+    """While a node's daemon is down, its peer is forced to serve, and dies. The node starts."""
+    world = scenario.world
+    other = world.other(node)
+    world.register.set_path(other.name, Path.DOWN)
+    _end(scenario, node, "kill")
+    scenario.run(other.policy.lease_s + 0.3)
+    if not (other.running and world.may_vouch(other)):
+        return
+    world.register.set_path(other.name, Path(values[0]))
+    request = PromoteRequest(lose_data=True) if values[2] else PromoteRequest(peer_dead=node.name)
+    verdicts, writes = world.promote(other, request), world.acked_writes
+    scenario.run_until(FORCED_WAIT_S + 1, lambda: bool(verdicts))
+    scenario.run_until(1.0, lambda: world.acked_writes > writes)
+    _end(scenario, other, "kill")
+    _meanwhile(scenario, node, values[1])
+    world.register.heal()
+    _start(node)
+    scenario.run(7.0)
+
+
+def _draw_outage(choice: random.Random) -> Values:
+    return (choice.choice(("restarts", "restarts", "restore")), choice.random() < 0.4)
+
+
+@action("outage", _draw_outage, aimed=False, failover=True)
+def outage(scenario: Scenario, node: Node, values: Values) -> None:
+    """All machines lose power. One node returns, or both do and cannot reach each other."""
+    world = scenario.world
+    world.fault("world", "has an outage")
+    world.power_loss(*world.nodes.values())
+    _meanwhile(scenario, node, values[0])
+    world.register.heal()
+    _start(node)
+    if values[1]:
+        world.network.cut = True
+        _start(world.other(node))
+    scenario.run(9.0)
 
 
 # What Pacemaker does.
@@ -322,6 +425,40 @@ def _primary_is_isolated(scenario: Scenario, primary: Node, secondary: Node) -> 
     _expect_write(scenario, [secondary], "the primary was isolated")
 
 
+def _secondary_restarts(scenario: Scenario, primary: Node, secondary: Node) -> None:
+    world, choice = scenario.world, scenario.world.dice.world
+    register = world.register
+    register.is_busy = False
+    scenario.run(READ_INTERVAL_S + REUSE_S)
+    if register.failing_measurements[secondary.name]:
+        return
+    world.power_loss(primary)
+    register.log = register.log.after_election()
+    _end(scenario, secondary, choice.choice(("kill", "stop")))
+    scenario.run(choice.uniform(0.0, AWAY_MAX_S - 2))
+    _start(secondary)
+    _expect_write(scenario, [secondary], "the secondary restarted beside a dead primary")
+
+
+def _secondary_is_restored(scenario: Scenario, primary: Node, secondary: Node) -> None:
+    """Its daemon starts from an image while the primary is dead. An operator then undoes that."""
+    world = scenario.world
+    image, old_tokens = secondary.take_image(), secondary.stored_facts().peer(primary.name).tokens
+    scenario.run(2 * RENEWAL_INTERVAL_S + 1)
+    if {*old_tokens} & {*secondary.stored_facts().peer(primary.name).tokens}:
+        return  # no client has written
+    world.power_loss(primary)
+    _end(scenario, secondary, "kill")
+    own, last_known = (secondary.data, secondary.meta), secondary.last_known
+    (secondary.data, secondary.meta), secondary.last_known = image, None
+    world.fencing.on_restored(secondary)
+    _start(secondary)
+    scenario.run(0.3)
+    _end(scenario, secondary, "kill")
+    (secondary.data, secondary.meta), secondary.last_known = own, last_known
+    secondary.lose_arming()
+
+
 def _secondary_loses_power(scenario: Scenario, primary: Node, secondary: Node) -> None:
     scenario.world.power_loss(secondary)
     _expect_write(scenario, [primary], "the secondary lost power")
@@ -349,6 +486,8 @@ DRILLS = {
     for drill in (
         _primary_loses_power,
         _primary_is_isolated,
+        _secondary_restarts,
+        _secondary_is_restored,
         _secondary_loses_power,
         _link_goes_silent,
         _arbiter_is_away,

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core.cluster.promotion import PromoteRequest
 from repl.core.model.failover import PACEMAKER
-from repl.core.model.lineage import Origin
+from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.wire import Type
 from tests.sim.ledger import Op, OpKind
@@ -40,19 +41,35 @@ class Fencing:
         self._justified: set[int] = set()
         #: The ledger's moment at which each node last became primary.
         self._primary_since: dict[str, int] = {}
+        #: Nodes whose disks were put back to an image, and that have not met their peer since.
+        self._restored: set[str] = set()
+        #: When each node last started, or sent a DECISION.
+        self._alone_since_s: dict[str, float] = {}
+        #: What spoke against serving after an outage when each node got its last grant.
+        self._objections: dict[str, str] = {}
 
     # What happens.
 
     def on_start(self, node: Node) -> None:
         self._is_manual |= not node.policy.arbiter_id
+        self._alone_since_s[node.name] = self._world.clock.now_s
+        self._objections.pop(node.name, None)
 
-    def on_grant(self, node: Node) -> None:
+    def on_grant(self, node: Node, replaced: dict | None = None) -> None:
+        """The node has an operator's word, or its claim has replaced that record."""
         self._granted.add(node.name)
+        if replaced is not None:
+            self._objections[node.name] = self._objection(node, replaced)
 
     def on_arming(self, node: Node, is_armed: bool) -> None:
         self._armed.discard(node.name)
         if is_armed:
             self._armed.add(node.name)
+        if is_armed and node.name in self._restored and not node.core.is_primary:
+            raise Violation(Rule.CLAIM, f"{node.name} arms with a restored state_dir")
+
+    def on_restored(self, node: Node) -> None:
+        self._restored.add(node.name)
 
     def has_grant(self, node: Node) -> bool:
         """Whether the peer cannot continue alone. Pacemaker grants nothing that would show it."""
@@ -62,6 +79,9 @@ class Fencing:
     def on_sent(self, node: Node, kind: int) -> None:
         if kind == Type.DECISION:
             self._granted.discard(node.name)
+            self._restored.discard(node.name)
+            self._alone_since_s[node.name] = self._world.clock.now_s
+            self._objections.pop(node.name, None)
         elif kind == Type.LEAVE:
             self._left.add(node.name)
 
@@ -111,6 +131,36 @@ class Fencing:
             return True  # an operator has forced a second history
         theirs = other.stored_facts()
         return theirs.fresh or theirs.inconsistent
+
+    # The outage rule.
+
+    def check_after_outage(self, node: Node, generation: Generation) -> PromoteRequest | None:
+        """If the node has given up data by itself, judge that, and return the order for it."""
+        is_forced = generation.origin is Origin.DATA_LOST and generation.primary == node.node_id
+        if not is_forced or "serve_after_outage_s" not in generation.permit:
+            return None
+        # A process that died in this commit is judged when its successor starts.
+        if objection := self._objections.get(node.name, "it has no claim"):
+            raise Violation(Rule.CLAIM, f"{node.name} serves after an outage, but {objection}")
+        return PromoteRequest(lose_data=True)
+
+    def _objection(self, node: Node, replaced: dict) -> str:
+        mine, delay_s = node.laws.record, node.policy.serve_after_outage_s
+        waited_s = (self._world.clock.now_s - self._alone_since_s[node.name]) * node.clock_rate
+        claimant = replaced["claim"]["by"] if replaced["claim"] else 0
+        is_known = replaced["generation"]["id"] in {entry.id for entry in mine.lineage}
+        is_given_up = claimant and replaced["generation"]["counter"] < mine.generation.counter
+        found = {
+            "no operator has allowed it": not delay_s,
+            "its delay has not passed": waited_s < delay_s,
+            "its replica is inconsistent or outdated": mine.inconsistent or mine.outdated,
+            "it has handed over": mine.released,
+            "failover is paused": replaced["paused"],
+            "its peer had the claim": claimant not in (0, node.node_id),
+            "the record shows that it is behind": not (is_known or is_given_up),
+            "its peer is in contact": node.core.has_peer_hello,
+        }
+        return next((text for text, is_so in found.items() if is_so), "")
 
     # The lease rule, and one primary.
 

@@ -111,7 +111,7 @@ class Lines:
                 node.ledger.lose_history(node.data.image)
             else:
                 self.fork(node, lacks=False, reason="an operator declared a copy the one")
-        request = node.request
+        request = self._world.fencing.check_after_outage(node, generation) or node.request
         if generation.primary != node.node_id or request is None:
             return
         if generation.origin is Origin.DATA_LOST and request.lose_data:

@@ -120,7 +120,7 @@ class Node:
         #: `export = "any"`, from its next process on.
         self.exports_any = False
         #: The daemon outlives a crash of its worker, and keeps the arming for the next one.
-        self._has_daemon = False
+        self.has_daemon = False
         self._arming: Arming | None = None
         #: An operator has demoted this process.
         self.was_demoted = False
@@ -162,6 +162,13 @@ class Node:
             peers=(PeerRecord(self.peer),),
         )
         Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, size_bytes))
+
+    def take_image(self) -> tuple[DataDisk, SectorDisk]:
+        """Return a snapshot of both disks, with what is in the page cache."""
+        data, meta = DataDisk(self.data.size_bytes), SectorDisk(self.meta.size_bytes)
+        data.image[:], meta.image[:] = self.data.image, self.meta.image
+        data.allocated[:] = self.data.allocated
+        return data, meta
 
     def stored(self) -> Loaded:
         """What the metadata file holds at this moment, as a restart would read it."""
@@ -209,8 +216,10 @@ class Node:
         if trust is not Trust.PROVEN:
             self.say(f"its backing is {trust.value}")
         self._notice_what_was_stored(loaded.record)
-        if not self._has_daemon:
-            self._has_daemon, self.policy = True, self.configured
+        if not self.has_daemon:
+            if self.policy.arbiter_id != self.configured.arbiter_id:
+                self.lose_arming()
+            self.has_daemon, self.policy = True, self.configured
             self.world.pacemaker.on_daemon_started(self)
         self.world.fencing.on_start(self)
         self.incarnation += 1
@@ -301,6 +310,7 @@ class Node:
             self.note(Event.POWER_LOSS)
         self._end(silent=True, died=True)
         self.end_daemon()
+        self.lose_arming()
         self.boot_number += 1
         self.without_cache = True
         self.data.lose_power(loss, choice)
@@ -312,11 +322,20 @@ class Node:
         return self._arming is not None and self._arming.is_armed
 
     def end_daemon(self) -> None:
-        """The supervisor ends too, after its worker."""
-        self._has_daemon, self._arming = False, None
+        """The supervisor ends too, after its worker. Under etcd, a file keeps the arming."""
+        self.has_daemon = False
+        if self._arming is not None and self.policy.engine == "etcd":
+            self._arming = self._arming._replace(is_armed=False)
+        else:
+            self.lose_arming()
         self.world.register.on_daemon_ended(self)
         self.world.pacemaker.on_daemon_ended(self)
         self.world.fencing.on_arming(self, False)
+
+    def lose_arming(self) -> None:
+        """The run directory is lost."""
+        self._arming = None
+        self.world.register.on_arming_lost(self)
 
     def _end(self, *, silent: bool, died: bool) -> None:
         was_running, self.running = self.running, False
@@ -593,7 +612,29 @@ class Node:
         self.backlog.unless_frozen(lambda: self.turn(lambda: ask(number)))
 
     def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
-        """`replctl promote`."""
+        """`replctl promote`. The worker repeats a forced one that etcd has not recorded yet.
+
+        The operator interrupts that if the peer starts or ends, or if the word ceases to be true.
+        """
+        world, other = self.world, self.world.other(self)
+        incarnation, was_true = other.incarnation, world.may_vouch(self)
+
+        def answered(verdict: Verdict) -> None:
+            if verdict.code == "PROMOTE_UNRECORDED":
+                self.later(0.1, lambda: world.clock.after(0.0, lambda: repeat(verdict)))
+            else:
+                answer(verdict)
+
+        def repeat(verdict: Verdict) -> None:
+            is_same = other.incarnation == incarnation and world.may_vouch(self) >= was_true
+            if is_same and not self.stopping:
+                self._promote_once(request, answered)
+            else:
+                answer(verdict)
+
+        self._promote_once(request, answered)
+
+    def _promote_once(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
         if not self.running:
             return
         event = Event.LOSE_DATA if request.lose_data else Event.PROMOTE

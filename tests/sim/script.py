@@ -21,9 +21,10 @@
     watch 3s                    the disk timeout for processes that start from now on
     sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
     eager BYTES                 a primary writes without receipts while at most so much is marked
-    engine NODE… [lease=S] [prefer=NODE] | manual NODE…     failover from their next daemon on
+    engine NODE… [lease=S] [prefer=NODE] [outage=S] | manual NODE…    from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
     etcd wipe | etcd save       the arbiter loses its data | a backup is taken
+    etcd restart                all voters are stopped and started
     etcd restore [HOW]          it is put back: a value of `arbiter_log.Restore`, or else as files
     etcd writes|compactions|elections N     its log grows by so many of these
     etcd no-position NODE [N]   the next N measurements of its position fail there, or all
@@ -205,6 +206,7 @@ class Script:
     def _configure(self, verb: str, words: list[str]) -> None:
         options = dict(word.split("=") for word in words if "=" in word)
         policy = with_engine(float(options.get("lease", 2.0)), options.get("prefer", ""))
+        policy = replace(policy, serve_after_outage_s=float(options.get("outage", 0)))
         policies = {"engine": policy, "pacemaker": failover.with_pacemaker(policy)}
         for name in (word for word in words if "=" not in word):
             self.world.nodes[name].configured = policies.get(verb, FailoverPolicy())
@@ -228,6 +230,8 @@ class Script:
         register = self.world.register
         if verb == "wipe":
             register.wipe()
+        elif verb == "restart":
+            register.restart()
         elif verb == "save":
             self._backup = len(register.history) - 1
         elif verb == "restore":
@@ -305,14 +309,12 @@ class Script:
             network.release(node.name)
             node.release()
         elif verb == "save":
-            data, meta = DataDisk(node.data.size_bytes), SectorDisk(node.meta.size_bytes)
-            data.image[:], meta.image[:] = node.data.image, node.meta.image
-            data.allocated[:] = node.data.allocated
-            self._saved[node.name] = (data, meta, node.node_id)
+            self._saved[node.name] = (*node.take_image(), node.node_id)
         elif verb == "restore":
             assert not node.running
             node.data, node.meta, node.node_id = self._saved.pop(node.name)
             node.last_known = None
+            self.world.fencing.on_restored(node)
             node.end_daemon()
             self.world.copy_lost(node)
         else:

@@ -554,6 +554,9 @@ class World:
         if not node.running and node.is_armed:
             # Only its worker is down. A true `--peer-dead` needs the daemon stopped too.
             node.end_daemon()
+        if not node.running and not self.other(node).policy.arbiter_id:
+            # The restart rule needs the engine to be switched off only while in sync.
+            node.lose_arming()
 
     def is_sworn_off(self, node: Node) -> bool:
         if node.name in self._sworn and not node.stored_facts().holds_release:

@@ -163,6 +163,8 @@ class Node:
     tls_folder: Path | None = None
     #: Where the backing files are, if not in `folder`.
     disk_folder: Path | None = None
+    #: Where the control socket is, if not in `folder`.
+    run_folder: Path | None = None
     #: The checkout whose `repld` and `replctl` are run.
     root: Path = ROOT
     process: subprocess.Popen[bytes] | None = None
@@ -171,7 +173,7 @@ class Node:
 
     @property
     def control(self) -> Path:
-        return self.folder / "repld.sock"
+        return (self.run_folder or self.folder) / "repld.sock"
 
     @property
     def nbd_socket(self) -> Path:

@@ -37,6 +37,11 @@ REMEDIES = {
     "FAILOVER_NO_RECORD": "Run the command on the primary.",
     "ARBITER_UNREACHABLE": "`replctl failover status` gives the cause and its remedy. Mostly, "
     "that is to start a majority of etcd's voters, or Pacemaker on this node.",
+    "OUTAGE_UNPROVEN": "Bring the peer back. If it is gone for good, follow `replctl status VOL`. "
+    "With `serve_after_outage_s`, the node serves by itself.",
+    "SERVES_AFTER_OUTAGE": "Bring the peer back. If both nodes have writes that the other lacks, "
+    "they report a split-brain, and you choose.",
+    "PROMOTE_UNRECORDED": "Run the command again, and keep the peer down until it returns.",
     "CLAIM_GRANTED": "Find out why the peer was lost, and bring it back. Until it is in sync, "
     "only this node has the new writes.",
     "ARBITER_REACHABLE": NOTHING,

@@ -80,7 +80,9 @@ def _report(volume: VolumeStatus, node: str) -> dict[str, Any]:
     roles = {peer["name"]: peer["role"] for peer in volume["peers"]} | {node: volume["role"]}
     primaries = [name for name, role in roles.items() if role == "primary"]
     is_manual = any(blocker["code"] == "MANUAL" for blocker in blockers)
-    unknown = dict.fromkeys(("lease_s", "prefer", "paused", "armed", "has_lease"))
+    unknown = dict.fromkeys(
+        ("lease_s", "prefer", "serve_after_outage_s", "paused", "armed", "has_lease")
+    )
     return {
         "name": volume["name"],
         "ready": not blockers,

@@ -17,6 +17,7 @@ from repl.core.cluster.generations import Generations
 from repl.core.cluster.handover import Handover
 from repl.core.cluster.process_pause import ProcessPause
 from repl.core.cluster.promotion import PromoteRequest, judge, next_after_refusal, takeover_refusal
+from repl.core.model.failover import PACEMAKER
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase, Role, Task
 from repl.core.model.verdict import granted, refused
@@ -410,7 +411,24 @@ class Roles:
         if not members or volume.failed or volume.record.holds_release:
             self._left()
             return
-        peer = members[0]
+        peer, since_s = members[0], volume.now
+        if peer.shares_arbiter and volume.arbiter_id != PACEMAKER:
+            peer.ping()
+            self._step = lambda: self._await_sign_of_life(peer, since_s)
+        else:
+            self._hand_over_to(peer)
+
+    def _await_sign_of_life(self, peer: Peer, since_s: float) -> None:
+        """Hand over only to a peer that lives. A LEAVE to a dead one would bar the takeover."""
+        volume = self._volume
+        if not peer.is_established or volume.record.holds_release:
+            self._left()
+        elif peer.live.received_s > since_s:
+            self._hand_over_to(peer)
+        elif volume.now > since_s + volume.lease_s:
+            self._left()
+
+    def _hand_over_to(self, peer: Peer) -> None:
         self._step = lambda: self._await_left(peer)
         self.send_leave(peer, compares=False)
 

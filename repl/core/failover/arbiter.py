@@ -20,6 +20,8 @@ class Claim(enum.Enum):
 
     CONTINUE = "continues without"
     TAKE_OVER = "takes over from"
+    #: A takeover without proof, which the operator has allowed with `serve_after_outage_s`.
+    AFTER_OUTAGE = "serves without"
 
 
 class Claimant(Protocol):

@@ -6,10 +6,14 @@ from typing import Final
 
 from repl.core.cluster import promotion
 from repl.core.cluster.promotion import PromoteRequest
+from repl.core.failover.arbiter import Claim
 from repl.core.failover.controller import Failover
+from repl.core.failover.forcing import FORCED_WAIT_S, Forcing
+from repl.core.failover.outage import Outage
 from repl.core.failover.register import RegisterArbiter
-from repl.core.model.failover import Arming
+from repl.core.model.failover import Arming, Blocker
 from repl.core.model.states import Task
+from repl.core.model.verdict import Verdict
 
 #: How long a pair in sync has no primary before the chosen node is promoted, and before the other
 #: one is. The first wait lets a restarted primary resume. It is also the pause between attempts.
@@ -21,9 +25,12 @@ class AutomaticFailover(Failover):
     """The failover of a volume whose arbiter is a register."""
 
     arbiter: RegisterArbiter
+    forced_wait_s = FORCED_WAIT_S
 
     def _open(self, inherited: Arming | None) -> None:
         self.arbiter = RegisterArbiter(self._volume, self, self.policy.engine, inherited)
+        self._forcing = Forcing(self._volume, self.arbiter, self.policy.engine)
+        self._outage = Outage(self._volume, self.arbiter)
         self._vacant_since_s: float | None = None
         self._waits_since_s = 0.0
         self._promote_at_s = 0.0
@@ -32,13 +39,35 @@ class AutomaticFailover(Failover):
         volume = self._volume
         if (volume.is_primary and not volume.is_changing_role) or self._has_other_primary():
             self.stands_back = False
+        self._forcing.tick()
+        self._outage.tick()
         super().tick()
         self._promote_if_vacant()
 
     def promote(self, number: int, request: PromoteRequest) -> None:
         if self._volume.role_task is not Task.DEMOTING:
             self.stands_back = False  # even if the promotion is refused now
-        super().promote(number, request)
+        if (refusal := self._forcing_refusal(request)) is not None:
+            self._volume.answer(number, refusal)
+        else:
+            super().promote(number, request)
+
+    def _forcing_refusal(self, request: PromoteRequest) -> Verdict | None:
+        """Apply the forcing rule, if the request forces this node to serve without its peer."""
+        volume = self._volume
+        if volume.is_primary:
+            if not request.peer_dead or self.wanted_claim() is not Claim.CONTINUE:
+                return None
+            return self._forcing.refusal(is_allowed=self._why_not_dead(request) is None)
+        is_met = any(peer.their_hello is not None for peer in volume.peers.values())
+        if not (request.peer_dead or request.lose_data) or (
+            is_met and not self._forcing.is_under_way
+        ):
+            return None  # a daemon that runs has no arming to take up again
+        return self._forcing.refusal(is_allowed=promotion.judge(volume, request).verdict.ok)
+
+    def on_record_stored(self) -> None:
+        self.arbiter.on_record_stored()
 
     def on_demotion_ordered(self) -> None:
         self.stands_back = True
@@ -47,9 +76,38 @@ class AutomaticFailover(Failover):
         self._promote_if_vacant()
 
     def _may_take_over(self) -> bool:
-        if self.stands_back or not self._needs_grant_to_serve():
+        if self.stands_back or not self._are_peers_silent():
             return False
+        return self._needs_grant_to_serve() or self._outage.is_due(self.policy)
+
+    def _are_peers_silent(self) -> bool:
         return all(self._is_silent(peer) for peer in self._volume.peers.values())
+
+    # Serving after an outage. It is a takeover that gives up what the node may lack.
+
+    def wanted_claim(self) -> Claim | None:
+        claim = super().wanted_claim()
+        if claim is Claim.TAKE_OVER and self._outage.is_due(self.policy):
+            return Claim.AFTER_OUTAGE
+        return claim
+
+    def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
+        if claim is not Claim.AFTER_OUTAGE:
+            super().on_claim_granted(claim, grant, number)
+            return
+        volume, request = self._volume, self._outage.request(self.policy)
+        record, peers = volume.record, ", ".join(volume.peers)
+        assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
+        assert not (record.inconsistent or record.outdated), "outage rule: the replica is stale"
+        assert not (self.arbiter.shows_peer_ahead or self.arbiter.is_paused), "outage rule: barred"
+        for peer in volume.peers.values():
+            assert volume.now > peer.promise_ends_s, "lease rule: the old primary may serve reads"
+        text = f"{grant}, so {volume.node} {claim.value} {peers}, which may have more: {request.by}"
+        volume.emit("SERVES_AFTER_OUTAGE", text, delay_s=self.policy.serve_after_outage_s)
+        self._roles.promote(0, request)
+
+    def outage_blocker(self) -> Blocker | None:
+        return self._outage.blocker(self.policy) if self._are_peers_silent() else None
 
     # Promotion without a claim. It is a plain `promote`, so it has the same evidence.
 

@@ -19,9 +19,9 @@ from repl.core.cluster.promotion import PromoteRequest
 from repl.core.cluster.roles import Roles
 from repl.core.failover.arbiter import Arbiter, Claim
 from repl.core.failover.lease import Lease
-from repl.core.model.failover import Arming, FailoverPolicy
+from repl.core.model.failover import Arming, Blocker, FailoverPolicy
 from repl.core.model.states import Phase
-from repl.core.model.verdict import granted, operator, refused
+from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.state.volume_state import Peer, VolumeState
 
 #: A member waits this much longer than the lease, so that a living primary claims first. With a
@@ -47,6 +47,8 @@ class Failover:
     """One volume's automatic failover. It is the arbiter's `Claimant`."""
 
     arbiter: Arbiter
+    #: The longest time for which the forcing rule delays a forced promotion.
+    forced_wait_s = 0.0
 
     def __init__(
         self,
@@ -106,6 +108,13 @@ class Failover:
 
     def on_demotion_ordered(self) -> None:
         """Record that this node was told to be secondary."""
+
+    def on_record_stored(self) -> None:
+        """A commit has made a new volume record durable."""
+
+    def outage_blocker(self) -> Blocker | None:
+        """Return what this node cannot know after an outage, if that keeps it from serving."""
+        return None
 
     def score(self) -> int | None:
         """Return how much a cluster manager should want to promote this node; None for never."""
@@ -283,12 +292,8 @@ class Failover:
         """Let a primary that waits for a claim continue, on an operator's `--peer-dead`."""
         volume, lost = self._volume, self._lost_members()
         assert self.wanted_claim() is Claim.CONTINUE
-        if [peer.name for peer in lost] != [request.peer_dead]:
-            why = f"{volume.name} does not wait for {request.peer_dead}"
-            volume.answer(number, refused("NO_SUCH_PEER", why, f"replctl status {volume.name}"))
-        elif lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
-            why = f"{request.peer_dead} is connected: it is not dead"
-            volume.answer(number, refused("PEER_IS_CONNECTED", why, "try again in a moment"))
+        if (refusal := self._why_not_dead(request)) is not None:
+            volume.answer(number, refusal)
         else:
             permit = f"{operator(request.by)} confirmed that {request.peer_dead} is stopped"
             volume.emit(
@@ -300,6 +305,16 @@ class Failover:
             )
             self._continue_without(lost, permit)
             volume.answer(number, granted(permit))
+
+    def _why_not_dead(self, request: PromoteRequest) -> Verdict | None:
+        volume, lost = self._volume, self._lost_members()
+        if [peer.name for peer in lost] != [request.peer_dead]:
+            why = f"{volume.name} does not wait for {request.peer_dead}"
+            return refused("NO_SUCH_PEER", why, f"replctl status {volume.name}")
+        if lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
+            why = f"{request.peer_dead} is connected: it is not dead"
+            return refused("PEER_IS_CONNECTED", why, "try again in a moment")
+        return None
 
     def _was_heard_lately(self, peer: Peer) -> bool:
         return self._volume.now - peer.live.received_s < self._lease.length_s(peer) / 2

@@ -37,6 +37,7 @@ class Readiness:
         failover = self._failover
         report = {
             "stands_back": failover.stands_back,
+            "keeps_forcing_rule": bool(failover.forced_wait_s),
             "failover_paused": failover.arbiter.is_paused,
             "blockers": [
                 {key: text[:TEXT_CHARACTERS_MAX] for key, text in _to_json(blocker).items()}
@@ -95,6 +96,7 @@ class Readiness:
             "engine": failover.policy.engine,
             "lease_s": failover.policy.lease_s,
             "prefer": failover.policy.prefer or None,
+            "serve_after_outage_s": failover.policy.serve_after_outage_s or None,
             "paused": failover.arbiter.is_paused,
             "armed": failover.arbiter.is_armed,
             "stranded": failover.is_stranded,
@@ -126,7 +128,8 @@ class Readiness:
     def _own(self) -> list[Blocker]:
         """Return the reasons why this node could not continue without its peer."""
         volume, failover = self._volume, self._failover
-        found = failover.arbiter.blockers()
+        outage = failover.outage_blocker()
+        found = [*([outage] if outage else []), *failover.arbiter.blockers()]
         if not volume.is_primary and (bar := promotion.takeover_refusal(volume)) is not None:
             why = f"{volume.node} may not be promoted: {bar.reason}"
             found.append(Blocker("NOT_PROMOTABLE", why, bar.next_step))

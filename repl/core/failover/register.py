@@ -1,8 +1,9 @@
 """An arbiter that needs only one compare-and-swap register for each volume, such as a key in etcd.
 
-The register holds an `ArbiterRecord`. This module reads it regularly, and writes it in three cases:
-a claim, a rewrite by the primary, and an operator's pause. Every write follows a read of its own
-and compares the whole value that was read. Only one request is awaited at a time.
+The register holds an `ArbiterRecord`. This module reads it regularly, and writes it in four cases:
+a claim, a rewrite by the primary, an operator's pause, and to record a node that serves without a
+grant. Every write follows a read of its own and compares the whole value that was read. Only one
+request is awaited at a time.
 
 The register may be unreachable, answer late, lose its data or be restored from a backup. The claim,
 grant, rewrite, arming and restore rules in `docs/internals/failover.md` keep the nodes safe in
@@ -16,10 +17,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from repl.core.failover import restart
 from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
 from repl.core.model.failover import Arming, Blocker, LogPosition, RegisterRequest, RegisterResult
-from repl.core.model.lineage import sole_and_answered
+from repl.core.model.lineage import Origin, sole_and_answered
 from repl.core.model.verdict import Verdict, granted, operator, refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
@@ -45,6 +47,8 @@ SERIALS_PER_S: Final = 1000
 #: A claim whose result has no position is written again this often before it counts. A lost answer
 #: then hides no restore, and a register that has ceased to give positions still grants claims.
 BLIND_CLAIMS_MAX: Final = 2
+#: A record that was last read longer ago says nothing about the present. One read may fail.
+RECORD_AGE_MAX_S: Final = 2 * READ_INTERVAL_S + REQUEST_TIMEOUT_S
 
 
 def sign_of_restore(seen: LogPosition | None, now: LogPosition | None) -> str:
@@ -130,9 +134,19 @@ class RegisterArbiter:
         self._writer_tenure: list[int] = []
         #: Another pair of nodes writes the record, as after cloning both machines.
         self._is_shared = False
+        self._observed_s = self._remembered_s = -math.inf
+        #: The peer has reported that it keeps the forcing rule, which the restart rule needs.
+        self._peer_keeps_forcing_rule = False
+        #: After a restart, until the register's log has been checked: the last `Arming.alive_s`.
+        self._rearms_from_s: float | None = None
+        #: Counts the forced claims. The next two name the one that is wanted, and the last stored.
+        self._forced_count = self._forced_wanted = self._forced_stored = 0
         if inherited is not None and inherited.node_id == volume.record.node_id:
             self.is_armed, self._serial = inherited.is_armed, inherited.serial
             self._position, self._has_seen_restore = inherited.position, inherited.has_seen_restore
+            self._peer_keeps_forcing_rule = inherited.alive_s is not None
+            if inherited.alive_s is not None and not inherited.is_armed:
+                self._restart(inherited)
         self._remember()
 
     # Requests.
@@ -144,6 +158,8 @@ class RegisterArbiter:
         if pause is not None and volume.now > pause.deadline_s:
             self._pause = None
             volume.answer(pause.number, self._pause_refusal())
+        if self.is_armed and volume.now - self._remembered_s >= restart.ALIVE_INTERVAL_S:
+            self._remember()
         if self._awaited is None and volume.now - self._read_at_s >= self._interval_s():
             self._read()
 
@@ -154,8 +170,11 @@ class RegisterArbiter:
             self._read()
 
     def _interval_s(self) -> float:
-        if self._claimant.wanted_claim() is not None and (self._error or self._may_claim()):
+        claim = self._claimant.wanted_claim()
+        if claim is not None and (self._error or self._may_claim(claim)):
             return 0.0
+        if self._is_forced_claim_due() or self._rearms_from_s is not None:
+            return EAGER_INTERVAL_S
         record = self._record
         is_settled = self.is_armed and record is not None and not record.claimed_by
         is_eager = self._members_are_in_sync() and not (is_settled or self._is_shared)
@@ -168,7 +187,8 @@ class RegisterArbiter:
             self._read_at_s = began_s = self._volume.now
             # A node that armed with a position from before a restore would disarm once more.
             may_arm = not self.is_armed and self._members_are_in_sync()
-            self._request(None, lambda result: self._on_read(result, began_s, may_arm), may_arm)
+            is_fresh = may_arm or self._rearms_from_s is not None
+            self._request(None, lambda result: self._on_read(result, began_s, may_arm), is_fresh)
 
     def _request(
         self, value: str | None, then: Callable[[RegisterResult], None], needs_fresh_position: bool
@@ -229,6 +249,7 @@ class RegisterArbiter:
     def _observe(self, value: str | None, position: LogPosition | None) -> None:
         """Take in the register's value and position, and disarm if the register has lost data."""
         remembered = self._serial, self._position
+        self._observed_s = self._volume.now
         before, record = self._record, decode(value)
         self._value, self._record, self._has_read = value, record, True
         if record is None:
@@ -244,6 +265,8 @@ class RegisterArbiter:
         elif self._has_other_writer(record):
             self._is_shared = True
             self.disarm(f"another cluster writes the volume's record in {self._name}")
+        elif self._rearms_from_s is not None and position is not None:
+            self._rearm(position)
         if record is not None:
             self.is_paused = record.paused
         self._serial = record.serial if record is not None else 0
@@ -281,8 +304,12 @@ class RegisterArbiter:
         record, claim = self._record, self._claimant.wanted_claim()
         if self._pause is not None and record is not None and self._may_pause_in(record):
             self._write_pause(record, self._pause)
+        elif record is not None and self._is_forced_claim_due():
+            self._write_forced_claim(record)
         elif claim is not None:
             self._claim(claim)
+        elif record is not None and self._hides_this_primary(record):
+            self._swap(replace(record, claimed_by=self._volume.record.node_id), lambda _: None)
         elif self._is_lone_survivor():
             if record is not None and self._is_current(record) and not record.claimed_by:
                 self._arm()
@@ -293,8 +320,10 @@ class RegisterArbiter:
 
     # The claim rule and the grant rule.
 
-    def _may_claim(self) -> bool:
+    def _may_claim(self, claim: Claim) -> bool:
         record, me = self._record, self._volume.record.node_id
+        if claim is Claim.AFTER_OUTAGE:
+            return not self.why_no_outage_claim()
         if record is None or not self.is_armed or not self._is_in_lineage(record):
             return False
         if record.paused and not self._volume.is_primary:
@@ -304,7 +333,7 @@ class RegisterArbiter:
     def _claim(self, claim: Claim) -> None:
         volume, record = self._volume, self._record
         is_returning = any(p.their_hello and not p.is_established for p in volume.members())
-        if not self._may_claim() or (is_returning and volume.now < self._claim_at_s):
+        if not self._may_claim(claim) or (is_returning and volume.now < self._claim_at_s):
             return
         assert record is not None
         self._claimant.on_claim_started()
@@ -331,7 +360,8 @@ class RegisterArbiter:
         self._blind_claims = 0
         # After a handshake the primary may clear the claim, and the peer may then get one.
         is_void = volume.handshakes_decided != handshakes
-        if not is_void and self.is_armed and self._claimant.wanted_claim() is claim:
+        is_allowed = self.is_armed or claim is Claim.AFTER_OUTAGE
+        if not is_void and is_allowed and self._claimant.wanted_claim() is claim:
             assert not sign_of_restore(seen, result.position), "restore rule: another log"
             self._claimant.on_claim_granted(claim, f"{self._name} granted the claim")
 
@@ -343,6 +373,102 @@ class RegisterArbiter:
         has_moved_on = is_foreign and record.counter >= mine.generation.counter
         if has_moved_on or record.claimed_by not in (0, mine.node_id):
             self._claimant.on_peer_claimed(has_moved_on=has_moved_on)
+
+    # The forcing rule.
+
+    def force_claim(self) -> None:
+        """Claim for an operator, whatever the record holds, until `end_forced_claim`."""
+        if not self._forced_wanted:
+            self._forced_count += 1
+            self._forced_wanted = self._forced_count
+            self.refresh()
+
+    def end_forced_claim(self) -> None:
+        self._forced_wanted = 0
+
+    @property
+    def has_forced_claim(self) -> bool:
+        """Whether a swap that was sent after `force_claim` has succeeded."""
+        return 0 < self._forced_wanted == self._forced_stored
+
+    def _is_forced_claim_due(self) -> bool:
+        return bool(self._forced_wanted) and not self.has_forced_claim
+
+    def _write_forced_claim(self, record: ArbiterRecord) -> None:
+        wanted = self._forced_wanted
+        assert wanted, "forcing rule: no operator waits for this claim"
+
+        def done(result: RegisterResult) -> None:
+            if result.swapped:
+                self._forced_stored = wanted
+
+        self._swap(replace(record, claimed_by=self._volume.record.node_id), done)
+
+    # The outage rule.
+
+    def _hides_this_primary(self, record: ArbiterRecord) -> bool:
+        """Whether this node serves alone, and neither the record nor a rewrite would show that."""
+        volume = self._volume
+        if not volume.is_primary or volume.is_changing_role or volume.members() or not volume.peers:
+            return False
+        if record.claimed_by or self._is_current(record):
+            return False
+        if self._is_in_lineage(record):
+            return not self._is_lone_survivor()
+        return self._was_given_up(record)
+
+    def _was_given_up(self, record: ArbiterRecord) -> bool:
+        """Whether this node has moved on from the record's generation with `--lose-data`."""
+        return any(
+            entry.origin is Origin.DATA_LOST and entry.counter == record.counter + 1
+            for entry in self._volume.commits.stored.lineage
+        )
+
+    @property
+    def is_record_trusted(self) -> bool:
+        """Whether a record was read lately, and nothing suggests that it has lost a claim."""
+        is_recent = self._volume.now - self._observed_s <= RECORD_AGE_MAX_S
+        return self._record is not None and is_recent and not self._has_seen_restore
+
+    @property
+    def shows_peer_ahead(self) -> bool:
+        """Whether the record has the peer's claim, or a generation that this replica never had."""
+        record = self._record
+        if record is None:
+            return False
+        if record.claimed_by == self._volume.record.node_id and self._was_given_up(record):
+            return False
+        is_claimed = record.claimed_by not in (0, self._volume.record.node_id)
+        return is_claimed or not self._is_in_lineage(record)
+
+    def why_no_outage_claim(self) -> str:
+        """Return why the record rules out a `Claim.AFTER_OUTAGE`, or ""."""
+        if not self.is_record_trusted:
+            return f"{self._name} does not answer, has no record of the volume, or was restored"
+        if self.shows_peer_ahead:
+            return f"{self._name} shows that the peer has moved on"
+        return "failover is paused" if self.is_paused else ""
+
+    # The restart rule.
+
+    def _restart(self, kept: Arming) -> None:
+        """Judge the arming of an earlier daemon, as far as that needs no register."""
+        why = restart.why_lapsed(kept, self._volume.commits.stored, self._volume.now)
+        if not why:
+            self._rearms_from_s = kept.alive_s
+        self._unarmed_why = why or f"it has restarted, and has yet to check the log of {self._name}"
+
+    def _rearm(self, position: LogPosition) -> None:
+        """Judge it by the first position since the restart, which shows no sign of a restore."""
+        assert not sign_of_restore(self._position, position), "restart rule: another log"
+        if restart.has_run_through(self._position, position):
+            self._arm()
+        if not self.is_armed:
+            self.disarm(f"{self._name} may have been stopped or restored while it was down")
+
+    def on_record_stored(self) -> None:
+        """Bind the arming to the volume record that has just become durable."""
+        self._remember()
 
     # The arming rule.
 
@@ -372,7 +498,11 @@ class RegisterArbiter:
             self._rewrite()
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
-        pass
+        if fields.has("blockers"):
+            keeps = fields.has("keeps_forcing_rule") and fields.flag("keeps_forcing_rule")
+            if keeps != self._peer_keeps_forcing_rule:
+                self._peer_keeps_forcing_rule = keeps
+                self._remember()
 
     def _arm(self) -> None:
         volume = self._volume
@@ -382,23 +512,32 @@ class RegisterArbiter:
             return  # the peer got a LEAVE, or is about to get one
         if any(peer.shares_arbiter is False for peer in volume.peers.values()):
             return
-        self.is_armed, self._has_seen_restore = True, False
+        self.is_armed, self._has_seen_restore, self._rearms_from_s = True, False, None
         self._remember()
         volume.emit("FAILOVER_ARMED", f"{volume.node} may claim {volume.name} from {self._name}")
 
     def disarm(self, reason: str) -> None:
-        if self.is_armed:
+        if self.is_armed or self._rearms_from_s is not None:
             self.is_armed, self._unarmed_why, self._probe = False, reason, None
+            self._rearms_from_s = None
             self._remember()
             text = f"{self._volume.node} may not claim {self._volume.name}: {reason}"
             self._volume.emit("FAILOVER_DISARMED", text, reason=reason)
 
     def _remember(self) -> None:
-        node_id = self._volume.record.node_id
+        volume = self._volume
+        self._remembered_s = volume.now
+        alive_s = volume.now if self.is_armed else self._rearms_from_s
         arming = Arming(
-            node_id, self.is_armed, self._serial, self._has_seen_restore, self._position
+            volume.record.node_id,
+            self.is_armed,
+            self._serial,
+            self._has_seen_restore,
+            self._position,
+            alive_s if self._peer_keeps_forcing_rule else None,
+            restart.fingerprint(volume.commits.stored),
         )
-        self._volume.outbox.add_message(arming)
+        volume.outbox.add_message(arming)
 
     # The rewrite rule.
 

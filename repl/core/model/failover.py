@@ -25,6 +25,8 @@ class FailoverPolicy:
     prefer: str = ""
     #: Under Pacemaker: how long a primary waits for its peer's consent before it has it fenced.
     fence_after_s: float = FENCE_AFTER_DEFAULT_S
+    #: How long a node without proof waits for its peer before it serves anyway; 0 for ever.
+    serve_after_outage_s: float = 0.0
 
 
 class LogPosition(NamedTuple):
@@ -107,8 +109,9 @@ class Arming(NamedTuple):
 
     Under Pacemaker, `serial` is the count of the peer's stops that no longer prove anything.
 
-    The caller hands the last one to the next worker of the same daemon, and never stores it on
-    disk. It must take effect before anything else in its outbox.
+    The caller hands the last one to the next worker of the same daemon. Under etcd, it may also
+    hand it to a later daemon of the same boot and arbiter, but then without `is_armed`. It never
+    stores it on disk. It must take effect before anything else in its outbox.
     """
 
     node_id: int
@@ -117,6 +120,11 @@ class Arming(NamedTuple):
     #: The register was found restored, and the replica has not been armed since.
     has_seen_restore: bool = False
     position: LogPosition | None = None
+    #: When the node last ran while it was armed, on the volume's clock. None if a later daemon must
+    #: not arm without its peer.
+    alive_s: float | None = None
+    #: Identifies the volume record that was stored last.
+    fingerprint: int = 0
 
 
 class Notice(NamedTuple):

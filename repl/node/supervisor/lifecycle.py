@@ -1,6 +1,6 @@
 """Starting and stopping one volume while the daemon runs, for Pacemaker or an operator.
 
-A stopped volume has no worker. It holds neither its backing nor its arming, so to its peer it is
+A stopped volume has no worker. It is not armed and does not hold its backing, so to its peer it is
 the same as a daemon that is down.
 """
 
@@ -106,7 +106,7 @@ class Lifecycle:
         self._emit("VOLUME_STARTED", f"{by} started {name} on {self._node}", by=by)
 
     async def stop(self, by: str, *, drop_clients: bool) -> list[str]:
-        """Demote and stop the volume, unless it is stopped. When this returns, it has no arming.
+        """Demote and stop the volume, unless it is stopped. When this returns, it is not armed.
 
         Without `drop_clients`, it raises ReplError if clients or services hold the volume.
         Returns the warnings for the operator.

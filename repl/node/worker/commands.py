@@ -27,7 +27,9 @@ HANDSHAKE_MARGIN_S: Final = 1.5
 #: The cap on a promotion's wait for peers to connect. With a longer wait, the command could run
 #: after its caller has timed out.
 REVALIDATION_S_MAX: Final = 20.0
-TRANSIENT_CODES: Final = frozenset({"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "VOLUME_BUSY"})
+TRANSIENT_CODES: Final = frozenset(
+    {"PROMOTE_HANDSHAKE", "PROMOTE_SETTLING", "PROMOTE_UNRECORDED", "VOLUME_BUSY"}
+)
 
 Answer = Callable[[Verdict], None]
 Args = Mapping[str, Any]
@@ -46,6 +48,8 @@ async def promote(data_path: DataPath, args: Args) -> Verdict:
     timeouts = data_path.volume.timeouts
     timeout_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, REVALIDATION_S_MAX))
     timeout_s = max(timeout_s, data_path.volume.lease_s) + HANDSHAKE_MARGIN_S
+    if request.peer_dead or request.lose_data:
+        timeout_s += data_path.volume.forced_wait_s
     before = data_path.demotions_requested, data_path.volume.handshakes_decided
 
     def is_current() -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from repl.boot import boot_id
 from repl.core.model.failover import (
     Arming,
     ClusterView,
@@ -17,6 +18,7 @@ from repl.core.model.failover import (
 from repl.node import arming_memory
 from repl.node.ipc import Message
 from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker_settings import WorkerSettings
 
 
 class FailoverLink:
@@ -25,12 +27,21 @@ class FailoverLink:
     def __init__(self, send: Callable[[Message], object], arming_fd: int | None) -> None:
         self._send = send
         self._arming_fd = arming_fd
+        self._kept: arming_memory.KeptArming | None = None
         #: Counts the cores of this worker. Each numbers its requests from 1.
         self._core = 0
 
-    def inherited_arming(self) -> Arming | None:
-        """Return the arming that the previous core left."""
-        return None if self._arming_fd is None else arming_memory.load(self._arming_fd)
+    def inherited_arming(self, settings: WorkerSettings) -> Arming | None:
+        """Return the arming that the previous core left, perhaps in an earlier daemon.
+
+        The worker must hold the volume's store, so that no earlier worker still writes it.
+        """
+        if self._kept is None:
+            self._kept = arming_memory.KeptArming(
+                settings.run_dir, settings.volume.name, settings.failover, boot_id()
+            )
+        own = None if self._arming_fd is None else arming_memory.load(self._arming_fd)
+        return own or self._kept.load()
 
     def for_new_core(self) -> Callable[[FailoverMessage], None]:
         """Return the handler of a new core's messages. Results for earlier cores are dropped."""
@@ -39,6 +50,8 @@ class FailoverLink:
 
     def _on_message(self, core: int, message: FailoverMessage) -> None:
         if isinstance(message, Arming):
+            if self._kept is not None:
+                self._kept.store(message)
             if self._arming_fd is not None:
                 arming_memory.store(self._arming_fd, message)
         elif isinstance(message, Notice):

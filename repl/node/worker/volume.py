@@ -149,7 +149,7 @@ class ServedVolume:
             provider=AskOperator() if self._settings.volume.alone == "ask" else Manual(),
             discarded_id=discarded_id,
             failover=self._settings.failover,
-            arming=self._failover_link.inherited_arming(),
+            arming=self._failover_link.inherited_arming(self._settings),
             wide_intents=self._settings.volume.wide_intents,
             trust=store.trust,
         )
@@ -184,6 +184,8 @@ class ServedVolume:
         for part in (self._link, self._forwarding):
             if part is not None:
                 part.reconfigure(settings)
+        if self._engine is not None:
+            self._engine.volume.set_failover_policy(settings.failover)
         rate = settings.volume.resync_rate_bytes_max
         if self._engine is not None and rate != before.volume.resync_rate_bytes_max:
             core = self._engine.volume

@@ -1,0 +1,80 @@
+"""The forcing rule: a forced promotion is in the record, or outlasts the arming of its peer.
+
+An operator may truthfully force a promotion while the peer's daemon is down. That daemon may start
+again with its arming (see `restart`), and must not take over then.
+
+The core keeps no command waiting. It refuses with `UNRECORDED`, and the caller asks again for as
+long as the operator waits. So a command that was interrupted never takes effect later.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from repl.core.cluster import identity
+from repl.core.failover.register import RegisterArbiter
+from repl.core.failover.restart import AWAY_MAX_S
+from repl.core.model.verdict import Verdict, refused
+from repl.core.state.volume_state import VolumeState
+
+UNRECORDED: Final = "PROMOTE_UNRECORDED"
+#: The extra second covers a difference in the clocks' rates.
+FORCED_WAIT_S: Final = AWAY_MAX_S + 1.0
+#: After a longer time without a repetition, the command has ended.
+REPEAT_S_MAX: Final = 2.0
+
+
+class Forcing:
+    """The forced promotion that an operator is asking for, if any."""
+
+    def __init__(self, volume: VolumeState, arbiter: RegisterArbiter, engine: str) -> None:
+        self._volume = volume
+        self._arbiter = arbiter
+        self._engine = engine
+        self._since_s = self._asked_s = -math.inf
+        self._handshakes = 0
+
+    @property
+    def is_under_way(self) -> bool:
+        return self._volume.now - self._asked_s <= REPEAT_S_MAX
+
+    def tick(self) -> None:
+        if not self.is_under_way or self._volume.handshakes_decided != self._handshakes:
+            self._arbiter.end_forced_claim()
+
+    def refusal(self, *, is_allowed: bool) -> Verdict | None:
+        """Return why the promotion must not begin now, or None.
+
+        is_allowed: no other rule refuses it. Otherwise only the time counts, and None is returned.
+        """
+        volume, peers = self._volume, ", ".join(self._volume.peers)
+        if not self.is_under_way:
+            self._end()
+            self._since_s, self._handshakes = volume.now, volume.handshakes_decided
+        self._asked_s = volume.now
+        if volume.handshakes_decided != self._handshakes:
+            self._end()
+            why = f"{peers} has connected while the command waited"
+            return refused("PEER_IS_CONNECTED", why, f"replctl status {volume.name}")
+        if not is_allowed:
+            return None
+        has_outlasted = volume.now - self._since_s >= FORCED_WAIT_S
+        if self._arbiter.has_forced_claim or has_outlasted or not self._may_peer_be_armed():
+            self._end()
+            return None
+        self._arbiter.force_claim()
+        why = (
+            f"{self._engine} has not recorded the promotion, and {peers} would take over if its "
+            f"daemon started within {AWAY_MAX_S:g} s of its end"
+        )
+        return refused(UNRECORDED, why, f"run the command again, and give it {FORCED_WAIT_S:g} s")
+
+    def _may_peer_be_armed(self) -> bool:
+        volume = self._volume
+        is_manual = [peer.shares_arbiter is False for peer in volume.peers.values()]
+        return bool(identity.possibly_newer(volume.record)) and not any(is_manual)
+
+    def _end(self) -> None:
+        self._asked_s = -math.inf
+        self._arbiter.end_forced_claim()

@@ -1,0 +1,30 @@
+"""A restarted node, a forced promotion and the status after an outage, in the core."""
+
+import pytest
+
+from repl.core.cluster.promotion import PromoteRequest
+from repl.core.failover.automatic import AutomaticFailover
+
+
+def test_arming_ends_with_the_daemon_if_the_peer_would_not_wait(script, monkeypatch):
+    monkeypatch.setattr(AutomaticFailover, "forced_wait_s", 0.0)
+    script.play("engine alpha beta", "start alpha beta", "expect ready", "run 1s", "power alpha")
+    script.play("kill beta", "start beta", "run 8s", "expect not beta role primary")
+
+
+def test_forced_promotion_that_is_not_repeated_never_takes_effect(ready):
+    ready.play("etcd down beta", "kill alpha", "run 3s")
+    beta, verdicts = ready.world.beta, []
+    request = PromoteRequest(peer_dead="alpha")
+    for _ in range(2):
+        beta.admin(lambda number: beta.core.promote(number, request), verdicts.append)
+        ready.play("run 12s", "expect not beta role primary")
+    assert [verdict.code for verdict in verdicts] == ["PROMOTE_UNRECORDED"] * 2
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta"])
+def test_after_a_power_loss_the_status_advises_the_command_that_works(ready, node):
+    ready.play("alpha write 0 4k v1", "expect ack v1", "power alpha beta", f"start {node}")
+    ready.play(f"expect {node} blocker OUTAGE_UNPROVEN")
+    advice = ready.world.nodes[node].core.status()["next"]
+    assert "--lose-data" in advice and "--peer-dead" not in advice

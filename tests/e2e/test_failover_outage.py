@@ -1,0 +1,168 @@
+"""One node is left after a restart of its daemon or a total outage, with real etcd."""
+
+import dataclasses
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.failover_checks import assert_does_not_take_over, assert_stays_secondary, events
+from tests.support.daemon import wait_for
+from tests.support.ledger_client import judge_over_nbd
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def tmpfs():
+    with tempfile.TemporaryDirectory(prefix="repl-run-", dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+def start_lab(tmpfs, make_lab):
+    """Return a function that starts a lab whose run directories are on tmpfs, as /run is."""
+
+    def start(*options, **keywords):
+        lab = make_lab(**keywords)
+        for node in lab.nodes:
+            node.run_folder = tmpfs / node.name
+            node.run_folder.mkdir()
+            configure(node, *options)
+        lab.start()
+        return lab
+
+    return start
+
+
+def configure(node, *options):
+    node.volumes = [dataclasses.replace(volume, options=options) for volume in node.volumes]
+    node.write_config()
+
+
+@pytest.mark.parametrize("ended_by", ["kill", "stop"])
+def test_secondary_that_restarts_beside_a_dead_primary_takes_over(start_lab, ended_by):
+    lab = start_lab(lease_s=3.0)
+    lab.make_leader(lab.alpha)
+    with lab.writing() as writers:
+        writers.wait_served_by(lab.alpha)
+        lab.power_off(lab.alpha)
+        getattr(lab.beta, ended_by)()
+        assert "CLAIM_GRANTED" not in lab.beta.log_text()
+        lab.beta.start()
+        writers.wait_served_by(lab.beta)
+        assert "CLAIM_GRANTED" in events(lab.beta)
+        lab.boot(lab.alpha)
+    assert lab.assert_promises_kept() is lab.beta
+
+
+def test_node_that_dies_between_its_claim_and_its_commit_claims_again(start_lab):
+    lab = start_lab(failing_disks=True)
+    with lab.writing() as writers:
+        writers.wait_served_by(lab.alpha)
+        lab.alpha.disk.hold("sync")
+        lab.cut_replication()
+        lab.beta.wait_blocker("PEER_HAS_CLAIM")
+        lab.freeze(lab.alpha)
+        lab.alpha.disk.release()
+        lab.alpha.kill()
+        lab.thaw(lab.alpha)
+        lab.alpha.start()
+        writers.wait_served_by(lab.alpha)
+        assert "CLAIM_GRANTED" in events(lab.alpha)
+        lab.mend()
+    assert lab.assert_promises_kept() is lab.alpha
+
+
+@pytest.mark.parametrize(
+    ("ended_by", "etcd"), [("kill", "stopped"), ("stop", "stopped"), ("kill", "cut off")]
+)
+def test_restarted_node_never_serves_after_a_promotion_that_etcd_missed(start_lab, ended_by, etcd):
+    lab = start_lab()
+    with lab.writing() as writers:
+        writers.wait_served_by(lab.alpha)
+        if etcd == "stopped":
+            lab.kill_voters()
+        else:
+            lab.make_leader(lab.witness)
+            lab.cut(lab.alpha, lab.witness)
+        lab.cut(lab.alpha, lab.beta)
+        getattr(lab.beta, ended_by)()
+        lab.alpha.wait_volume(lambda v: v["alone"], "is frozen")
+        lab.alpha.promote("r0", "--peer-dead", "beta")
+        writers.wait_served_by(lab.alpha)
+        lab.alpha.kill()
+        lab.start_voters()
+        lab.beta.start()
+        assert_does_not_take_over(lab.beta, because="OUTAGE_UNPROVEN")
+        lab.mend()
+        lab.alpha.start()
+    assert lab.assert_promises_kept() is lab.alpha
+
+
+def test_forced_promotion_is_in_the_record_before_its_first_write(start_lab):
+    lab = start_lab()
+    lab.beta.ctl_ok("failover", "pause")
+    lab.alpha.kill()
+    lab.beta.promote("r0", "--peer-dead", "alpha")
+    lab.beta.kill()
+    lab.alpha.start()
+    lab.alpha.ctl_ok("failover", "resume")
+    assert_does_not_take_over(lab.alpha, because="PEER_HAS_CLAIM")
+
+
+@pytest.mark.parametrize("since", ["a restart of etcd", "a restore of the node"])
+def test_restarted_node_does_not_arm_after(start_lab, since):
+    lab = start_lab()
+    beta, image = lab.beta, lab.folder / "image"
+    beta.ctl_ok("failover", "pause")
+    lab.freeze(beta)
+    shutil.copytree(beta.state_dir, image)
+    shutil.copy(beta.backing(), lab.folder / "backing-image")
+    lab.thaw(beta)
+    with lab.writing() as writers:
+        writers.wait_served_by(lab.alpha)
+    lab.alpha.kill()
+    beta.wait_blocker("PEER_NOT_IN_SYNC")
+    beta.kill()
+    if since == "a restart of etcd":
+        lab.kill_voters()
+        lab.start_voters()
+    else:
+        shutil.copytree(image, beta.state_dir, dirs_exist_ok=True)
+        shutil.copy(lab.folder / "backing-image", beta.backing())
+    beta.start()
+    wait_for(lambda: beta.ctl("failover", "resume").returncode == 0, what="failover is resumed")
+    assert_does_not_take_over(beta, because="NOT_ARMED")
+
+
+@pytest.mark.parametrize("first", ["alpha", "beta"])
+def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(start_lab, first):
+    lab = start_lab(failing_disks=True)
+    first = getattr(lab, first)
+    second = lab.other(first)
+    with lab.writing(fua_every=1) as writers:
+        writers.wait_served_by(lab.alpha, 100)
+        lab.power_off(lab.alpha, lab.beta, lab.witness)
+        lab.boot(first, lab.witness)
+        assert_does_not_take_over(first, because="OUTAGE_UNPROVEN")
+        assert "--lose-data" in first.volume()["next"]
+        configure(first, "serve_after_outage_s = 2")
+        first.ctl_ok("config", "reload")
+        writers.wait_served_by(first)
+    assert "SERVES_AFTER_OUTAGE" in events(first)
+    judge_over_nbd(lab.ledger, first.uri())
+
+    # The other node has the same setting, finds the claim, and keeps its replica.
+    configure(second, "serve_after_outage_s = 1")
+    content = second.backing().read_bytes()
+    lab.cut_replication()
+    lab.boot(second)
+    assert_does_not_take_over(second, because="PEER_HAS_CLAIM")
+    lab.mend()
+    second.wait_volume(lambda v: v["peers"][0]["split_brain"], "is in a split-brain")
+    assert_stays_secondary(second, watch_s=1.0)
+    assert second.backing().read_bytes() == content
+    first.ctl_ok("splitbrain", "resolve", "r0", "--keep", first.name, "--confirm", "r0")
+    assert lab.assert_promises_kept() is first
