@@ -40,15 +40,15 @@ def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
     return Kind(listed([f'`"{word}"`' for word in words]), parse)
 
 
-def seconds(low_s: float, high_s: float) -> Kind:
-    """Return the kind whose value is a time from `low_s` to `high_s`."""
-    form = f"{low_s:g} to {high_s:g} seconds"
+def seconds(low_s: float, high_s: float, *, or_off: bool = False) -> Kind:
+    """Return the kind whose value is a time from `low_s` to `high_s`, or with `or_off` also 0."""
+    form = f"{low_s:g} to {high_s:g} seconds{', or 0' if or_off else ''}"
 
     def parse(value: Any, _place: Place) -> float:
         if isinstance(value, str):
             value = units.parse_duration("".join(value.split()))
         expect(value, (int, float), "a number")
-        if not low_s <= value <= high_s:
+        if not (low_s <= value <= high_s or (or_off and value == 0)):
             raise ValueError(f"must be {form}, not {value}")
         return float(value)
 

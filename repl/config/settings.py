@@ -450,7 +450,7 @@ class TimeoutSettings:
     disk_timeout_s: float = setting(
         Key(
             "disk_timeout_s",
-            kinds.seconds(0, 3600),
+            kinds.seconds(1, 3600, or_off=True),
             "How long a disk may take for one operation before the node is "
             "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
             "watched.",

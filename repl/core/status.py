@@ -426,16 +426,15 @@ def _serve_here(volume: VolumeState) -> str:
 
 
 def _serve_instead(peer: Peer) -> str:
-    """Return advice on promoting this node while the peer refuses it for a full disk, or "".
+    """Return advice on promoting this node while the peer refuses it for its disk, or "".
 
-    Such a peer is not primary. It holds nothing that this replica lacks, because the write that did
-    not fit came from here. But it cannot agree to a promotion, so the operator has to stop it and
-    confirm that it is down.
+    Such a peer cannot agree to a promotion, so the operator has to stop it and confirm that it is
+    down.
     """
     volume, peer_name = peer.volume, peer.name
-    if volume.is_primary or peer.refusal_code != "DISK_FULL":
+    if volume.is_primary or peer.refusal_code not in (DISK_FULL, DISK_STUCK):
         return ""
-    if not peer_dead_would_help(volume):
+    if volume.superseded or not peer_dead_would_help(volume):
         return ""
     advice = peer_dead_advice(volume, peer_name)
     return f"; to serve here meanwhile, stop repld on {peer_name}, then, {advice}"

@@ -210,7 +210,10 @@ class Switch:
         _refuse_unfit(status, self._peer)
         if not is_peer_in_sync(status):
             advice = f"replctl wait {volume} --for in-sync"
-            raise Refused(what, f"{self._peer} is not in sync", advice, code="PEER_NOT_IN_SYNC")
+            why = f"{self._peer} is not in sync"
+            if (sick := self._own_sickness(status)) is not None:
+                why, advice = f"{why}, and {sick['why']}", sick["next"]
+            raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
         record = self._site.attachment()
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
         is_foreign = record is not None and not await self._is_of_service(record.guardian.pid)

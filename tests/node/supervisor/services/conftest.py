@@ -1,3 +1,5 @@
+"""Shared set-up for the tests of services."""
+
 import pytest
 
 from repl.node.supervisor.services import programs, runner
