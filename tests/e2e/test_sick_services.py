@@ -338,8 +338,9 @@ def test_plain_mount_is_cut_off_while_the_worker_is_silent():
 )
 def test_switch_that_begins_before_the_sickness_is_known_ends_well(sickness, typed_on, engine):
     with mounted(engine=engine, sickness=sickness, timeouts={"disk_timeout_s": 5.0}) as pair:
-        pair.fault.begin()
+        # In the other order this write may wait for the disk, and the switch would come too late.
         (mount_point(pair.alpha) / "not synced").write_bytes(os.urandom(16 * MIB))
+        pair.fault.begin()
         result = outcome(getattr(pair, typed_on), "switch", "r0")
         assert isinstance(result, dict) and result["primary"] == "beta", result
         assert result["warnings"] and pair.beta.volume()["role"] == "primary"
