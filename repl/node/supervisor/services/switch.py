@@ -234,7 +234,8 @@ class Switch:
         )
         if may_drop:
             advice = (
-                f"cut it off, and lose unsynced writes:  replctl switch {volume} --drop-clients"
+                f"unmount and detach it on {node} once its disk works, and switch again   "
+                f"{dropping(f'replctl switch {volume}')}"
             )
         return Refused(
             f"Cannot switch {volume} to {self._peer}.",

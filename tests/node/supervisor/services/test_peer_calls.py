@@ -127,4 +127,9 @@ async def test_malformed_reply_is_an_error(reply):
     [{}, {"state": [], "blockers": {}}, {"blockers": [1, {"code": "X", "why": "", "next": ""}]}],
 )
 def test_malformed_report_says_nothing(fields):
-    assert reports.read_report(fields) == {"state": "unknown", "blockers": [], "start": None}
+    assert reports.read_report(fields) == {
+        "state": "unknown",
+        "blockers": [],
+        "start": None,
+        "mounted": "",
+    }
