@@ -35,6 +35,7 @@ CORE_MAY_IMPORT = {
     "math",
     "struct",
     "typing",
+    "zlib",
 }
 #: What of `repl` itself the core may import.
 CORE_MAY_IMPORT_OF_REPL = ("repl.core", "repl.errors", "repl.events", "repl.units")

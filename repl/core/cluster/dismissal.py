@@ -87,7 +87,12 @@ def take_grant(peer: Peer, fields: Fields) -> bool:
 
 def on_hello(peer: Peer) -> None:
     """Note what the HELLO on a connection that is about to be dismissed says of the peer."""
-    withdrawal, theirs = peer.volume.withdrawal, peer.their_hello
+    volume, theirs = peer.volume, peer.their_hello
+    withdrawal, record = volume.withdrawal, volume.record
     assert theirs is not None
     if withdrawal is not None and theirs.is_primary and identity.has_newer_generation(peer):
         withdrawal.successor = peer.name
+        is_steady = not (volume.is_changing_role or volume.is_changing_generation)
+        if is_steady and not (record.alone or record.outdated or record.inconsistent):
+            volume.record = record.mark_outdated()  # so that `--peer-dead` cannot promote it
+            volume.commits.request()

@@ -52,7 +52,7 @@ class Generations:
         volume = self._volume
         if not volume.is_primary or volume.is_changing_generation or volume.failed:
             return
-        if volume.unconfirmed_peers or volume.disk_trouble:
+        if volume.unconfirmed_peers or volume.is_disk_lagging:
             return
         for peer in volume.members():
             if self.is_overdue(peer):

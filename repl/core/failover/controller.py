@@ -129,6 +129,8 @@ class Failover:
         if volume.disk_trouble or (volume.full and volume.is_watched):
             return None  # a claim that this node cannot use would only bar the peer
         if volume.is_primary:
+            if volume.is_disk_lagging:
+                return None  # it could not continue before that operation ends, if it ever does
             if self._process_pause.may_be_replaced:
                 # A claimed generation is never rolled back, so the peer gets time to report first.
                 return None

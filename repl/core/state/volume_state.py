@@ -22,7 +22,7 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.differences import Differences
-from repl.core.model.disk_watch import DiskWatch
+from repl.core.model.disk_watch import STALL_S, DiskWatch
 from repl.core.model.fitness import Report, Withdrawal
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
@@ -311,6 +311,11 @@ class VolumeState:
     def is_watched(self) -> bool:
         """Whether disk operations have a deadline, and the disks are probed."""
         return self.timeouts.disk_timeout_s > 0
+
+    @property
+    def is_disk_lagging(self) -> bool:
+        """Whether the disks are in trouble, or an operation has waited so long that they may be."""
+        return bool(self.disk_trouble) or (self.is_watched and self.disk.wait_s >= STALL_S)
 
     def set_fitness(self, report: Report, disk_trouble: str) -> None:
         """Record this node's ailments. Only `Examination` does that."""

@@ -1313,6 +1313,14 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     # Fitness.
     _mutant(
+        "claim-beside-a-waiting-write",
+        "Failover.wanted_claim",
+        "if volume.is_disk_lagging:",
+        "if False:",
+        Rule.LIVENESS,
+        script="fitness-both-hang-and-the-secondary-recovers",
+    ),
+    _mutant(
         "withdraw-and-stay-armed",
         "GivingWay._withdraw",
         "volume.hooks.on_withdrawing()",
