@@ -219,6 +219,7 @@ def _stuck_secondary_is_cut_off(scenario: Scenario, primary: Node, secondary: No
     if primary.policy.engine != "etcd":
         return
     _hang(scenario, secondary)
+    scenario.run(primary.core.timeouts.ping_interval_s)  # so that its silence begins after that
     world.register.set_path(primary.name, Path.DOWN)
     world.network.cut = True
     world.network.reset()
@@ -249,9 +250,9 @@ def _secondary_crawls(scenario: Scenario, primary: Node, secondary: Node) -> Non
 
 
 def _both_crawl(scenario: Scenario, primary: Node, secondary: Node) -> None:
-    world = scenario.world
-    if world.timeouts.peer_timeout_s < 3 * SLOW_DISK_S:
-        return
+    world, timeouts = scenario.world, scenario.world.timeouts
+    if timeouts.peer_timeout_s < 3 * SLOW_DISK_S or timeouts.disk_timeout_s < SLOW_DISK_S:
+        return  # such a disk is not merely slow
     scenario.pause_clients(2 * LEFT_BEHIND_S)
     scenario.run(1.0)
     primary.health.delay_s = secondary.health.delay_s = SLOW_DISK_S
