@@ -93,7 +93,9 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
         alpha.ctl_ok("demote", "r0", "--drop-clients")
         beta.ctl_ok("mount", "r0", *BY_FUSE, str(there), "--promote")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the old device is cut off")
-        assert "another node has been primary" in monitor_log(alpha)
+        # The supervisor and the monitor both notice it, and either may be first.
+        is_told = "LETTING_GO" in alpha.log_text()
+        assert is_told or "another node has been primary" in monitor_log(alpha)
         assert (there / "kept").read_text() == "kept"
         assert (there / "also").read_text() == "also kept"
         beta.ctl_ok("umount", str(there))

@@ -120,6 +120,7 @@ def test_little_space_is_said_before_it_is_gone(pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     assert pair.alpha.ctl("status", "--check").returncode == 0
     fill(pair.alpha, DISK_BYTES - MIB)
+    pair.alpha.wait_volume(lambda volume: volume["space"]["low"], "sees little space")
     checked = pair.alpha.ctl("status", "--check")
     assert checked.returncode == 10 and "little space" in checked.stdout, checked
 

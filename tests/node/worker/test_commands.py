@@ -26,7 +26,7 @@ class CoreWithAnswers:
     name, node, is_primary = "r0", "alpha", True
     peer_names: tuple[str, ...] = ()
     timeouts = Timeouts(peer_timeout_s=0.2)
-    lease_s = 0.0
+    lease_s = forced_wait_s = 0.0
 
     def __init__(self, verdicts: list[Verdict]) -> None:
         self.verdicts = verdicts

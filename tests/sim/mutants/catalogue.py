@@ -987,8 +987,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "arm-with-a-position-from-before-a-restore",
         "RegisterArbiter._read",
-        "may_arm), may_arm)",
-        "may_arm), False)",
+        "is_fresh = may_arm or ",
+        "is_fresh = ",
         Rule.LIVENESS,
         script="failover-restore-in-sync",
     ),
