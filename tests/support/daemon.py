@@ -79,13 +79,18 @@ class _Ports:
     FIRST, LAST = 15000, 32000
 
     def __init__(self) -> None:
-        span = self.LAST - self.FIRST
-        self._next = self.FIRST + (os.getpid() * 97) % span
+        # Each worker of a test run has a part of its own, or it could take the port of another's
+        # daemon while that restarts.
+        workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+        index = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
+        span = (self.LAST - self.FIRST) // workers
+        self._first, self._end = self.FIRST + index * span, self.FIRST + (index + 1) * span
+        self._next = self._first + (os.getpid() * 97) % span
 
     def take(self) -> int:
-        for _ in range(self.LAST - self.FIRST):
+        for _ in range(self._end - self._first):
             port = self._next
-            self._next = port + 1 if port + 1 < self.LAST else self.FIRST
+            self._next = port + 1 if port + 1 < self._end else self._first
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:

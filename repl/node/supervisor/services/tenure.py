@@ -73,7 +73,8 @@ class Tenure:
         if why and duty is not Duty.LEAVE:
             duty = Duty.YIELD
         is_news = duty.lets_go != self._runner.duty.lets_go or bool(why) != self._is_lost
-        if is_news and why and not self._runner.duty.lets_go and self._has_remains():
+        is_stopping = self._runner.duty.lets_go and self._runner.has_started
+        if is_news and why and not is_stopping and self._has_remains():
             text = f"{self._site.node} cuts off its device and stops its services: {why}"
             self._site.emit("LETTING_GO", text)
         self._is_lost = bool(why)
