@@ -5,7 +5,7 @@ no C compiler, no Python headers or no mypyc is found, the package is installed 
 the same, slower. An editable installation is never compiled, so that what is edited is what runs.
 
 `REPL_COMPILE=no` installs interpreted; `REPL_COMPILE=yes` makes it an error if that cannot be.
-Must never decide anything at run time: `repl/build.py` says which build it is.
+Must never decide anything at run time: `repl/system/build.py` says which build it is.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ COMPILED_FILES = (
     "nbdserver/transmission.py",
     "nbdserver/wire/replies.py",
     "nbdserver/wire/validation.py",
-    "repl/core/cluster/connect.py",
-    "repl/core/cluster/generations.py",
-    "repl/core/cluster/handover.py",
-    "repl/core/cluster/process_pause.py",
-    "repl/core/cluster/roles.py",
+    "repl/core/membership/connect.py",
+    "repl/core/membership/generations.py",
+    "repl/core/membership/handover.py",
+    "repl/core/membership/process_pause.py",
+    "repl/core/membership/roles.py",
     "repl/core/dispatch.py",
     "repl/core/forwarding/effects.py",
     "repl/core/forwarding/gateway.py",

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from repl.core import wire
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.core.model.outbox import Outbox, WriteKind
 from repl.core.model.ranges import Ranges

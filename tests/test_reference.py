@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from repl import reference
 from repl.config.settings import load_config
+from repl.reference import pages as reference
 
 PAGES = sorted(reference.PAGES.glob("*.md"))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.contender import Contender, Kind, Place, Served
 from bench.processes import ContenderBroke, accepts, running
-from repl.build import COMPILED, INTERPRETED
+from repl.system.build import COMPILED, INTERPRETED
 from tests.support.daemon import PORTS, ROOT, DeadlineMissed, Node, VolumeSpec
 from tests.support.pair import is_in_sync
 
@@ -29,7 +29,7 @@ def product_root() -> Path:
 
 
 def build_of(root: Path) -> str:
-    """Return which build of the hot path a tree holds, as `repl.build` names it."""
+    """Return which build of the hot path a tree holds, as `repl.system.build` names it."""
     return COMPILED if any((root / "repl/core").glob("*.so")) else INTERPRETED
 
 

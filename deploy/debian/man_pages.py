@@ -20,8 +20,8 @@ from unittest import mock
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
-from repl import reference
 from repl.node.supervisor.daemon import parse_arguments
+from repl.reference import pages as reference
 
 FILES = """
 # Files

@@ -1,6 +1,6 @@
 """HTTP/JSON over the daemon's control socket, with the standard library only.
 
-Every failure becomes an error of `repl.errors`: no daemon, no permission, no response, or a
+Every failure becomes a `ReplError` with its code: no daemon, no permission, no response, or a
 malformed one. An error that the daemon reports is raised as that error. The client never repeats a
 request. After a failure, the caller must check whether its command was run.
 """
@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from repl import __version__, errors
+from repl import __version__
+from repl.vocabulary import errors
 
 READ_TIMEOUT_S = 10.0
 """How long the daemon may take to respond to a query before it counts as unreachable."""

@@ -7,8 +7,8 @@ import importlib
 import pkgutil
 from dataclasses import dataclass
 
-from repl import errors, events
 from repl.api import blockers, remedies
+from repl.vocabulary import errors, events
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.errors import (
+from repl.vocabulary.errors import (
     ConfigInvalid,
     NoSuchThing,
     NotConfirmed,

@@ -18,9 +18,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from repl import units
 from repl.api.schema import HealthStatus
 from repl.api.status import Blocker, Node, Peer, Slow, Volume
+from repl.vocabulary import units
 
 #: The disk states of a replica whose data cannot be used.
 UNUSABLE = frozenset({"failed", "inconsistent", "diskless"})

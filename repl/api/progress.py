@@ -5,8 +5,8 @@ While the status shows a resync, it is unfinished, whatever its numbers say.
 
 from __future__ import annotations
 
-from repl import units
 from repl.api.status import Peer, Resync, Verify
+from repl.vocabulary import units
 
 PERCENT_MAX = 99.9
 """The highest percentage of an unfinished resync, at the printed precision."""

@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 from datetime import datetime
 
-from repl import units
 from repl.api.health import describe_slow
 from repl.api.status import Peer, Volume
+from repl.vocabulary import units
 
 _KINDS = {
     "alone": "running without the peer",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shlex import quote
 
 from repl.api.schema import VolumeStatus
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 
 
 def local_use(volume: VolumeStatus) -> Refused | None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from repl import units
 from repl.api import health, remarks
 from repl.api.health import Level
 from repl.api.status import Blocker, Node, Peer, Volume
+from repl.vocabulary import units
 
 Line = tuple[str, str]
 

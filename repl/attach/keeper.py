@@ -38,7 +38,7 @@ from repl.attach.drivers.kernel_reconnect import (
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host.processes import ignore_habitual_signals
-from repl.errors import NoSuchThing, Refused, ReplError
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 

@@ -18,7 +18,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from repl import errors
 from repl.attach.drivers.kernel_reconnect import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S
 from repl.attach.drivers.nbd_control import (
     NbdControl,
@@ -28,8 +27,9 @@ from repl.attach.drivers.nbd_control import (
 )
 from repl.attach.host import partitions
 from repl.attach.keeper import CONNECTIONS, RUNTIME_DIR, Record
-from repl.errors import NoSuchThing, Refused, ReplError
-from repl.spawn import own_environment, own_program
+from repl.system.spawn import own_environment, own_program
+from repl.vocabulary import errors
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 #: How long a reconnector may take to try each address once and create the device.
 ATTACH_DEADLINE_S: Final = 60.0

@@ -36,7 +36,7 @@ from typing import Any
 
 from repl.attach.host.processes import ProcessId
 from repl.config.kinds import UNIX_PATH_BYTES_MAX
-from repl.errors import DaemonUnreachable, Refused, ReplError
+from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError
 
 FOLDER_NAME = "attached"
 LINKS_NAME = "devices"

@@ -17,7 +17,13 @@ from typing import Any, cast
 
 from repl.api.client import Client
 from repl.api.schema import ReloadResult
-from repl.errors import DaemonUnreachable, PermissionRefused, Refused, ReplError, UsageError
+from repl.vocabulary.errors import (
+    DaemonUnreachable,
+    PermissionRefused,
+    Refused,
+    ReplError,
+    UsageError,
+)
 
 #: The new content of each file; None deletes it.
 Edits = Mapping[Path, bytes | None]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from repl.errors import UsageError
+from repl.vocabulary.errors import UsageError
 
 
 def absolute(path: str) -> str:

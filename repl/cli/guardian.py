@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from nbdserver.net.event_loop import new_event_loop
-from repl import log_stream
 from repl.api.client import Client
 from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import choose
@@ -26,7 +25,8 @@ from repl.attach.monitor.daemon_liveness import DaemonProcess
 from repl.attach.monitor.process import Monitor, MonitorSettings, protect_process
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
-from repl.errors import ReplError
+from repl.system import log_stream
+from repl.vocabulary.errors import ReplError
 
 
 def main() -> int:

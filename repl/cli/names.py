@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from repl.config.constants import NAME_PATTERN, NAME_RULE
-from repl.errors import UsageError
+from repl.vocabulary.errors import UsageError
 
 
 class Name(click.ParamType[str]):

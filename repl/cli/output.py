@@ -16,8 +16,8 @@ from typing import Any, TextIO
 import click
 
 from repl.api.client import Client
-from repl.errors import ReplError
-from repl.sanitize import one_line, printable
+from repl.vocabulary.errors import ReplError
+from repl.vocabulary.sanitize import one_line, printable
 
 
 @dataclass(frozen=True, slots=True)

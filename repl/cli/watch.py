@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-from repl import units
 from repl.api.activity import Activity, Latency, between
 from repl.api.remarks import ago, moment
 from repl.api.schema import NodeStatus, conform
@@ -25,7 +24,8 @@ from repl.api.wording import Line
 from repl.cli.output import check_reader, write_data
 from repl.cli.render.page import RED, Page, is_terminal
 from repl.cli.render.status import render_status
-from repl.errors import DaemonUnreachable, NoSuchThing, PermissionRefused, ReplError
+from repl.vocabulary import units
+from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, PermissionRefused, ReplError
 
 Status = dict[str, Any]
 

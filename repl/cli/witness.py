@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from repl.errors import DaemonUnreachable
+from repl.vocabulary.errors import DaemonUnreachable
 
 if TYPE_CHECKING:
     from repl.cluster.witness import Witness

@@ -23,9 +23,9 @@ from shlex import quote
 from repl.cluster import bundle, description, files, pki
 from repl.cluster.description import Cluster, Machine, new_id
 from repl.config.addresses import numeric_host
-from repl.errors import Refused, UsageError
 from repl.tls.ca import Authority, authority_days, check_issued, names_of_pem
 from repl.tls.files import TlsFiles
+from repl.vocabulary.errors import Refused, UsageError
 
 DESCRIPTION = "cluster.json"
 CERTIFICATE_DAYS = 3650

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from repl.errors import PermissionRefused, Refused, ReplError
+from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 
 SETTINGS = "etc/repl"
 DESCRIPTION = f"{SETTINGS}/cluster.json"

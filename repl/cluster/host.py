@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from repl.cluster.description import Machine
-from repl.errors import Refused, ReplError
+from repl.vocabulary.errors import Refused, ReplError
 
 VERSION_TIMEOUT_S = 20.0
 _SYSTEM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin")

@@ -24,9 +24,9 @@ from repl.cluster.description import (
     Machine,
 )
 from repl.cluster.plan import Plan, lost_voter, make_plan
-from repl.errors import Refused
 from repl.tls.ca import validity_of_pem
 from repl.tls.files import TlsFiles
+from repl.vocabulary.errors import Refused
 
 _T = TypeVar("_T")
 

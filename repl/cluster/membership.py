@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from repl.cluster.description import Cluster, Machine
-from repl.errors import Refused
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
 from repl.etcd.voter_state import read_cluster_version
 from repl.tls.files import TlsFiles
+from repl.vocabulary.errors import Refused
 
 ANSWER_TIMEOUT_S = 2.0
 #: etcd refuses a change until the other voters have been connected for 5 s.

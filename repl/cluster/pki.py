@@ -17,8 +17,8 @@ from shlex import quote
 from typing import NamedTuple
 
 from repl.cluster import files
-from repl.errors import Refused, UsageError
 from repl.tls.ca import Authority, authority_days, is_issued_by, split_pem, validity_of_pem
+from repl.vocabulary.errors import Refused, UsageError
 
 CERTIFICATE, KEY = "ca.crt", "ca.key"
 CLIENT_AUTHORITY, CLIENT_CERTIFICATE = "ca-cert.pem", "client-cert.pem"

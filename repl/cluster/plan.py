@@ -13,7 +13,7 @@ from repl.cluster.description import Cluster
 from repl.config.files import read_files
 from repl.config.settings import load_config
 from repl.config.text import parse
-from repl.errors import ConfigInvalid, Refused
+from repl.vocabulary.errors import ConfigInvalid, Refused
 
 _DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
 

@@ -9,7 +9,7 @@ from shlex import quote
 
 from repl.cluster import files
 from repl.cluster.description import Cluster, Machine
-from repl.errors import ConfigInvalid
+from repl.vocabulary.errors import ConfigInvalid
 
 #: The first release with `--pre-vote`, and with the JSON gateway at /v3.
 ETCD_VERSION_MIN = (3, 4)

@@ -20,7 +20,7 @@ from shlex import quote
 from threading import Thread
 from typing import TypeVar
 
-from repl.backing_layers import device_bytes, layers_of, read_attribute
+from repl.system.backing_layers import device_bytes, layers_of, read_attribute
 
 UDEV_DATABASE = "/run/udev/data"
 _RAM_FILESYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "hugetlbfs"})

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import Any
 
 from nbdserver import limits as nbd_limits
-from repl import units
 from repl.config.addresses import Address, parse_address
 from repl.config.constants import NAME_PATTERN as NAME_PATTERN
 from repl.config.constants import NAME_RULE as NAME_RULE
 from repl.config.constants import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from repl.config.schema import Kind, Place, expect, shown
+from repl.vocabulary import units
 
 ADDRESSES_PER_PEER_MAX = 4
 SIZE_BYTES_MIN = 1 << 20

@@ -13,7 +13,7 @@ from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.files import FileContents
 from repl.config.schema import Key, Kind, Place, setting
-from repl.events import EVENTS, SEVERITIES, WARNING
+from repl.vocabulary.events import EVENTS, SEVERITIES, WARNING
 
 #: The page does not limit attempts, so a token must be too long to guess.
 _TOKEN: Final = re.compile(rb"[!-~]{16,256}")

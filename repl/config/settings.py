@@ -28,9 +28,9 @@ from repl.config.monitoring import HookSettings, check_web
 from repl.config.schema import Entry, Key, NamedTables, Place, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.config.watchdog import WatchdogSettings
-from repl.errors import ConfigInvalid
-from repl.sanitize import escaped
 from repl.tls.files import TlsFiles, problem_of
+from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.sanitize import escaped
 
 PEERS_PER_VOLUME_MAX = 1
 

@@ -15,7 +15,7 @@ import tomllib
 import unicodedata
 from typing import Any
 
-from repl.sanitize import escaped
+from repl.vocabulary.sanitize import escaped
 
 #: UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
 _MARKS = (

@@ -6,7 +6,7 @@
 
 A slow reader must never delay the daemon or other readers. If the ring buffer drops events that a
 follower has not received yet, the follower gets an `EVENTS_LOST` line and its stream ends. It may
-reconnect with `after`. `repl.events` defines the event codes.
+reconnect with `after`. `repl.vocabulary.events` defines the event codes.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Final, NamedTuple, Protocol
 from aiohttp import web
 
 from repl.api.commands import JsonObject
-from repl.errors import Refused, UsageError
-from repl.events import EVENTS
+from repl.vocabulary.errors import Refused, UsageError
+from repl.vocabulary.events import EVENTS
 
 #: The most concurrent followers. Further ones are refused.
 FOLLOWERS_MAX: Final = 32

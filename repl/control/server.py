@@ -29,7 +29,6 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 import repl
-from repl import build
 from repl.api.commands import (
     BODY_BYTES_MAX,
     CALLER_KEY,
@@ -42,7 +41,8 @@ from repl.api.commands import (
     parse_body,
 )
 from repl.control.events import EventSource, EventStreams
-from repl.errors import PermissionRefused, ReplError, UsageError
+from repl.system import build
+from repl.vocabulary.errors import PermissionRefused, ReplError, UsageError
 
 #: `struct ucred` of unix(7).
 _CREDENTIALS: Final = struct.Struct("=iII")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.core.cluster.connect import Session
+from repl.core.membership.connect import Session
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body

@@ -6,13 +6,6 @@ Each part gets the shared `VolumeState` and the parts below it that it calls. `P
 
 from __future__ import annotations
 
-from repl.core.cluster.connect import Session
-from repl.core.cluster.generations import Generations
-from repl.core.cluster.growth import Growth
-from repl.core.cluster.permits import AskOperator, Permits, Provider
-from repl.core.cluster.process_pause import ProcessPause
-from repl.core.cluster.roles import Roles
-from repl.core.cluster.splitbrain import SplitBrain
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
@@ -21,6 +14,13 @@ from repl.core.failover.readiness import Readiness
 from repl.core.fitness.examination import Examination
 from repl.core.fitness.giving_way import GivingWay
 from repl.core.fitness.slow_peers import SlowPeers
+from repl.core.membership.connect import Session
+from repl.core.membership.generations import Generations
+from repl.core.membership.growth import Growth
+from repl.core.membership.permits import AskOperator, Permits, Provider
+from repl.core.membership.process_pause import ProcessPause
+from repl.core.membership.roles import Roles
+from repl.core.membership.splitbrain import SplitBrain
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints

@@ -6,11 +6,11 @@ that a root cause is reported before its effects. This module only reads state a
 
 from __future__ import annotations
 
-from repl.core.cluster import identity, promotion
+from repl.core.membership import identity, promotion
 from repl.core.model.states import Phase
 from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer
-from repl.units import format_rate
+from repl.vocabulary.units import format_rate
 
 
 def why_stalled(peer: Peer) -> str:

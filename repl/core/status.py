@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from repl.core.cluster import identity, permits, replacement
-from repl.core.cluster.permits import PermitRequest
-from repl.core.cluster.promotion import (
+from repl.core.failover.controller import ClaimWait, Failover
+from repl.core.handshake.decision import Action
+from repl.core.membership import identity, permits, replacement
+from repl.core.membership.permits import PermitRequest
+from repl.core.membership.promotion import (
     PromoteRequest,
     after_failure,
     join_refusal,
@@ -19,9 +21,7 @@ from repl.core.cluster.promotion import (
     peer_dead_advice,
     peer_dead_would_help,
 )
-from repl.core.cluster.splitbrain import not_split
-from repl.core.failover.controller import ClaimWait, Failover
-from repl.core.handshake.decision import Action
+from repl.core.membership.splitbrain import not_split
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.fitness import (

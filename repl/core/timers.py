@@ -6,7 +6,7 @@ real timer.
 
 from __future__ import annotations
 
-from repl.core.cluster.connect import Session
+from repl.core.membership.connect import Session
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.stalls import pause_reason, why_stalled

@@ -13,19 +13,19 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Siz
 from typing import Any, Final
 
 from repl.core import dispatch
-from repl.core.cluster import adopt as adopting
-from repl.core.cluster import dismissal, full_resync, identity, promotion, splitbrain
-from repl.core.cluster.full_resync import FullResyncMethod
-from repl.core.cluster.permits import AskOperator, Manual, Provider
-from repl.core.cluster.promotion import PromoteRequest
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
+from repl.core.membership import adopt as adopting
+from repl.core.membership import dismissal, full_resync, identity, promotion, splitbrain
+from repl.core.membership.full_resync import FullResyncMethod
+from repl.core.membership.permits import AskOperator, Manual, Provider
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.failover import (
     NOTICE_CHARACTERS_MAX,
     Arming,
-    ClusterView,
     FailoverPolicy,
+    PacemakerView,
     RegisterResult,
 )
 from repl.core.model.fitness import Ailment
@@ -517,8 +517,8 @@ class Volume:
         if isinstance(self.parts.failover, AutomaticFailover):
             self.parts.failover.arbiter.on_result(result)
 
-    def cluster_done(self, view: ClusterView) -> None:
-        """Report the end of a `ClusterRequest`. A result may be late, or never come."""
+    def pacemaker_done(self, view: PacemakerView) -> None:
+        """Report the end of a `PacemakerRequest`. A result may be late, or never come."""
         if isinstance(self.parts.failover, ManagedFailover):
             self.parts.failover.arbiter.on_view(view)
 

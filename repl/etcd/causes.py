@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from repl.sanitize import one_line
+from repl.vocabulary.sanitize import one_line
 
 #: After one of these answers the request has had no effect, and a new login may help.
 NEEDS_LOGIN: Final = re.compile("user name is empty|invalid auth token|revision .* is old")

@@ -32,8 +32,8 @@ import aiohttp
 from repl.config.failover import Login
 from repl.etcd import causes
 from repl.etcd.causes import EtcdError
-from repl.sanitize import one_line
 from repl.tls.files import TlsFiles
+from repl.vocabulary.sanitize import one_line
 
 #: How long a read waits for one voter before it asks the next as well.
 HEDGE_S: Final = 0.1

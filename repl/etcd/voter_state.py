@@ -7,10 +7,10 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final
 
-from repl import units
 from repl.api.schema import ProblemStatus
 from repl.etcd.causes import CORRUPT_REMEDY, EtcdError, space_remedy
 from repl.etcd.client import EtcdClient, number_in
+from repl.vocabulary import units
 
 ANSWER_TIMEOUT_S: Final = 1.5
 #: etcd's limit for its database, unless `--quota-backend-bytes` sets another.

@@ -27,7 +27,7 @@ from repl.etcd.voter_state import (
     read_quota_bytes,
     read_state,
 )
-from repl.sanitize import escaped
+from repl.vocabulary.sanitize import escaped
 
 POLL_INTERVAL_S: Final = 2.0
 #: The interval for a voter whose last poll failed.

@@ -12,13 +12,13 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 
-from repl.background import spawn
 from repl.config.addresses import Address
+from repl.config.resolver import Endpoint, Resolver
 from repl.link import causes, preamble
 from repl.link.causes import Cause, LinkFailure
 from repl.link.preamble import Preamble
 from repl.link.tls import TlsSocket, refusal_in
-from repl.resolver import Endpoint, Resolver
+from repl.system.background import spawn
 
 #: Runs the TLS handshake after the preamble has been sent. Raises LinkFailure or OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]

@@ -13,9 +13,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
-from repl.background import in_thread
 from repl.pacemaker import output
 from repl.pacemaker.output import History, NodeState, PacemakerError, Summary
+from repl.system.background import in_thread
 
 #: Three calls in a row end before the core gives up on its request.
 QUERY_TIMEOUT_S: Final = 3.0

@@ -29,13 +29,13 @@ from nbdserver.linux import fallocate
 from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.writeback import LostWrites, write_range_out
 from nbdserver.linux.zeroing import punching_zeroes
-from repl.backing_layers import layers_of
-from repl.errors import ReplError
 from repl.store import other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.errors import in_use, not_a_backing, open_failure
 from repl.store.stamp import BackingKind, Stamp
 from repl.store.truncation import TruncationMarker
+from repl.system.backing_layers import layers_of
+from repl.vocabulary.errors import ReplError
 
 #: The extended attribute that holds the random id of a backing file.
 TAG_ATTRIBUTE = "user.repl.id"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 
-from repl.backing_layers import layers_of
+from repl.system.backing_layers import layers_of
 
 #: The files in a disk's sysfs directory that hold its identity, in order of preference.
 _IDENTITY_FILES = ("dm/uuid", "wwid", "device/wwid", "serial", "device/serial", "md/uuid")

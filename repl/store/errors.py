@@ -12,8 +12,8 @@ from shlex import quote
 
 from repl.config.backing_checks import PathProblem
 from repl.config.backing_content import Objection
-from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store.stamp import BackingKind
+from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 
 
 def in_use(path: str, name: str, user: str = "") -> Refused:

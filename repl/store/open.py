@@ -24,12 +24,11 @@ from dataclasses import dataclass, field, replace
 
 from repl.config import backing_checks, kinds
 from repl.config.backing_content import read_content
-from repl.core.cluster.peer_names import configure_peers
+from repl.core.membership.peer_names import configure_peers
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
-from repl.errors import ReplError
 from repl.store import errors
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
@@ -42,6 +41,7 @@ from repl.store.stamp import BackingKind, Stamp, difference
 from repl.store.undo import UndoArea
 from repl.undo.file import State as UndoState
 from repl.undo.file import folder_of
+from repl.vocabulary.errors import ReplError
 
 RandomId = Callable[[], int]
 

@@ -18,7 +18,7 @@ import stat
 import struct
 
 from nbdserver.linux.holes import EXT4_MAGIC, ZFS_MAGIC, file_system_magic
-from repl.backing_layers import (
+from repl.system.backing_layers import (
     Layer,
     device_node,
     layers_of,

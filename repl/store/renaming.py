@@ -12,7 +12,6 @@ import contextlib
 import os
 
 from repl.core.model.outbox import Commit
-from repl.errors import ReplError
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.metadata import file as metafile
@@ -20,6 +19,7 @@ from repl.store.metadata.commit import OPENING_COMMIT, Metadata, read_body
 from repl.store.metadata.format import Body
 from repl.store.stamp import BackingKind, Stamp, difference
 from repl.undo.file import folder_of
+from repl.vocabulary.errors import ReplError
 
 
 def take_metadata(state_dir: str, name: str, backing: Backing) -> str:

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from repl.events import Note, event
 from repl.store.backing import Backing, is_no_space
 from repl.store.metadata.file import sync_dir
 from repl.store.space import LOW_PART, space_of
@@ -34,6 +33,7 @@ from repl.undo.file import (
     runs,
     versions_in,
 )
+from repl.vocabulary.events import Note, event
 
 #: The undo area leaves at least this much of its filesystem free, for the metadata and the log.
 RESERVE_BYTES: Final = 256 << 20

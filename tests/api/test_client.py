@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from repl import __version__, errors
+from repl import __version__
 from repl.api import client as client_module
 from repl.api.client import Client
+from repl.vocabulary import errors
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon

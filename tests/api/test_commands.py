@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from repl import errors
 from repl.api.commands import VERBS, error_object, http_status, parse_body
-from repl.errors import (
+from repl.vocabulary import errors
+from repl.vocabulary.errors import (
     ConfigInvalid,
     NoSuchThing,
     NotConfirmed,

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 
 
 @contextlib.contextmanager

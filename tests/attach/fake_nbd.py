@@ -14,7 +14,7 @@ from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, ExportAsked, Handshake
 from repl.attach.monitor.history import Generation, Lineage
-from repl.errors import DaemonUnreachable
+from repl.vocabulary.errors import DaemonUnreachable
 
 ME, OTHER = 11, 22
 SIZE_BYTES = 1 << 16

@@ -15,7 +15,7 @@ from repl.attach.host.kernel_log import Message
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.host.zeroes import Extents, Progress
-from repl.errors import Refused, ReplError
+from repl.vocabulary.errors import Refused, ReplError
 
 DEVICE = "/dev/fake0"
 NOTHING_FOUND = RunResult(2, "")

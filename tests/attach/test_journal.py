@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.spawn import own_environment
+from repl.system.spawn import own_environment
 
 ASK = "from repl.attach.host.host import logs_to_journal as found; print(found())"
 

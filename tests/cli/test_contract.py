@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from repl.control.server import ControlServer
-from repl.errors import NoSuchThing, Refused
+from repl.vocabulary.errors import NoSuchThing, Refused
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 

@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
-from repl import __version__, errors
+from repl import __version__
 from repl.cli.main import cli, main
+from repl.vocabulary import errors
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from repl import __version__, build
+from repl import __version__
+from repl.system import build
 from tests.cli import recorded
 from tests.cli.commands.test_role import at_a_terminal, posted
 from tests.cli.conftest import Operator

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from repl.cluster import files, host
 from repl.cluster.toml_text import to_toml
 from repl.config.settings import load_config
-from repl.errors import Refused, ReplError
 from repl.tls import ca
+from repl.vocabulary.errors import Refused, ReplError
 from tests.cluster.conftest import MACHINES
 from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
 from tests.support.daemon import ROOT

@@ -13,8 +13,8 @@ from functools import partial
 import pytest
 
 from repl.cli.main import main
-from repl.errors import Refused
 from repl.store.open import adopt_store
+from repl.vocabulary.errors import Refused
 from tests.support.attached import partition_table
 
 MIB = 1 << 20

@@ -14,6 +14,7 @@ import uvloop
 from nbdserver.counters import End, HandshakeCounters, TransmissionCounters
 from repl.api.commands import JsonObject
 from repl.api.placeholders import unknown_volume
+from repl.config.resolver import Endpoint
 from repl.control import metrics
 from repl.control.metrics import (
     CONNECTION_ENDS,
@@ -25,7 +26,6 @@ from repl.control.metrics import (
     VolumeCollector,
 )
 from repl.node.supervisor.sockets import listen_tcp
-from repl.resolver import Endpoint
 from tests.cli import recorded
 from tests.control import healthy
 from tests.control.test_server import RecordingBackend, run

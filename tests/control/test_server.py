@@ -20,12 +20,12 @@ import pytest
 import uvloop
 
 import repl
-from repl import build
 from repl.api.commands import BODY_BYTES_MAX, QUERIES, VERBS, JsonObject, caller_gone
 from repl.control.server import ControlServer
-from repl.errors import NoSuchThing, Refused, TimedOut
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.worker.main import Caller
+from repl.system import build
+from repl.vocabulary.errors import NoSuchThing, Refused, TimedOut
 
 DEADLINE_S = 30.0
 VOLUME = {"name": "r0", "role": "primary"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from tests.core.pair_of_cores import Node, Pair
 
 VOUCH_ALPHA = PromoteRequest(peer_dead="alpha")

@@ -15,8 +15,8 @@ from itertools import count
 from typing import Any
 
 from repl.core import wire
-from repl.core.cluster.connect import Session
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.connect import Session
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.outbox import (
     ApplyJob,
     Commit,
@@ -33,7 +33,7 @@ from repl.core.model.verdict import Verdict
 from repl.core.state.volume_state import Peer
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
-from repl.events import Note
+from repl.vocabulary.events import Note
 
 BLOCK = 4096
 EXTENT = 1 << 20

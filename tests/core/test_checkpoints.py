@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.cluster import token_renewal
+from repl.core.membership import token_renewal
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from tests.core.pair_of_cores import BLOCK, Pair, data, established_pair
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
-from repl.errors import CODES
+from repl.vocabulary.errors import CODES
 from tests.core.asking import left, promote
 from tests.core.every_phase import STAGES, at, behind_pair
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair

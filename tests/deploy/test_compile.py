@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from repl import build
+from repl.system import build
 from tests.support.daemon import ROOT
 from tests.support.pair import Pair
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from repl import reference
+from repl.reference import pages as reference
 from tests.support.daemon import ROOT
 
 #: What each page must show: the words in backticks that begin a heading or a row of a section.

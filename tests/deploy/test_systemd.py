@@ -11,11 +11,11 @@ from pathlib import Path
 import click
 import pytest
 
-from repl import errors
 from repl.attach.registry import Folder
 from repl.cli.main import cli
 from repl.config.settings import CONTROL_DEFAULT
 from repl.node.supervisor.daemon import parse_arguments
+from repl.vocabulary import errors
 from tests.support.daemon import ROOT
 
 UNITS = ROOT / "deploy/systemd"

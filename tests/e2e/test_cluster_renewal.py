@@ -19,7 +19,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.cluster import files, host, membership, voter
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
 from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_for
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from repl.api.client import Client
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 from tests.support.attached import (
     BY_FUSE,
     attaching_pair,

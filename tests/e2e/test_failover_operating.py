@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 from tests.e2e.failover_checks import (
     assert_does_not_take_over,
     assert_refused,

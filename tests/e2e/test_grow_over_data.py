@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.test_grow import GROWN_BYTES, append_old_bytes, connect, grow, stored_size
 from tests.e2e.test_wrong_disk import image_of, plug_in

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from repl.api.client import Client
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_promises_kept
 from tests.e2e.machines import two_machines
 from tests.e2e.readme_blocks import steps_of

@@ -25,7 +25,7 @@ AS_USER = """
 import difflib, encodings.idna, os, sys
 from repl.cli.main import cli, main
 from repl.api.client import Client
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 list(cli.commands.values())
 os.setgroups([{group}]); os.setgid({user}); os.setuid({user})
 client = Client(sys.argv[1])

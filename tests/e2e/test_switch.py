@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import wait_for
 from tests.support.etcd import Voters

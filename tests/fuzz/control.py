@@ -10,8 +10,8 @@ import json
 from typing import Final
 
 from repl.api.commands import BODY_BYTES_MAX, VERBS, error_object, parse_body
-from repl.errors import UsageError
 from repl.node.ipc import encode
+from repl.vocabulary.errors import UsageError
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from crc32c import crc32c
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from tests.core.every_phase import behind_pair, split_pair
 from tests.core.pair_of_cores import Pair, data, established_pair
 from tests.fuzz.grammar import Grammar

@@ -45,7 +45,7 @@ LOSS = re.compile(
 )
 
 #: These name the loss themselves. Their callers give the harmless way.
-CLAUSES = {"repl/api/usage.py:dropping", "repl/core/cluster/promotion.py:peer_dead_advice"}
+CLAUSES = {"repl/api/usage.py:dropping", "repl/core/membership/promotion.py:peer_dead_advice"}
 #: These name the loss, and are appended to the harmless way.
 ENDINGS = {
     "repl/core/status.py:_away_why_and_next",
@@ -57,7 +57,7 @@ ENDINGS = {
 BUILDERS = {
     "repl/attach/mount/request.py:clearing",
     "repl/config/backing_content.py:_erase_command",
-    "repl/core/cluster/promotion.py:last_resort",
+    "repl/core/membership/promotion.py:last_resort",
     "repl/store/errors.py:_discard",
     "repl/store/errors.py:_replace_small",
 }
@@ -77,9 +77,9 @@ EXCUSED = {
     ),
     **dict.fromkeys(
         (
-            "repl/core/cluster/splitbrain.py:_refusal_to_discard",
-            "repl/core/cluster/splitbrain.py:on_discard",
-            "repl/core/cluster/splitbrain.py:why_and_next",
+            "repl/core/membership/splitbrain.py:_refusal_to_discard",
+            "repl/core/membership/splitbrain.py:on_discard",
+            "repl/core/membership/splitbrain.py:why_and_next",
         ),
         "It repeats a choice that an operator has confirmed.",
     ),

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from repl import errors
+from repl.vocabulary import errors
 from tests.conftest import allowed_skips
 from tests.support.probes import PROBES
 
@@ -38,7 +38,12 @@ CORE_MAY_IMPORT = {
     "zlib",
 }
 #: What of `repl` itself the core may import.
-CORE_MAY_IMPORT_OF_REPL = ("repl.core", "repl.errors", "repl.events", "repl.units")
+CORE_MAY_IMPORT_OF_REPL = (
+    "repl.core",
+    "repl.vocabulary.errors",
+    "repl.vocabulary.events",
+    "repl.vocabulary.units",
+)
 
 
 def python_files(*folders: str) -> list[Path]:
@@ -171,7 +176,9 @@ def test_every_error_code_raised_is_registered() -> None:
 
 def test_every_registered_error_code_is_used() -> None:
     text = "\n".join(
-        path.read_text() for path in python_files("repl") if path != ROOT / "repl/errors.py"
+        path.read_text()
+        for path in python_files("repl")
+        if path != ROOT / "repl/vocabulary/errors.py"
     )
     defaults = {family.default_code for family in FAMILIES}
     unused = [

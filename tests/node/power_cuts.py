@@ -20,8 +20,8 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.volume import Volume
 from repl.core.wire import Type
-from repl.errors import Refused
 from repl.store.metadata.commit import Metadata
+from repl.vocabulary.errors import Refused
 from tests.sim.laws import Laws
 from tests.sim.meeting import Meeting
 from tests.sim.violation import Rule, Violation

@@ -31,7 +31,7 @@ from nbdserver.disk.threads import Done, IoThreads
 from nbdserver.export import ExportInfo
 from nbdserver.linux import fallocate
 from repl.core import wire
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection

@@ -14,7 +14,7 @@ from nbdserver.disk.ring import open_ring
 from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.contexts import contexts_of

@@ -10,12 +10,12 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.cluster.token_renewal import RENEWAL_INTERVAL_S
 from repl.core.failover.fence import EAGER_INTERVAL_S
 from repl.core.failover.forcing import FORCED_WAIT_S
 from repl.core.failover.register import READ_INTERVAL_S
 from repl.core.failover.restart import AWAY_MAX_S
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.membership.token_renewal import RENEWAL_INTERVAL_S
 from repl.core.model.failover import PACEMAKER, FailoverPolicy
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action

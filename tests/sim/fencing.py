@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from types import ModuleType
 
 from repl.core import timers, wire
-from repl.core.cluster import connect
+from repl.core.membership import connect
 from repl.core.model import intents, record, write_log
 from repl.core.replication import checkpoint, eager, pinning, receiver, writes
 from repl.core.resync import recovery, source

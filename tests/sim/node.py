@@ -10,17 +10,17 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.failover import Arming, ClusterRequest, FailoverPolicy, RegisterRequest
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import Arming, FailoverPolicy, PacemakerRequest, RegisterRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.pins import Trust
 from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.errors import ReplError
 from repl.store.metadata.commit import Loaded, Metadata
 from repl.store.stamp import BackingKind, Stamp
+from repl.vocabulary.errors import ReplError
 from tests.sim import arbiter, growth_work
 from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event
@@ -508,7 +508,7 @@ class Node:
             if isinstance(message, Arming):
                 self._arming = message
                 self.world.fencing.on_arming(self, message.is_armed)
-            elif isinstance(message, ClusterRequest):
+            elif isinstance(message, PacemakerRequest):
                 self.world.pacemaker.request(self, message)
             elif isinstance(message, RegisterRequest):
                 if arbiter.claimant(message.value) != arbiter.claimant(message.expected) == 0:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from repl.core.cluster import replacement
-from repl.core.cluster.promotion import PromoteRequest, join_refusal
+from repl.core.membership import replacement
+from repl.core.membership.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
 from tests.sim import growth_work
 from tests.sim.node import Node

@@ -10,8 +10,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.failover import PACEMAKER, ClusterRequest, ClusterView
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import PACEMAKER, PacemakerRequest, PacemakerView
 from repl.core.model.verdict import Verdict
 from tests.sim.arbiter import Path
 
@@ -45,7 +45,7 @@ class Pacemaker:
 
     # What the daemons do.
 
-    def request(self, node: Node, request: ClusterRequest) -> None:
+    def request(self, node: Node, request: PacemakerRequest) -> None:
         """Publish the note, fence if asked to, and carry a view back to the same process."""
         path, incarnation = self._world.register.paths[node.name], node.incarnation
         if not self._is_running:
@@ -55,15 +55,15 @@ class Pacemaker:
         def arrive() -> None:
             if node.incarnation != incarnation:
                 return
-            view = ClusterView(request.number, error="not connected")
+            view = PacemakerView(request.number, error="not connected")
             if path is not Path.DOWN:
                 view = self._serve(node, request)
-            node.later(self._delay_s(path), lambda: node.core.cluster_done(view))
+            node.later(self._delay_s(path), lambda: node.core.membership_done(view))
 
         if path is not Path.SILENT:
             self._world.clock.after(self._delay_s(path), arrive)
 
-    def _serve(self, node: Node, request: ClusterRequest) -> ClusterView:
+    def _serve(self, node: Node, request: PacemakerRequest) -> PacemakerView:
         peer = request.peer
         if self.notes[node.name] != request.note:
             self.notes[node.name] = request.note
@@ -72,7 +72,7 @@ class Pacemaker:
         if request.fence and self.can_fence and not self._fencings[peer]:
             self.fence(self._world.nodes[peer], self._choice.choice((0.1, 0.1, 2.0, 6.0)))
         note = self.notes[peer] if is_joined else ""
-        return ClusterView(request.number, self.stops[peer], bool(self._fencings[peer]), note)
+        return PacemakerView(request.number, self.stops[peer], bool(self._fencings[peer]), note)
 
     def _delay_s(self, path: Path) -> float:
         return self._choice.uniform(0.01, 1.5 if path is Path.SLOW else 0.05)

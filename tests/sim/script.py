@@ -64,7 +64,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import repl
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
 from repl.core.replication import eager

@@ -11,7 +11,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.disk import Loss

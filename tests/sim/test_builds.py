@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from repl import build
+from repl.system import build
 from tests.sim.source_copy import ROOT, copy_sources, said_in
 
 SAY_TRACE = """
-from repl import build
+from repl.system import build
 from tests.sim.scenario import run_seed
 outcome = run_seed({seed}, verbose=True)
 print(build.kind(), outcome.acked_writes, outcome.turns, outcome.failure, *outcome.log, sep="\\n")

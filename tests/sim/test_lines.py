@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from tests.sim.node import Node

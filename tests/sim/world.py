@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from repl.core.cluster.full_resync import FullResyncMethod
-from repl.core.cluster.permits import AskOperator, Manual, Provider
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.full_resync import FullResyncMethod
+from repl.core.membership.permits import AskOperator, Manual, Provider
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import lineage
 from repl.core.model.lineage import Origin
 from repl.core.model.outbox import ApplyJob

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from nbdserver.linux import fallocate
 from nbdserver.linux.writeback import write_range_out
 from nbdserver.net.sendfile import PageCache
-from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store import backing as backing_module
 from repl.store.backing import BUFFERS_MAX, Backing, DataGone
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.stamp import BackingKind
+from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 from tests.support.small_disk import (
     device_that_writes_nothing,
     drop_cached,

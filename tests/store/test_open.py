@@ -15,12 +15,12 @@ import pytest
 from nbdserver.linux import fallocate
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.errors import PermissionRefused, Refused, ReplError
 from repl.store import open as opening
 from repl.store.backing import TAG_ATTRIBUTE, Backing
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import Metadata
 from repl.store.open import Store, adopt_store, open_store
+from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 
 SIZE_BYTES = 8 << 20
 GENERATION = Generation(1, 5, 1, (1,), True, Origin.ADOPTED, 0)

@@ -8,10 +8,10 @@ import threading
 
 import pytest
 
-from repl.errors import Refused
 from repl.store import backing as backing_module
 from repl.store.backing import Backing, DataGone, is_in_use
 from repl.store.open import adopt_store
+from repl.vocabulary.errors import Refused
 from tests.support.daemon import MIB
 from tests.support.small_disk import loop_device_on, needs_loop
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from repl.errors import ReplError
 from repl.node.worker.volume import random_id
 from repl.store.open import Store, open_store
+from repl.vocabulary.errors import ReplError
 from tests.store.power_loss_folder import PowerLossFolder
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import Pins, Trust
-from repl.errors import Refused
 from repl.store import open as opening
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.open import adopt_store, open_store
+from repl.vocabulary.errors import Refused
 from tests.store.test_open import GENERATION
 from tests.support.daemon import MIB
 from tests.support.small_disk import loop_device_on, needs_loop
@@ -335,7 +335,7 @@ def test_renumbering_does_not_change_the_attachment(
     with loop_device_on(blank(tmp_path / "image")) as device:
         number = os.stat(device).st_rdev
         link = tmp_path / f"{os.major(number)}:{os.minor(number)}"
-        monkeypatch.setattr("repl.backing_layers.sysfs_folder", lambda _: str(link))
+        monkeypatch.setattr("repl.system.backing_layers.sysfs_folder", lambda _: str(link))
         for place in (before, after, elsewhere):
             link.unlink(missing_ok=True)
             link.symlink_to(tmp_path / place)

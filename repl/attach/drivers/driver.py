@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from repl.attach.host.processes import ProcessId
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 
 #: The names of all drivers, best first.
 NAMES = ("kernel-nbd", "fuse", "nbdfuse")

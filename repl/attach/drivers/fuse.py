@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Final
 
 from nbdserver.linux.process import die_with_parent
-from repl import log_stream
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.drivers.driver import Availability, permitted
@@ -35,8 +34,9 @@ from repl.attach.drivers.loop_device import (
     take_file_size,
 )
 from repl.attach.host.processes import ProcessId
-from repl.errors import ReplError
-from repl.spawn import own_environment
+from repl.system import log_stream
+from repl.system.spawn import own_environment
+from repl.vocabulary.errors import ReplError
 
 FUSE_DEVICE: Final = "/dev/fuse"
 #: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.

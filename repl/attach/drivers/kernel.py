@@ -33,8 +33,8 @@ from repl.attach.drivers.kernel_reconnect import (
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
 from repl.attach.host.processes import ProcessId
-from repl.boot import shared_boot_id
-from repl.errors import ReplError
+from repl.system.boot import shared_boot_id
+from repl.vocabulary.errors import ReplError
 
 DETACH_TIMEOUT_S: Final = 15.0
 #: How long the kernel may take to remove a closed device. It usually takes milliseconds.

@@ -17,7 +17,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from repl.boot import shared_boot_id
+from repl.system.boot import shared_boot_id
 
 CONTROL: Final = "/dev/loop-control"
 SYSFS: Final = Path("/sys/block")

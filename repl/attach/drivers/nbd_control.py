@@ -16,7 +16,7 @@ from typing import Final
 
 from repl.attach.drivers import nbd_netlink, netlink
 from repl.attach.drivers.nbd_netlink import DeviceSettings
-from repl.errors import NoSuchThing, PermissionRefused, Refused
+from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused
 
 NETLINK_GENERIC: Final = 16
 SOL_NETLINK: Final = 270

@@ -39,7 +39,7 @@ from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
 from repl.config.kinds import SIZE_BYTES_MAX
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 
 START_TIMEOUT_S = 20.0
 DETACH_TIMEOUT_S = 15.0

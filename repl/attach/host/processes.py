@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from repl.boot import shared_boot_id
+from repl.system.boot import shared_boot_id
 
 #: What a closed terminal sends, and what operators send to daemons to reload or rotate logs.
 HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)

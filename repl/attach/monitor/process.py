@@ -41,7 +41,7 @@ from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
-from repl.errors import Refused, ReplError
+from repl.vocabulary.errors import Refused, ReplError
 
 #: How often a monitor that was asked to detach checks whether the device is still in use.
 IN_USE_POLL_S: Final = 0.1

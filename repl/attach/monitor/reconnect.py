@@ -22,7 +22,7 @@ from repl.attach.client.handshake import Cause, HandshakeFailed, Offer, ask_for
 from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.history import Lineage, taken_over
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 
 #: Between two attempts to connect.
 RETRY_PAUSE_S: Final = 0.2

@@ -10,7 +10,6 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from repl import units
 from repl.attach.host import partitions, shell
 from repl.attach.host.host import Host, RunResult
 from repl.attach.host.kernel_log import Message
@@ -18,8 +17,9 @@ from repl.attach.host.usage import listed
 from repl.attach.mount import filesystems
 from repl.attach.mount.filesystems import Content
 from repl.attach.mount.request import Attempt
-from repl.errors import Refused, ReplError
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.sanitize import one_line
 
 #: How many lines of a checker or of the kernel are quoted.
 LINES_MAX: Final = 4

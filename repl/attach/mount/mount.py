@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
-from repl import units
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal, not_primary
 from repl.attach.client.extents import data_extents
 from repl.attach.host import mounts, shell, stack
@@ -29,7 +28,8 @@ from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.request import Attempt, MountRequest
-from repl.errors import Refused, ReplError, UsageError
+from repl.vocabulary import units
+from repl.vocabulary.errors import Refused, ReplError, UsageError
 
 #: Options with which mount(8) does not mount the device itself, or stacks another device on it that
 #: would keep it in use.

@@ -18,8 +18,8 @@ from repl.attach.host.usage import listed, usage_of
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
 from repl.attach.registry import still_unmounting
-from repl.errors import Refused, ReplError
-from repl.sanitize import one_line
+from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.sanitize import one_line
 
 UNCLAIMED_TIMEOUT_S = 3.0
 POLL_PAUSE_S = 0.05

@@ -26,9 +26,9 @@ from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.directory import absolute
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import NoSuchThing, Refused, ReplError
-from repl.sanitize import one_line
-from repl.spawn import own_environment, own_program
+from repl.system.spawn import own_environment, own_program
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
+from repl.vocabulary.sanitize import one_line
 
 dead_after_option = click.option(
     "--dead-after",

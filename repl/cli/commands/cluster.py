@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from repl import units
 from repl.cli.commands.tls import DAYS_DEFAULT, DAYS_MAX
 from repl.cli.output import Session, pass_session
 from repl.config import kinds
 from repl.config.failover import FailoverSettings
-from repl.errors import UsageError
+from repl.vocabulary import units
+from repl.vocabulary.errors import UsageError
 
 if TYPE_CHECKING:
     from repl.cluster.description import Cluster, Machine

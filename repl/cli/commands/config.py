@@ -14,7 +14,6 @@ from shlex import quote
 
 import click
 
-from repl.backing_layers import Layer, layers_of, overlap
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
@@ -25,8 +24,9 @@ from repl.config.groups import group_id
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.config.watchdog import device_problem
-from repl.errors import ConfigInvalid
-from repl.sanitize import one_line
+from repl.system.backing_layers import Layer, layers_of, overlap
+from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.sanitize import one_line
 
 
 @click.group(no_args_is_help=False)

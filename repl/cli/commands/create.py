@@ -10,15 +10,15 @@ from typing import Any
 
 import click
 
-from repl import errors, units
 from repl.cli import config_edits, names, sizes
 from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session
 from repl.cluster.toml_text import to_toml
 from repl.config.files import read_files
 from repl.config.settings import Config, load_config
-from repl.errors import Refused, UsageError
-from repl.sanitize import one_line
+from repl.vocabulary import errors, units
+from repl.vocabulary.errors import Refused, UsageError
+from repl.vocabulary.sanitize import one_line
 
 #: The problems of a new volume that are no reason to take it back.
 _EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")

@@ -16,8 +16,8 @@ import click
 
 from repl.cli import names
 from repl.cli.output import Session, check_reader, pass_session, write_data
-from repl.errors import DaemonUnreachable
-from repl.sanitize import one_line
+from repl.vocabulary.errors import DaemonUnreachable
+from repl.vocabulary.sanitize import one_line
 
 #: Shown without --after and --last.
 LAST_SHOWN = 100

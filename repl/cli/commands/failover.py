@@ -11,8 +11,8 @@ from repl.api.health import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import names
 from repl.cli.output import Session, pass_session
-from repl.errors import DaemonUnreachable, ReplError
-from repl.sanitize import one_line
+from repl.vocabulary.errors import DaemonUnreachable, ReplError
+from repl.vocabulary.sanitize import one_line
 
 #: After one of these errors, the same command would fail for every other volume too.
 _NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "FAILOVER_MANAGED", "ARBITER_UNREACHABLE"})

@@ -10,14 +10,14 @@ from typing import Any, Final
 
 import click
 
-from repl import units
 from repl.api.status import Volume, read_volume
 from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import names, sizes
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.errors import DaemonUnreachable, ReplError, UsageError, from_json
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.errors import DaemonUnreachable, ReplError, UsageError, from_json
+from repl.vocabulary.sanitize import one_line
 
 PROGRESS_INTERVAL_S: Final = 5.0
 CLIENTS: Final = (

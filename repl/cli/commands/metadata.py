@@ -8,7 +8,7 @@ import click
 
 from repl.cli import names
 from repl.cli.output import Session, pass_session
-from repl.sanitize import printable
+from repl.vocabulary.sanitize import printable
 
 
 @click.group(no_args_is_help=False)

@@ -24,8 +24,8 @@ from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import ReplError, UsageError
-from repl.sanitize import printable
+from repl.vocabulary.errors import ReplError, UsageError
+from repl.vocabulary.sanitize import printable
 
 SERVICES_WAIT_S = 60.0
 POLL_PAUSE_S = 0.1

@@ -15,8 +15,8 @@ from repl.cli.output import Session, pass_session
 from repl.config.editing import without_volume
 from repl.config.files import files_of
 from repl.config.text import parse
-from repl.errors import Refused
-from repl.sanitize import one_line
+from repl.vocabulary.errors import Refused
+from repl.vocabulary.sanitize import one_line
 
 
 @click.command()

@@ -13,7 +13,7 @@ import click
 from repl.cli.output import Session, pass_session
 from repl.cli.report.archive import WITHHELD, make_report
 from repl.config.constants import CONFIG_DEFAULT
-from repl.errors import PermissionRefused, ReplError
+from repl.vocabulary.errors import PermissionRefused, ReplError
 
 _FILE = click.Path(readable=False, path_type=Path)
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import click
 
-from repl import units
 from repl.api.status import Volume, read_volume
 from repl.cli import names
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.errors import UsageError
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.errors import UsageError
+from repl.vocabulary.sanitize import one_line
 
 #: The values of RATE that remove the limit.
 NO_LIMIT = ("none", "off", "0")

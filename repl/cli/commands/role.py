@@ -10,14 +10,14 @@ from typing import Any
 
 import click
 
-from repl import units
 from repl.api.status import Peer, Volume, read_volume
 from repl.api.usage import dropping
 from repl.cli import names
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import NoSuchThing, Refused, ReplError, UsageError
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.vocabulary.sanitize import one_line
 
 #: How long to wait for a worker's first status before a warning is worded without it.
 WORKER_STATUS_TIMEOUT_S = 10.0

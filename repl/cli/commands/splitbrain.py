@@ -11,13 +11,13 @@ from typing import Any
 
 import click
 
-from repl import units
 from repl.cli import names
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
-from repl.errors import NoSuchThing, Refused
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.vocabulary.sanitize import one_line
 
 #: A description of each generation origin.
 _MADE = {

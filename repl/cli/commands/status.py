@@ -13,8 +13,8 @@ from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.cli.render.status import render_status, render_witness
 from repl.cli.witness import no_daemon_on, witness_at
-from repl.errors import NoSuchThing
-from repl.sanitize import one_line
+from repl.vocabulary.errors import NoSuchThing
+from repl.vocabulary.sanitize import one_line
 
 if TYPE_CHECKING:
     from repl.cluster.witness import Witness

@@ -10,7 +10,7 @@ from repl.api.client import ACTION_TIMEOUT_S, Client
 from repl.api.status import read_volume
 from repl.cli import names
 from repl.cli.output import Session, pass_session
-from repl.sanitize import one_line
+from repl.vocabulary.sanitize import one_line
 
 
 @click.command()

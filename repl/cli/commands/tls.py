@@ -14,7 +14,7 @@ import click
 
 from repl.cli.output import Session, pass_session
 from repl.config.kinds import NAME_PATTERN, NAME_RULE
-from repl.errors import PermissionRefused, Refused, ReplError, UsageError
+from repl.vocabulary.errors import PermissionRefused, Refused, ReplError, UsageError
 
 if TYPE_CHECKING:
     from repl.tls.ca import Authority

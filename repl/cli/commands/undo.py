@@ -21,8 +21,8 @@ import click
 from repl.cli import names
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.errors import NoSuchThing, PermissionRefused, Refused, ReplError
-from repl.units import format_size
+from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused, ReplError
+from repl.vocabulary.units import format_size
 
 if TYPE_CHECKING:
     from repl.undo.version import Version

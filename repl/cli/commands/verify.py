@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from repl import units
 from repl.cli import names, sizes
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import UNREACHABLE_GRACE_S, Duration
@@ -19,7 +18,8 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
-from repl.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
+from repl.vocabulary import units
+from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
 
 DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from repl import __version__
-from repl import build as installed
 from repl.cli.output import Session, pass_session
-from repl.errors import ReplError
-from repl.sanitize import one_line
+from repl.system import build as installed
+from repl.vocabulary.errors import ReplError
+from repl.vocabulary.sanitize import one_line
 
 
 @click.command()

@@ -9,8 +9,8 @@ from repl.cli import names
 from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.errors import UsageError
-from repl.sanitize import one_line
+from repl.vocabulary.errors import UsageError
+from repl.vocabulary.sanitize import one_line
 
 
 @click.group(no_args_is_help=False)

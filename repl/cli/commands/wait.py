@@ -13,7 +13,6 @@ from typing import Any
 
 import click
 
-from repl import units
 from repl.api import health
 from repl.api.client import READ_TIMEOUT_S
 from repl.api.progress import describe, percent
@@ -21,7 +20,8 @@ from repl.api.status import Volume, read_volume
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
+from repl.vocabulary import units
+from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
 
 POLL_INTERVAL_S = 0.25
 UNREACHABLE_GRACE_S = 15.0

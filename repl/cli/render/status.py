@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
-from repl import units
 from repl.api import health, wording
 from repl.api.health import Finding, Level
 from repl.api.progress import describe, describe_verify, percent
@@ -17,7 +16,8 @@ from repl.api.status import Node, Peer, Volume, read_node
 from repl.api.wording import Line
 from repl.cli.render import details, progress
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
-from repl.sanitize import one_line
+from repl.vocabulary import units
+from repl.vocabulary.sanitize import one_line
 
 _COLOURS = {Level.OK: GREEN, Level.DEGRADED: YELLOW, Level.CRITICAL: RED}
 _INDENT = "   "

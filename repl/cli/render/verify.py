@@ -6,8 +6,8 @@ import time
 from typing import Any
 
 from repl.api.schema import VerifyRunStatus
-from repl.sanitize import one_line
-from repl.units import describe_duration, format_rate, format_size
+from repl.vocabulary.sanitize import one_line
+from repl.vocabulary.units import describe_duration, format_rate, format_size
 
 #: The most ranges that are listed without --json.
 LISTED_RANGES = 20

@@ -20,8 +20,8 @@ from repl.config.constants import CONFIG_DEFAULT, CONTROL_DEFAULT
 from repl.config.files import files_of
 from repl.config.schema import Table
 from repl.config.settings import NodeSettings
-from repl.errors import ReplError
-from repl.sanitize import printable
+from repl.vocabulary.errors import ReplError
+from repl.vocabulary.sanitize import printable
 
 WITHHELD: Final = (
     "The data of the volumes.",

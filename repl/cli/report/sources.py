@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from repl import __version__, build
+from repl import __version__
 from repl.api.client import Client
 from repl.config.files import FILE_BYTES_MAX
 from repl.config.text import parse
-from repl.errors import ReplError
-from repl.spawn import own_environment, own_program
+from repl.system import build
+from repl.system.spawn import own_environment, own_program
+from repl.vocabulary.errors import ReplError
 
 LOG_LINES: Final = 10_000
 KERNEL_LINES: Final = 500

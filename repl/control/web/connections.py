@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from repl.background import spawn
+from repl.system.background import spawn
 
 CONNECTIONS_MAX: Final = 128
 #: A connection is closed after this long without an allowed request or an update sent.

@@ -17,11 +17,11 @@ from typing import Final
 
 from aiohttp import web
 
-from repl.background import spawn
 from repl.control.server import Handler, http_logger
 from repl.control.web.access import Access
 from repl.control.web.connections import CONNECTIONS_MAX, Connections
 from repl.control.web.feed import Feed
+from repl.system.background import spawn
 
 #: The most pages that get updates at once. A further page says so, and keeps trying.
 PAGES_MAX: Final = 50

@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl import units
 from repl.api import health, progress, wording
 from repl.api.commands import JsonObject
 from repl.api.health import Level
 from repl.api.schema import NodeStatus, VoterStatus
 from repl.api.status import UNKNOWN, Peer, Volume, read_node
+from repl.vocabulary import units
 
 _DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
 _DIVERGED: Final = {"disk": "diverged", "level": "critical"}

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from repl.core.cluster import promotion
-from repl.core.cluster.promotion import PromoteRequest
 from repl.core.failover.arbiter import Claim
 from repl.core.failover.controller import Failover
 from repl.core.failover.forcing import FORCED_WAIT_S, Forcing
 from repl.core.failover.outage import Outage
 from repl.core.failover.register import RegisterArbiter
+from repl.core.membership import promotion
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict

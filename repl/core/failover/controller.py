@@ -11,14 +11,14 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from repl.core.cluster import identity, promotion
-from repl.core.cluster.generations import Generations
-from repl.core.cluster.permits import Permits
-from repl.core.cluster.process_pause import ProcessPause
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.cluster.roles import Roles
 from repl.core.failover.arbiter import Arbiter, Claim
 from repl.core.failover.lease import Lease
+from repl.core.membership import identity, promotion
+from repl.core.membership.generations import Generations
+from repl.core.membership.permits import Permits
+from repl.core.membership.process_pause import ProcessPause
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.membership.roles import Roles
 from repl.core.model.failover import Arming, Blocker, FailoverPolicy
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, operator, refused

@@ -12,7 +12,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.core.failover.arbiter import Claim, Claimant
-from repl.core.model.failover import Arming, Blocker, ClusterRequest, ClusterView, FailoverPolicy
+from repl.core.model.failover import (
+    Arming,
+    Blocker,
+    FailoverPolicy,
+    PacemakerRequest,
+    PacemakerView,
+)
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -46,7 +52,7 @@ class _Awaited:
 class _Probe:
     """A ping that was sent after `view` was read, both on one connection."""
 
-    view: ClusterView
+    view: PacemakerView
     connection: int
     ping: int
 
@@ -96,7 +102,9 @@ class FenceArbiter:
         if peer is None:
             return
         if awaited is not None and volume.now - awaited.began_s > REQUEST_TIMEOUT_S:
-            self.on_view(ClusterView(awaited.number, error="repld's main process does not respond"))
+            self.on_view(
+                PacemakerView(awaited.number, error="repld's main process does not respond")
+            )
         connection = _agreed_connection(peer)
         if self._is_in_touch(peer) or connection != self._last_connection:
             self._eager_until_s, self._last_connection = volume.now + EAGER_FOR_S, connection
@@ -132,13 +140,13 @@ class FenceArbiter:
         self._awaited = _Awaited(self._number, volume.now, _agreed_connection(peer))
         # An unarmed node could not use the fencing.
         is_overdue = bool(self._token) and volume.now - self._asked_s >= self._policy.fence_after_s
-        request = ClusterRequest(
+        request = PacemakerRequest(
             self._number, peer.name, self._published, is_overdue and self.is_armed
         )
         volume.outbox.add_message(request)
 
-    def on_view(self, view: ClusterView) -> None:
-        """Handle the end of a `ClusterRequest`."""
+    def on_view(self, view: PacemakerView) -> None:
+        """Handle the end of a `PacemakerRequest`."""
         awaited, peer = self._awaited, self._peer
         if awaited is None or peer is None or awaited.number != view.number:
             return
@@ -217,7 +225,7 @@ class FenceArbiter:
 
     # The arming rule.
 
-    def _send_probe(self, peer: Peer, view: ClusterView) -> None:
+    def _send_probe(self, peer: Peer, view: PacemakerView) -> None:
         """Ping the peer. Its reply shows that it has outlived the stops that `view` counts."""
         if self._probe is None or self._probe.connection != peer.connection_number:
             self._probe = _Probe(view, peer.connection_number, peer.ping())

@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from repl.core.cluster import identity
 from repl.core.failover.register import RegisterArbiter
 from repl.core.failover.restart import AWAY_MAX_S
+from repl.core.membership import identity
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import VolumeState
 

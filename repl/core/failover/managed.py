@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from repl.core.cluster import promotion
-from repl.core.cluster.promotion import PromoteRequest
 from repl.core.failover.arbiter import Claim
 from repl.core.failover.controller import Failover
 from repl.core.failover.fence import GRANT_BY_STOP, FenceArbiter
+from repl.core.membership import promotion
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict, refused

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import math
 
-from repl.core.cluster import identity, promotion
-from repl.core.cluster.promotion import PromoteRequest
 from repl.core.failover.register import RegisterArbiter
+from repl.core.membership import identity, promotion
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Blocker, FailoverPolicy
 from repl.core.state.volume_state import Peer, VolumeState
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.core.cluster import promotion
 from repl.core.failover.controller import Failover
+from repl.core.membership import promotion
 from repl.core.model.failover import Blocker
 from repl.core.model.states import AGREED, Phase
 from repl.core.state.volume_state import Peer, VolumeState

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from repl.core.cluster import dismissal, identity
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.cluster.roles import Roles
 from repl.core.failover.readiness import Readiness
+from repl.core.membership import dismissal, identity
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.membership.roles import Roles
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.fitness import (
     DISK_ERRORS,

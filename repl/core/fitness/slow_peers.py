@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from repl.core.cluster import dismissal
-from repl.core.cluster.permits import AskOperator, Permits
 from repl.core.failover.controller import Failover
+from repl.core.membership import dismissal
+from repl.core.membership.permits import AskOperator, Permits
 from repl.core.state.volume_state import Peer, VolumeState
 
 #: For this long the peer's disks must have kept stalling, and this node's must have been prompt.

@@ -76,12 +76,12 @@ class RegisterResult(NamedTuple):
     remedy: str = ""
 
 
-class ClusterRequest(NamedTuple):
-    """A request to Pacemaker. The caller reports its end with `cluster_done`.
+class PacemakerRequest(NamedTuple):
+    """A request to Pacemaker. The caller reports its end with `pacemaker_done`.
 
     The caller publishes `note` for the peer to read, or withdraws the last one if it is empty. With
     `fence` it also starts to fence the peer, unless that is under way, and does not wait for the
-    end. Then it reads a `ClusterView`. That read must begin after the request arrived.
+    end. Then it reads a `PacemakerView`. That read must begin after the request arrived.
     """
 
     number: int
@@ -90,7 +90,7 @@ class ClusterRequest(NamedTuple):
     fence: bool = False
 
 
-class ClusterView(NamedTuple):
+class PacemakerView(NamedTuple):
     """What Pacemaker knows of the peer. After an `error`, the other fields mean nothing."""
 
     number: int
@@ -142,4 +142,4 @@ class Blocker(NamedTuple):
     next_step: str
 
 
-FailoverMessage = RegisterRequest | ClusterRequest | Arming | Notice
+FailoverMessage = RegisterRequest | PacemakerRequest | Arming | Notice

@@ -26,7 +26,7 @@ from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
 from repl.core.wire import Type
-from repl.events import Note
+from repl.vocabulary.events import Note
 
 #: Identifies a client request or a received frame while it is in flight. Opaque to the core.
 Op = Hashable

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A decision with its reason. `code` is one of `repl.errors.CODES` when the answer is no."""
+    """A decision with its reason. `code` is an error code when the answer is no."""
 
     ok: bool
     reason: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.verdict import granted, operator
 from repl.core.state.volume_state import VolumeState
-from repl.units import format_rate
+from repl.vocabulary.units import format_rate
 
 
 def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSettings) -> None:

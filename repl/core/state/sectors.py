@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final, Protocol
 
-from repl.units import format_size
+from repl.vocabulary.units import format_size
 
 SECTOR_BYTES: Final = 512
 #: The replica fails at the first read error beyond this many within `WINDOW_S`.

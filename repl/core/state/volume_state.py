@@ -50,7 +50,7 @@ from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
-from repl.events import Note, event
+from repl.vocabulary.events import Note, event
 
 
 class Hooks(Protocol):
@@ -522,7 +522,7 @@ class VolumeState:
         self.outbox.notes.append(Note(level, text))
 
     def emit(self, code: str, text: str, **fields: Any) -> None:
-        """Emit an event (see `repl.events`) to subscribers and to the log."""
+        """Emit an event (see `repl.vocabulary.events`) to subscribers and to the log."""
         self.outbox.notes.append(event(code, text, fields))
 
 

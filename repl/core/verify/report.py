@@ -10,7 +10,7 @@ from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.units import format_size
+from repl.vocabulary.units import format_size
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8

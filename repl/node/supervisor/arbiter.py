@@ -12,11 +12,9 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus, VoterStatus
-from repl.background import spawn
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import RegisterRequest, RegisterResult
-from repl.errors import ConfigInvalid
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
@@ -25,6 +23,8 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.parts import Commit
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.system.background import spawn
+from repl.vocabulary.errors import ConfigInvalid
 
 #: Less than the time for which the core waits for a result.
 PATIENCE_MAX_S: Final = 4.0

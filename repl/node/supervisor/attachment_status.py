@@ -9,8 +9,8 @@ from pathlib import Path
 from repl.api.schema import AttachmentStatus
 from repl.attach.host.mounts import parse_mounts
 from repl.attach.registry import Folder, Phase, Record
-from repl.boot import shared_boot_id
 from repl.node.supervisor.waiting_clients import device_exists
+from repl.system.boot import shared_boot_id
 
 
 def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from nbdserver.admission import Credentials
 from repl.api.schema import CertificateStatus
-from repl.background import spawn
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload.parts import Commit
+from repl.system.background import spawn
 
 if TYPE_CHECKING:
     from repl.config.certificates import Used

@@ -15,10 +15,7 @@ from typing import NoReturn
 
 import repl
 from nbdserver.linux.process import raise_descriptor_limit
-from repl import log_stream
-from repl.background import spawn
 from repl.config.settings import Config, load_config
-from repl.errors import ReplError, UsageError
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.supervisor import systemd
@@ -26,7 +23,10 @@ from repl.node.supervisor.failures import FailureWatch
 from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
 from repl.node.supervisor.worker_process import WORKER_COMMAND
-from repl.spawn import open_closed_streams
+from repl.system import log_stream
+from repl.system.background import spawn
+from repl.system.spawn import open_closed_streams
+from repl.vocabulary.errors import ReplError, UsageError
 
 
 class _Arguments(argparse.ArgumentParser):

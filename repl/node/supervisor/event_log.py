@@ -32,11 +32,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from repl.api.commands import JsonObject
-from repl.background import spawn
 from repl.control.events import Batch
-from repl.events import EVENTS
 from repl.node.supervisor import file_work
-from repl.sanitize import escaped, escaped_strings
+from repl.system.background import spawn
+from repl.vocabulary.events import EVENTS
+from repl.vocabulary.sanitize import escaped, escaped_strings
 
 EVENTS_MAX: Final = 4096
 #: The rate limit per volume and code: a burst of `BURST_MAX` events, then one per `INTERVAL_S`.
@@ -55,7 +55,7 @@ SKIPPED_NUMBERS: Final = 1000
 #: How long `close` waits for a hung disk.
 CLOSE_TIMEOUT_S: Final = 2.0
 
-_log = logging.getLogger("repl.events")
+_log = logging.getLogger("repl.vocabulary.events")
 
 
 class EventRing:

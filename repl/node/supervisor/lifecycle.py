@@ -11,14 +11,14 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from repl import errors
 from repl.api.commands import caller_gone
 from repl.api.schema import VolumeStatus
 from repl.api.usage import dropping
 from repl.config.settings import Config
-from repl.errors import Refused, ReplError, TimedOut
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.vocabulary import errors
+from repl.vocabulary.errors import Refused, ReplError, TimedOut
 
 #: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
 DEMOTE_TIMEOUT_S: Final = 10.0

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from repl.api.link_codes import KINDS
 from repl.api.schema import VolumeStatus
-from repl.background import spawn
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.link import preamble
@@ -26,6 +25,7 @@ from repl.link.causes import Cause, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.system.background import spawn
 
 #: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0

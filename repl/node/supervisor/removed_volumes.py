@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
-from repl.errors import ReplError
 from repl.store.findings_file import FindingsFile
 from repl.store.metadata import file as metafile
 from repl.store.open import Store, open_store
 from repl.store.stamp import BackingKind
 from repl.undo.file import folder_of
+from repl.vocabulary.errors import ReplError
 
 MARKER_VERSION: Final = 1
 _NOT_ITS_BACKING: Final = (

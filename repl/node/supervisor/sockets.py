@@ -14,8 +14,8 @@ import socket
 import stat
 from dataclasses import dataclass
 
-from repl.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
-from repl.resolver import Endpoint
+from repl.config.resolver import Endpoint
+from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
 
 BACKLOG_CONNECTIONS = 512
 

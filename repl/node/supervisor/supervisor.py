@@ -25,17 +25,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import repl
-from repl import build
 from repl.api.commands import caller_gone
 from repl.api.health import judge_node, judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
 from repl.api.status import read_node, read_volume
-from repl.background import spawn
 from repl.config.settings import Config, VolumeSettings
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
-from repl.errors import NoSuchThing, Refused
-from repl.events import ERROR, INFO, WARNING, event
 from repl.node.caller import Caller
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
@@ -62,6 +58,10 @@ from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
 from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
+from repl.system import build
+from repl.system.background import spawn
+from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.vocabulary.events import ERROR, INFO, WARNING, event
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660

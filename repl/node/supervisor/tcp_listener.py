@@ -18,11 +18,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from repl.api.schema import ListenerStatus
-from repl.background import spawn
 from repl.config.addresses import Address, numeric_host
-from repl.errors import ReplError
+from repl.config.resolver import Endpoint, Resolver
 from repl.node.supervisor.sockets import Listener, listen_failure, listen_tcp
-from repl.resolver import Endpoint, Resolver
+from repl.system.background import spawn
+from repl.vocabulary.errors import ReplError
 
 #: The interval between checks: `RETRY_S` while not listening, `RECHECK_S` while listening.
 RETRY_S: Final = 0.5

@@ -14,8 +14,6 @@ from typing import Any, Final, Protocol
 from repl.api.schema import VolumeStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
-from repl.errors import ReplError
-from repl.events import event
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.attachment_status import attachment_of
@@ -23,6 +21,8 @@ from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
+from repl.vocabulary.errors import ReplError
+from repl.vocabulary.events import event
 
 #: How long a reload waits for the volumes that it has started to open.
 OPEN_TIMEOUT_S: Final = 30.0

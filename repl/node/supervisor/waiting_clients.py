@@ -15,7 +15,7 @@ from repl.api.schema import VolumeStatus
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.registry import Folder, Phase, Record
-from repl.boot import shared_boot_id
+from repl.system.boot import shared_boot_id
 
 #: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
 RETRIES_MIN: Final = 3

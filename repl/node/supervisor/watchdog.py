@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.schema import ProblemStatus, VolumeStatus, WatchdogStatus
-from repl.background import spawn
 from repl.config.settings import Config
 from repl.config.watchdog import NO_WAY_OUT, WatchdogSettings
 from repl.node.supervisor.watchdog_device import Unusable, WatchdogDevice
+from repl.system.background import spawn
 
 TICK_S: Final = 0.5
 #: How often a device that was unusable is tried again.

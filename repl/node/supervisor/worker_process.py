@@ -27,22 +27,28 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, cast
 
-from repl import errors, log_stream
 from repl.api.placeholders import error_status, stopped_volume, unanswered_volume, unknown_volume
 from repl.api.schema import ThrottleStatus, VolumeStatus
-from repl.background import in_thread, spawn
-from repl.core.model.failover import ClusterRequest, ClusterView, RegisterRequest, RegisterResult
+from repl.core.model.failover import (
+    PacemakerRequest,
+    PacemakerView,
+    RegisterRequest,
+    RegisterResult,
+)
 from repl.core.model.fitness import Ailment
-from repl.errors import Refused, ReplError, TimedOut
-from repl.events import event
 from repl.node import arming_memory, signals
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.logs import log_event, logger
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackWatch
-from repl.sanitize import escaped_strings
-from repl.spawn import own_environment, own_program
+from repl.system import log_stream
+from repl.system.background import in_thread, spawn
+from repl.system.spawn import own_environment, own_program
+from repl.vocabulary import errors
+from repl.vocabulary.errors import Refused, ReplError, TimedOut
+from repl.vocabulary.events import event
+from repl.vocabulary.sanitize import escaped_strings
 
 #: The number of liveness checks per `silent_s`. Silence is measured in checks rather than elapsed
 #: time, so that a supervisor that was itself paused for an hour does not kill healthy workers.
@@ -62,7 +68,7 @@ WORKER_COMMAND: Final = own_program("repl.node.worker")
 
 #: Starts a request to the arbiter, and calls back with its result.
 ServeRegister = Callable[[RegisterRequest, Callable[[RegisterResult], object]], None]
-ServeCluster = Callable[[ClusterRequest, Callable[[ClusterView], object]], None]
+ServePacemaker = Callable[[PacemakerRequest, Callable[[PacemakerView], object]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +179,7 @@ class WorkerProcess:
         self.why_stopped: ReplError | None = None
         #: The supervisor sets one of these if the node has an arbiter.
         self.serve_register: ServeRegister | None = None
-        self.serve_cluster: ServeCluster | None = None
+        self.serve_pacemaker: ServePacemaker | None = None
         #: Called with the peer's name and the text of each notice from its supervisor.
         self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
         #: Called whenever `last_volume` may have changed.
@@ -429,10 +435,10 @@ class WorkerProcess:
                 assert self.serve_register is not None, "only a worker with an arbiter asks"
                 reply = partial(_send_result, run, "register", core)
                 self.serve_register(RegisterRequest(**request), reply)
-            case {"kind": "cluster", "core": int(core), "request": dict(request)}:
-                assert self.serve_cluster is not None, "only a worker under Pacemaker asks"
-                reply = partial(_send_result, run, "cluster", core)
-                self.serve_cluster(ClusterRequest(**request), reply)
+            case {"kind": "pacemaker", "core": int(core), "request": dict(request)}:
+                assert self.serve_pacemaker is not None, "only a worker under Pacemaker asks"
+                reply = partial(_send_result, run, "pacemaker", core)
+                self.serve_pacemaker(PacemakerRequest(**request), reply)
             case {"kind": "notice", "peer": str(peer), "text": str(text)}:
                 self.on_notice(peer, text)
             case {"kind": "witness"}:
@@ -659,7 +665,7 @@ class WorkerProcess:
         )
 
 
-def _send_result(run: _Run, kind: str, core: int, result: RegisterResult | ClusterView) -> None:
+def _send_result(run: _Run, kind: str, core: int, result: RegisterResult | PacemakerView) -> None:
     run.channel.send({"kind": kind, "core": core, "result": result._asdict()})
 
 

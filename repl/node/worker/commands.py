@@ -13,11 +13,11 @@ from functools import partial
 from typing import Any, Final
 
 from repl.api.usage import dropping
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
-from repl.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.loop import DataPath
+from repl.vocabulary.errors import NoSuchThing, Refused
 
 #: A command is retried for this long before a transient refusal is returned to the caller.
 TRANSIENT_WAIT_S: Final = 5.0

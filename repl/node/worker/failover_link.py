@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from repl.boot import boot_id
 from repl.core.model.failover import (
     Arming,
-    ClusterView,
     FailoverMessage,
     LogPosition,
     Notice,
+    PacemakerView,
     RegisterRequest,
     RegisterResult,
 )
@@ -19,6 +18,7 @@ from repl.node import arming_memory
 from repl.node.ipc import Message
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker_settings import WorkerSettings
+from repl.system.boot import boot_id
 
 
 class FailoverLink:
@@ -57,7 +57,7 @@ class FailoverLink:
         elif isinstance(message, Notice):
             self._send({"kind": "notice", "peer": message.peer, "text": message.text})
         else:
-            kind = "register" if isinstance(message, RegisterRequest) else "cluster"
+            kind = "register" if isinstance(message, RegisterRequest) else "pacemaker"
             self._send({"kind": kind, "core": core, "request": message._asdict()})
 
     def on_result(self, data_path: DataPath | None, message: Message) -> None:
@@ -70,4 +70,4 @@ class FailoverLink:
                 result = result._replace(position=LogPosition(*result.position))
             data_path.register_done(result)
         else:
-            data_path.cluster_done(ClusterView(**message["result"]))
+            data_path.pacemaker_done(PacemakerView(**message["result"]))

@@ -11,9 +11,9 @@ from repl.config import kinds
 from repl.core.model.growth import GrowOrder
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.errors import UsageError
 from repl.node.worker import commands
 from repl.node.worker.datapath.loop import DataPath
+from repl.vocabulary.errors import UsageError
 
 #: A request for a grow that takes longer returns the progress. The caller then repeats it.
 WAIT_S: Final = 1.0

@@ -30,8 +30,6 @@ from nbdserver import terms
 from nbdserver.linux.process import become_io_flusher, die_with_parent
 from repl.api.commands import caller_gone
 from repl.core.model.fitness import Ailment
-from repl.errors import Refused, ReplError
-from repl.events import ERROR, INFO, WARNING, Note
 from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
@@ -40,7 +38,9 @@ from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
-from repl.sanitize import escaped, printable
+from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.events import ERROR, INFO, WARNING, Note
+from repl.vocabulary.sanitize import escaped, printable
 
 HEARTBEAT_S = 0.5
 #: The garbage collector's threshold for generation 0. It is high because requests allocate many
@@ -91,7 +91,7 @@ class Worker:
             volume.take_link(socket.socket(fileno=fds.pop(0)))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
-        elif kind in ("register", "cluster"):
+        elif kind in ("register", "pacemaker"):
             volume.take_register_result(message)
         elif kind == "ailments":
             volume.take_ailments([Ailment(*each) for each in message["ailments"]])

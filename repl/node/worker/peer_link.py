@@ -11,7 +11,6 @@ from typing import Final
 from repl.api.link_codes import KINDS
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.core.model.liveness import LinkAdvice
-from repl.events import Note, event
 from repl.link import causes, tcp_state
 from repl.link.causes import Cause
 from repl.link.connection import PeerConnection
@@ -21,6 +20,7 @@ from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.live_timeouts import timeouts_of
 from repl.node.worker_settings import WorkerSettings
+from repl.vocabulary.events import Note, event
 
 #: So many retransmissions in a row show that the path drops packets, and is not merely busy.
 STALL_RETRANSMITS: Final = 2

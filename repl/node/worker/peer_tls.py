@@ -14,11 +14,11 @@ from collections.abc import Callable
 
 from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import client_origin
-from repl.background import in_thread, spawn
 from repl.link import causes
 from repl.link.causes import Cause, LinkFailure
 from repl.link.tls import TlsSocket, secure
 from repl.node.worker_settings import WorkerSettings
+from repl.system.background import in_thread, spawn
 from repl.tls.files import Contexts
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.

@@ -10,10 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from repl.core.cluster.full_resync import FullResyncMethod
+from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX, ThrottleSettings
 from repl.core.model.verdict import Verdict, granted
-from repl.errors import Refused, UsageError
 from repl.node.worker.commands import (
     Answer,
     Args,
@@ -24,6 +23,7 @@ from repl.node.worker.commands import (
     require_granted,
 )
 from repl.node.worker.datapath.loop import DataPath
+from repl.vocabulary.errors import Refused, UsageError
 
 
 def throttle_settings_of(volume: Mapping[str, Any]) -> ThrottleSettings:

@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from repl.core.model.undo import Room
 from repl.core.model.verdict import operator
-from repl.errors import NoSuchThing, ReplError
-from repl.events import Note, event
 from repl.node.worker.commands import Args, giver, here
 from repl.node.worker.datapath.loop import DataPath
 from repl.store.open import Store
 from repl.undo.file import State
+from repl.vocabulary.errors import NoSuchThing, ReplError
+from repl.vocabulary.events import Note, event
 
 UNDO_VERBS: Final = frozenset({"undo", "undo-delete"})
 #: The peer hears of the room in steps of this size.

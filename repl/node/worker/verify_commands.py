@@ -9,7 +9,6 @@ from typing import Any, Final
 from repl.core.model.differences import RANGES_MAX
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
 from repl.core.verify.orders import Order
-from repl.errors import UsageError
 from repl.node.worker.commands import (
     Args,
     ask,
@@ -19,6 +18,7 @@ from repl.node.worker.commands import (
     wanted,
 )
 from repl.node.worker.datapath.loop import DataPath
+from repl.vocabulary.errors import UsageError
 
 #: The largest offset, length, rate and duration.
 NUMBER_MAX: Final = RATE_BYTES_PER_S_MAX

@@ -22,16 +22,13 @@ from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.api.usage import dropping
-from repl.boot import boot_id
-from repl.core.cluster.permits import AskOperator, Manual
+from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.fitness import SUPERVISOR_SILENT, Ailment
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict, operator
 from repl.core.volume import Volume
-from repl.errors import Refused, ReplError
-from repl.events import Note, event
 from repl.node.clock import volume_now_s
 from repl.node.worker import commands, resync_commands, undo_commands
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
@@ -48,6 +45,9 @@ from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use, write_out
 from repl.store.open import Store, adopt_store, open_store
 from repl.store.stamp import BackingKind
+from repl.system.boot import boot_id
+from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.events import Note, event
 
 if TYPE_CHECKING:
     from repl.node.worker.forwarding.service import Forwarding

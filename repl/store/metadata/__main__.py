@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 import sys
 
-from repl.errors import ReplError
 from repl.store.metadata.dump import dump_text
 from repl.store.metadata.file import volumes_dir
+from repl.vocabulary.errors import ReplError
 
 
 def main(state_dir: str) -> None:

@@ -10,12 +10,12 @@ import time
 from typing import Any
 
 from repl.core.model.bitmap import Bitmap
-from repl.errors import NoSuchThing, Refused
-from repl.sanitize import escaped
 from repl.store import errors
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import Loaded, Metadata
 from repl.store.metadata.record_json import to_json
+from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.vocabulary.sanitize import escaped
 
 #: How many runs of set blocks are shown for each bitmap.
 RUNS_SHOWN = 8

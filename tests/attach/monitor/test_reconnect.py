@@ -22,7 +22,7 @@ from repl.attach.monitor import reconnect
 from repl.attach.monitor.daemon_liveness import DaemonLiveness
 from repl.attach.monitor.history import Generation
 from repl.attach.monitor.reconnect import DaemonConnection
-from repl.errors import ReplError
+from repl.vocabulary.errors import ReplError
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.nbdserver.raw_client import read, write
 

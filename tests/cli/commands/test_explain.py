@@ -9,9 +9,9 @@ import re
 import pytest
 from click.shell_completion import ShellComplete
 
-from repl import reference
 from repl.api import codes
 from repl.cli.main import cli, main
+from repl.reference import pages as reference
 from tests.meta.test_docs import unknown_words
 from tests.support.daemon import ROOT
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from repl import errors
+from repl.vocabulary import errors
 from tests.cli import recorded
 from tests.cli.commands.test_role import at_a_terminal, posted
 from tests.cli.conftest import Operator

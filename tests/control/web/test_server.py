@@ -13,13 +13,13 @@ import pytest
 import uvloop
 
 from repl.config.monitoring import web_context
+from repl.config.resolver import Endpoint
 from repl.control.web import connections, server
 from repl.control.web.access import Access
 from repl.control.web.feed import Feed
 from repl.control.web.server import WebServer, read_files
 from repl.node.supervisor.event_log import EventRing
 from repl.node.supervisor.sockets import listen_tcp
-from repl.resolver import Endpoint
 from tests.cli import recorded
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS

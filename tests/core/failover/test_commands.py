@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 
 
 @pytest.mark.parametrize(

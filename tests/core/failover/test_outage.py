@@ -2,8 +2,8 @@
 
 import pytest
 
-from repl.core.cluster.promotion import PromoteRequest
 from repl.core.failover.automatic import AutomaticFailover
+from repl.core.membership.promotion import PromoteRequest
 
 
 def test_arming_ends_with_the_daemon_if_the_peer_would_not_wait(script, monkeypatch):

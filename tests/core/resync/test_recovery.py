@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.cluster.promotion import PromoteRequest
+from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import intents, write_log
 from repl.core.model.differences import Difference
 from repl.core.model.findings import Findings

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from repl.config.settings import load_config
-from repl.errors import ReplError
 from repl.node.supervisor.reload import reading, reloader
 from repl.node.supervisor.reload.reloader import Order
+from repl.vocabulary.errors import ReplError
 from tests.node.daemon_parts import run, running, until
 from tests.support.blocking_file import blocking
 from tests.support.daemon import PORTS, Node, VolumeSpec

@@ -11,10 +11,10 @@ import pytest
 
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.errors import Refused
 from repl.node.worker import commands
 from repl.node.worker.commands import VOLUME_COMMANDS
 from repl.node.worker.datapath.loop import DataPath
+from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
 
 BUSY = refused("VOLUME_BUSY", "another change is in progress")

@@ -8,12 +8,12 @@ from typing import cast
 
 import pytest
 
-from repl.core.cluster.full_resync import TIMEOUT_S
+from repl.core.membership.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.errors import Refused
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.resync_commands import hand_over_to_peer
+from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BLOCK, Node, data, established_pair
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from repl.api.schema import PeerStatus, VolumeStatus, conform
-from repl.events import Note
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
+from repl.vocabulary.events import Note
 
 SIZE_BYTES = 1 << 20
 

@@ -18,7 +18,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.errors import Refused
+from repl.vocabulary.errors import Refused
 from tests.sim import failover
 from tests.sim.mutants.catalogue import MUTANTS, PACKAGES, SEEDS_MAX, Mutant
 from tests.sim.violation import Rule

@@ -10,9 +10,9 @@ import pytest
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, PeerRecord
-from repl.errors import Refused, ReplError
 from repl.store.metadata import format as fmt
 from repl.store.metadata.commit import Metadata
+from repl.vocabulary.errors import Refused, ReplError
 from tests.store.metadata_model import (
     FACTS,
     NAME,

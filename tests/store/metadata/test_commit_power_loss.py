@@ -9,9 +9,9 @@ import pytest
 
 from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.errors import Refused
 from repl.store.metadata.commit import Metadata
 from repl.store.metadata.format import SECTOR_BYTES, Layout, superblock_offset
+from repl.vocabulary.errors import Refused
 from tests.store.metadata_model import (
     FACTS,
     NAME,

@@ -13,9 +13,9 @@ import pytest
 
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.errors import NoSuchThing, Refused
 from repl.store.metadata.dump import RUNS_SHOWN, dump_json, dump_text
 from repl.store.open import Store, open_store
+from repl.vocabulary.errors import NoSuchThing, Refused
 
 SIZE_BYTES = 64 << 20
 GENERATION = Generation(3, 77, 9, (9, 12), True, Origin.PEER_DEAD, 1_700_000_000, "by an operator")

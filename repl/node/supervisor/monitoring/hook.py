@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from repl.api.commands import JsonObject
 from repl.api.schema import HookStatus
-from repl.background import spawn
 from repl.config.settings import Config
-from repl.events import SEVERITIES
 from repl.node.supervisor.services import programs
-from repl.sanitize import escaped
+from repl.system.background import spawn
+from repl.vocabulary.events import SEVERITIES
+from repl.vocabulary.sanitize import escaped
 
 #: The most events that wait for a run.
 WAITING_MAX: Final = 64

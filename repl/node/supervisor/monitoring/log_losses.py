@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 
-from repl import log_stream
+from repl.system import log_stream
 
 
 def dropped_lines() -> int:

@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from repl.background import spawn
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError, Summary
+from repl.system.background import spawn
 
 BACKOFF_FIRST_S: Final = 5.0
 BACKOFF_MAX_S: Final = 60.0

@@ -15,9 +15,8 @@ from functools import partial
 from typing import Final
 
 from repl.api.schema import BlockerStatus, VolumeStatus
-from repl.background import spawn
 from repl.config.settings import Config
-from repl.core.model.failover import Blocker, ClusterRequest, ClusterView
+from repl.core.model.failover import Blocker, PacemakerRequest, PacemakerView
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.pacemaker.fencer import Fencer
 from repl.node.supervisor.pacemaker.notes import Notes
@@ -26,6 +25,7 @@ from repl.node.supervisor.pacemaker.stops import FencingCount
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError, Summary
+from repl.system.background import spawn
 
 #: The time between two readings of the summary: while it shows no blocker, and while it does.
 SUMMARY_INTERVAL_S: Final = 10.0
@@ -33,7 +33,7 @@ BLOCKED_INTERVAL_S: Final = 2.0
 #: How long a daemon that stops tries to withdraw its notes.
 WITHDRAW_S: Final = 1.0
 
-Reply = Callable[[ClusterView], object]
+Reply = Callable[[PacemakerView], object]
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ class PacemakerLink:
         self._notes = Notes(node)
         self._peers: dict[str, _Peer] = {}
         #: The newest request of each volume that no read has begun for.
-        self._waiting: dict[str, tuple[ClusterRequest, Reply]] = {}
+        self._waiting: dict[str, tuple[PacemakerRequest, Reply]] = {}
         self._has_work = asyncio.Event()
         self._is_unreachable = False
         self._summary: Summary | None = None
@@ -92,7 +92,7 @@ class PacemakerLink:
             emit = partial(self._emit_for, name)
             self.resources[name] = Resource(config, worker, lifecycle, emit)
             self._workers[name] = worker
-            worker.serve_cluster = partial(self._serve, name)
+            worker.serve_pacemaker = partial(self._serve, name)
             worker.watchers.append(partial(self._on_status, name))
         self.reconfigure(config)
 
@@ -116,7 +116,7 @@ class PacemakerLink:
 
     # Requests.
 
-    def _serve(self, volume: str, request: ClusterRequest, reply: Reply) -> None:
+    def _serve(self, volume: str, request: PacemakerRequest, reply: Reply) -> None:
         self._notes.set(volume, request.note)
         self._peers[request.peer].fencer.want(volume, request.fence)
         self._waiting[volume] = request, reply
@@ -142,7 +142,7 @@ class PacemakerLink:
             except PacemakerError as error:
                 self._on_outcome(str(error))
                 for request, reply in batch.values():
-                    reply(ClusterView(request.number, error=str(error)))
+                    reply(PacemakerView(request.number, error=str(error)))
                 continue
             self._on_outcome("")
             for volume, (request, reply) in batch.items():
@@ -154,7 +154,7 @@ class PacemakerLink:
                     peer.is_pending or peer.fencer.is_busy or peer.fencings.needs_node_state
                 )
                 note = notes.get((request.peer, volume), "")
-                reply(ClusterView(request.number, stops, is_fencing, note))
+                reply(PacemakerView(request.number, stops, is_fencing, note))
 
     async def _read(self, peers: set[str]) -> dict[tuple[str, str], str]:
         """Publish the notes, bring the peers' fencings up to date, and return all notes."""

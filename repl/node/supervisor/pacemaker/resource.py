@@ -11,9 +11,7 @@ from typing import Final
 
 from repl.api.commands import VERBS, caller_gone
 from repl.api.schema import VolumeStatus
-from repl.background import spawn
 from repl.config.settings import Config
-from repl.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.ipc import Message
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.score import Score
@@ -21,6 +19,8 @@ from repl.node.supervisor.pacemaker.stops import StopCount
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError
+from repl.system.background import spawn
+from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
 
 BY: Final = "Pacemaker"
 #: A volume counts as failed if it is not back this long after its worker's timeout.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from repl.background import spawn
 from repl.node.logs import RepeatLimit, logger
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError
+from repl.system.background import spawn
 
 RETRY_PAUSE_S: Final = 1.0
 #: After these, the next change or the agent's next monitor tries again.

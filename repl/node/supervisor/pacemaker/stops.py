@@ -1,4 +1,4 @@
-"""The evidence that a peer has stopped, from which `ClusterView.stops` is counted.
+"""The evidence that a peer has stopped, from which `PacemakerView.stops` is counted.
 
 The core lets a node continue degraded when the count rises. So a doubtful event is not counted, and
 the node then waits. This module does no I/O.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from repl.errors import ReplError
 from repl.node.supervisor.reload.reloader import Order, Reloader
+from repl.vocabulary.errors import ReplError
 
 
 class Hangups:

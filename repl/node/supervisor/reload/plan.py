@@ -9,8 +9,8 @@ from repl.api.schema import ChangeStatus, VolumeStatus
 from repl.config import backing_checks, diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
-from repl.errors import ConfigInvalid, Refused
 from repl.node.supervisor.lifecycle import is_opening
+from repl.vocabulary.errors import ConfigInvalid, Refused
 
 
 @dataclass(frozen=True, slots=True)

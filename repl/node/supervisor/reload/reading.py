@@ -13,11 +13,11 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
-from repl.backing_layers import read_attribute
 from repl.config.files import FILE_BYTES_MAX, files_of
 from repl.config.settings import Config
-from repl.errors import ConfigInvalid
 from repl.node.supervisor import file_work
+from repl.system.backing_layers import read_attribute
+from repl.vocabulary.errors import ConfigInvalid
 
 #: How often a reload looks again, while a program writes one of the files.
 ATTEMPTS: Final = 10

@@ -21,7 +21,6 @@ from repl.api.schema import ChangeStatus, ConfigStatus, ReloadResult, VolumeStat
 from repl.config import diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, load_config
-from repl.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload import plan as plans
 from repl.node.supervisor.reload import reading
@@ -29,7 +28,8 @@ from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.parts import Prepare
 from repl.node.supervisor.reload.plan import Plan
 from repl.node.supervisor.volumes import Volumes
-from repl.sanitize import escaped_strings
+from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
+from repl.vocabulary.sanitize import escaped_strings
 
 #: The time for reading the files, and again for the parts to prepare.
 FILES_TIMEOUT_S = 10.0

@@ -10,9 +10,9 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from repl.boot import boot_id
 from repl.config.services import ServiceSettings, parse_service
 from repl.node.logs import logger
+from repl.system.boot import boot_id
 
 
 class Leftovers:

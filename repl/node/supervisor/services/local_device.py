@@ -11,19 +11,19 @@ import contextlib
 import json
 from typing import Any, Final
 
-from repl import errors
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
-from repl.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.site import Site
-from repl.spawn import own_environment, own_program
+from repl.system.spawn import own_environment, own_program
+from repl.vocabulary import errors
+from repl.vocabulary.errors import Refused, ReplError
 
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)

@@ -21,14 +21,14 @@ import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final
 
-from repl import errors
 from repl.api.schema import ErrorStatus, conform
-from repl.background import spawn
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
-from repl.errors import Refused, ReplError, TimedOut
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
-from repl.sanitize import escaped_strings
+from repl.system.background import spawn
+from repl.vocabulary import errors
+from repl.vocabulary.errors import Refused, ReplError, TimedOut
+from repl.vocabulary.sanitize import escaped_strings
 
 #: How long a ping may take, and how old the clock reading in a call may be.
 FRESH_S: Final = 5.0

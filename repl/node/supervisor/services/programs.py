@@ -19,7 +19,7 @@ from typing import Final
 
 from repl.attach.host import systemd
 from repl.attach.host.host import SEARCH_PATH, RunResult
-from repl.background import in_thread
+from repl.system.background import in_thread
 
 #: How much of a program's output is kept, counted from the end.
 OUTPUT_BYTES_MAX: Final = 16 << 10

@@ -12,13 +12,13 @@ from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.schema import BlockerStatus, ServicesStatus
 from repl.core.model.fitness import Ailment
-from repl.errors import ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.peer_calls import shortened
 from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
-from repl.sanitize import escaped_strings
+from repl.vocabulary.errors import ReplError
+from repl.vocabulary.sanitize import escaped_strings
 
 #: The state of a node whose volume has no `start` list.
 NONE: Final = "none"

@@ -17,9 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from repl.background import spawn
 from repl.config.services import ServiceSettings
-from repl.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.address import AddressService
@@ -31,6 +29,8 @@ from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
+from repl.system.background import spawn
+from repl.vocabulary.errors import ReplError
 
 WATCH_PAUSE_S: Final = 2.0
 #: The same while the runner waits for an operator to create the filesystem.

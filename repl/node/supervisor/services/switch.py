@@ -24,15 +24,12 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from repl import errors
 from repl.api.commands import VERBS
 from repl.api.schema import AilmentStatus, VolumeStatus
 from repl.api.status import clients_that_hold
 from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
-from repl.background import spawn
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK, DISK_UNFIT
-from repl.errors import NoSuchThing, Refused, ReplError, TimedOut
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.kinds.service import then_repeat
@@ -41,6 +38,9 @@ from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.runner import Emit, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.system.background import spawn
+from repl.vocabulary import errors
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, TimedOut
 
 #: How long the worker may take to notice that the client of a stopped service has gone.
 CLIENT_LEAVES_S: Final = 3.0

@@ -17,10 +17,10 @@ from typing import Final
 
 from repl.api.schema import VolumeStatus
 from repl.attach.attachments import FORCE_TIMEOUT_S
-from repl.background import spawn
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.runner import Duty, Runner
 from repl.node.supervisor.services.site import Site
+from repl.system.background import spawn
 
 DOUBT_S: Final = 30.0
 GONE_PAUSE_S: Final = 0.5

@@ -18,7 +18,6 @@ from typing import Any, Final, TypeVar
 from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
-from repl.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services import local_device, reports
@@ -32,6 +31,7 @@ from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.vocabulary.errors import Refused, ReplError
 
 #: A status confirms the role for this long. The worker sends one every 0.5 s.
 CONFIRMED_S: Final = 0.8

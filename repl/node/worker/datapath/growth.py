@@ -11,9 +11,9 @@ from typing import Protocol
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.errors import ReplError
 from repl.store import growth
 from repl.store.open import Store
+from repl.vocabulary.errors import ReplError
 
 
 class Core(Protocol):

@@ -39,8 +39,8 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Request, Responder
 from repl.core import wire
-from repl.core.cluster.promotion import PromoteRequest
-from repl.core.model.failover import ClusterView, FailoverMessage, RegisterResult
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.pins import PinTable
@@ -48,7 +48,6 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame, PeerError, Type
-from repl.events import Note
 from repl.link.connection import Owner, PeerConnection, Piece
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
@@ -63,6 +62,7 @@ from repl.node.worker.datapath.verify_host import VerifyHost
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.open import Store
 from repl.store.space import space_of
+from repl.vocabulary.events import Note
 
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
@@ -436,9 +436,9 @@ class DataPath:
         """Run a turn for the arbiter's answer."""
         self._run_again(lambda: self.volume.register_done(result))
 
-    def cluster_done(self, view: ClusterView) -> None:
+    def pacemaker_done(self, view: PacemakerView) -> None:
         """Run a turn for Pacemaker's answer."""
-        self._run_again(lambda: self.volume.cluster_done(view))
+        self._run_again(lambda: self.volume.pacemaker_done(view))
 
     # Operator commands.
 

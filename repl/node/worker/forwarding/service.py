@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.core.forwarding import view as views
-from repl.events import Note
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker.forwarding.report import Report
 from repl.node.worker_settings import WorkerSettings
+from repl.vocabulary.events import Note
 
 TICK_S: Final = 0.2
 

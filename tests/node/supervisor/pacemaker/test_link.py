@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from repl.api.placeholders import stopped_volume, unanswered_volume, unknown_volume
-from repl.core.model.failover import ClusterRequest
-from repl.errors import Refused, ReplError
+from repl.core.model.failover import PacemakerRequest
 from repl.node.supervisor.pacemaker import fencer, link, resource, stops
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError
+from repl.vocabulary.errors import Refused, ReplError
 from tests.node.supervisor.services.test_runner import in_loop
 from tests.pacemaker.captures import captured
 
@@ -92,7 +92,7 @@ class Cluster:
 
     def ask(self, volume="r0", **fields):
         view = asyncio.get_running_loop().create_future()
-        self.workers[volume].serve_cluster(ClusterRequest(1, "beta", **fields), view.set_result)
+        self.workers[volume].serve_pacemaker(PacemakerRequest(1, "beta", **fields), view.set_result)
         return view
 
     async def act(self, action, is_wanted=True, **args):

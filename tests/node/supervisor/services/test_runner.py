@@ -5,10 +5,10 @@ import contextlib
 
 import pytest
 
-from repl.errors import ReplError
 from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.runner import Duty, Hold, State
+from repl.vocabulary.errors import ReplError
 from tests.node.supervisor.services.stage import in_loop, until
 
 

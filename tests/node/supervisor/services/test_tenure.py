@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from repl.api.placeholders import unanswered_volume, unknown_volume
-from repl.errors import TimedOut
 from repl.node.supervisor.services import programs, tenure
 from repl.node.supervisor.services.runner import Duty, Hold, State
 from repl.node.supervisor.services.tenure import Tenure
+from repl.vocabulary.errors import TimedOut
 from tests.node.supervisor.services.stage import in_loop, until
 
 

@@ -14,14 +14,14 @@ import json
 import time
 from typing import Any, Final
 
-from repl.background import spawn
 from repl.config.services import ServiceSettings
-from repl.errors import Refused, ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import neighbours
 from repl.node.supervisor.services.kinds.neighbours import Link
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
+from repl.system.background import spawn
+from repl.vocabulary.errors import Refused, ReplError
 
 RENEWAL_PAUSE_S: Final = 0.4
 UNCONFIRMED_PAUSE_S: Final = 0.05

@@ -6,10 +6,10 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from repl.background import in_thread
 from repl.config.services import ServiceSettings
-from repl.errors import Refused, ReplError
 from repl.node.supervisor.services.site import Site
+from repl.system.background import in_thread
+from repl.vocabulary.errors import Refused, ReplError
 
 
 class Service(ABC):

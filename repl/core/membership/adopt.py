@@ -1,0 +1,118 @@
+"""`replctl volume adopt`: declare a replica to be the volume's data, or discard it.
+
+Only a fresh replica (one without a generation) can be adopted, and only if no peer is known to hold
+the data. Otherwise two replicas would each claim to be authoritative.
+
+With `--discard`, the caller resets the replica to a fresh one. The core cannot do that, but it
+decides whether that is safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from repl.core.membership import identity, replacement
+from repl.core.membership.generations import Generations
+from repl.core.membership.promotion import last_resort
+from repl.core.membership.splitbrain import SplitBrain
+from repl.core.model.states import Phase
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.volume_state import Peer, VolumeState
+
+
+def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
+    """Create the first generation with this node as its only member, or refuse the command."""
+    if not volume.record.fresh:
+        verdict = refused(
+            "ADOPT_NOT_NEEDED",
+            "this replica belongs to the volume already",
+            f"replctl status {volume.name}",
+        )
+        volume.answer(number, verdict)
+        return
+    for peer in volume.peers.values():
+        if peer.refusal_code == replacement.REFUSAL_CODE:
+            volume.answer(number, refused("ADOPT_NOT_NEEDED", *identity.refusal_and_fix(peer)))
+            return
+    holder = next((s.name for s in volume.peers.values() if s.shows_data), "")
+    if volume.record.inconsistent or holder:
+        wait = f"replctl wait {volume.name} --for in-sync"
+        either = (
+            f"{wait}   (if no other replica is left, accept the loss of what this one lacks:  "
+            f"{last_resort(volume)})"
+        )
+        verdict = refused(
+            "ADOPT_NOT_NEEDED",
+            f"{holder or 'a peer'} holds the volume's data and this replica is new or inconsistent",
+            wait if holder else either,
+        )
+        volume.answer(number, verdict)
+        return
+    if volume.is_changing_generation:
+        volume.answer(number, refused("VOLUME_BUSY", "another change is in progress"))
+        return
+    for peer in volume.peers.values():
+        peer.drop("this replica was adopted as the data source")
+    generations.adopt(
+        lambda: volume.answer(number, granted("this replica is adopted as the data source"))
+    )
+
+
+def judge_discard(volume: VolumeState, splits: Iterable[SplitBrain]) -> Verdict:
+    """Decide whether the local replica may be discarded. `splits` are the open split-brains."""
+    if volume.is_primary:
+        return refused(
+            "ADOPT_PRIMARY",
+            "a primary's replica is the one in use",
+            f"replctl demote {volume.name}",
+        )
+    if _may_be_last_replica(volume, splits):
+        return refused(
+            "ADOPT_LAST_COPY",
+            "it may be the only complete one: no connected peer has all of its data",
+            f"connect the peer and wait: replctl wait {volume.name} --for in-sync",
+        )
+    return granted("this replica is not the last complete one")
+
+
+def handover_peer(volume: VolumeState) -> str:
+    """Return the peer to hand over to before the local replica is discarded, or "" if none.
+
+    An in-sync peer may still need this replica. Writes that the peer acknowledged may be only in
+    its cache, or already lost in a power failure. The caller must therefore run a full comparison
+    from that peer first. It invalidates this replica only once the peer has everything durably.
+    """
+    if volume.failed or volume.record.fresh or volume.record.inconsistent:
+        return ""
+    in_sync = (Phase.ESTABLISHED, Phase.TARGET)
+    return next((peer.name for peer in volume.peers.values() if peer.phase in in_sync), "")
+
+
+def _may_be_last_replica(volume: VolumeState, splits: Iterable[SplitBrain]) -> bool:
+    """Return whether the local replica may be the only one that has every write.
+
+    That can be true of an outdated replica too. It may have agreed to be left behind, after which
+    the peer that took over lost its unsynced writes.
+    """
+    record = volume.record
+    if record.fresh or record.inconsistent or volume.failed:
+        return False
+    # Never discard the replica chosen to survive a split-brain: the peer may already be rolling
+    # back its own.
+    if any(split.kept for split in splits):
+        return True
+    return not any(_may_stand_in(peer) for peer in volume.peers.values())
+
+
+def _may_stand_in(peer: Peer) -> bool:
+    """Return whether the peer's replica can replace the local one.
+
+    It can if it is complete. After a split-brain or a refused handshake it may differ from the
+    local one, and discarding the local replica is then the operator's choice between the two.
+    """
+    if peer.phase is Phase.REFUSED:
+        # The handshake may have been refused precisely because the peer's replica is inconsistent
+        # or its disk failed.
+        theirs = peer.their_hello
+        return theirs is not None and not (theirs.fresh or theirs.inconsistent)
+    return peer.phase in (Phase.ESTABLISHED, Phase.TARGET, Phase.SPLIT_BRAIN)

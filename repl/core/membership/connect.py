@@ -1,0 +1,441 @@
+"""The life cycle of a peer's connection: handshake, in sync, down.
+
+`decision.decide` makes the decision from the two hellos. This module exchanges the frames, stores
+what the decision requires, and starts whatever follows: a resync, a rollback or a split-brain.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from repl.core.handshake import hello as hellos
+from repl.core.handshake.decision import (
+    AWAITED,
+    MIRROR,
+    SOURCE_ACTIONS,
+    TARGET_ACTIONS,
+    Action,
+    Decision,
+    common_size,
+    decide,
+)
+from repl.core.handshake.hello import Hello
+from repl.core.membership import dismissal, identity, peer_names, replacement
+from repl.core.membership.generations import Generations
+from repl.core.membership.growth import HELLO_FIELDS, Growth
+from repl.core.membership.process_pause import ProcessPause
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.membership.roles import Roles
+from repl.core.membership.rollback import discard_unacknowledged
+from repl.core.membership.splitbrain import SplitBrain
+from repl.core.membership.token_renewal import TokenRenewal
+from repl.core.model import throttle, undo
+from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
+from repl.core.model.pins import Trust
+from repl.core.model.record import block_shift_for
+from repl.core.model.states import Phase
+from repl.core.replication.receiver import Receiver
+from repl.core.replication.writes import ClientWrites
+from repl.core.resync import recovery
+from repl.core.resync.source import Source
+from repl.core.resync.target import Target
+from repl.core.state import events
+from repl.core.state.volume_state import Peer
+from repl.core.wire import FLAG_UNLOGGED, Fields, PeerError, Type
+
+
+class Session:
+    """The protocol with one peer. It owns the parts that live for one connection."""
+
+    def __init__(
+        self,
+        peer: Peer,
+        writes: ClientWrites,
+        process_pause: ProcessPause,
+        generations: Generations,
+        roles: Roles,
+        growth: Growth,
+    ) -> None:
+        self.peer = peer
+        self._volume = peer.volume
+        self._writes = writes
+        self._process_pause = process_pause
+        self._generations = generations
+        self._roles = roles
+        self._growth = growth
+        self._create_parts()
+
+    def _create_parts(self) -> None:
+        self._decided = False
+        self._decision_sent = False
+        #: False while the peer has a write pending that this connection has not carried.
+        self._is_log_complete = True
+        self._their_decision: tuple[str, int] | None = None
+        #: What the peer would add to a resync as its target; None if it allows no long recovery.
+        self._their_bytes: int | None = None
+        self.receiver = Receiver(self.peer)
+        self.target = Target(self.peer, self.receiver)
+        self.token_renewal = TokenRenewal(self.peer, self.receiver)
+        #: The resync to the peer, if one is running. Lower layers see it as `Peer.source`.
+        self.source: Source | None = None
+        #: The split-brain resolution on this connection. None unless there is a split-brain.
+        self.split: SplitBrain | None = None
+
+    def _reset_connection(self) -> None:
+        self.peer.reset_connection()
+        self._create_parts()
+
+    # Connection life cycle.
+
+    def up(self) -> None:
+        """Start the handshake on a new connection.
+
+        The data path must hold nothing from an earlier connection.
+        """
+        assert self.peer.phase is Phase.DOWN
+        self._reset_connection()
+        self.peer.move(Phase.HANDSHAKE)
+        self.send_hello()
+
+    def send_hello(self) -> None:
+        """Send HELLO once the volume record is stored and no generation change is in progress.
+
+        This does not wait for commits of bitmaps or intents: under load, one is always pending.
+        """
+        peer = self.peer
+        volume = self._volume
+        if peer.phase is not Phase.HANDSHAKE or peer.my_hello or volume.is_changing_generation:
+            return
+        if dismissal.is_aloof(peer):
+            return  # the peer's HELLO is answered with a GOODBYE
+        if peer.shows_replacement:
+            # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
+            return
+        if volume.abandoned_writes:
+            return  # `on_handshakes_unblocked` follows the last abandoned write
+        if volume.record is not volume.commits.stored:
+            volume.commits.request(self.send_hello)
+            return
+        peer.my_hello = self._build_hello()
+        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello) | HELLO_FIELDS)
+        self._try_decide()
+
+    def down(self, reason: str, *, broken: bool = False) -> None:
+        """End the connection, and mark every write that the peer may have lost as dirty for it.
+
+        `broken` means that the peer's bytes were damaged or violated the protocol.
+        """
+        peer = self.peer
+        if peer.phase is Phase.DOWN:
+            return
+        volume = self._volume
+        was, progress = peer.phase, peer.progress
+        has_newer_generation = identity.has_newer_generation(peer)
+        if has_newer_generation:
+            identity.mark_superseded(volume)
+        returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
+        peer.move(Phase.DOWN)
+        self._writes.lost(peer)
+        if returns:
+            peer.down_since_s = volume.now
+        # Discard the frames that the data path has not been given yet. They were not acknowledged.
+        volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
+        peer.keep_outstanding()
+        identity.on_disconnected(peer)
+        self.receiver.ended()
+        if self.source is not None:
+            self.source.ended()
+        if self.split is not None:
+            self.split.ended()
+        self._reset_connection()
+        peer.broken_connections += broken
+        events.connection_ended(peer, was, reason, progress, broken=broken)
+        # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
+        self._roles.connection_ended(peer)
+        self._process_pause.connection_ended(peer)
+        self._growth.connection_ended(peer)
+
+    def established(self) -> None:
+        """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
+
+        The peer has stored it too, or will before it applies any later frame.
+        """
+        peer, volume = self.peer, self._volume
+        peer.move(Phase.ESTABLISHED)
+        events.in_sync(peer)
+        self.source = None
+        peer.source = None
+        peer.confirmed = True
+        peer.set_exact(peer.keeps_log and self._is_log_complete)
+        peer.missed, volume.trust = None, Trust.PROVEN
+        identity.on_in_sync(peer)
+        self._writes.release_waiting(peer)
+        volume.end_agreement(peer)
+        volume.send_status()
+        if not volume.is_primary:
+            self._roles.try_resume(peer)
+
+    def on_status(self, fields: Fields) -> None:
+        """Handle STATUS: record the peer's role, disk state and resync settings."""
+        self.peer.peer_status = {
+            "role": fields.text("role", 40),
+            "disk_state": fields.text("disk_state", 40),
+        }
+        self.peer.their_throttle = throttle.settings_from(fields)
+        self.peer.undo_room = undo.room_from(fields)
+        self.token_renewal.on_status(fields)
+        if fields.has("notice"):
+            text = fields.text("notice", NOTICE_CHARACTERS_MAX)
+            self._volume.outbox.add_message(Notice(self.peer.name, text))
+        self._volume.outbox.changed = True
+
+    def on_pinned(self, sent_seq: int, received_seq: int, flags: int) -> None:
+        """Handle PINNED: the peer has evidence of the writes that it has sent and received."""
+        peer = self.peer
+        if not peer.keeps_log or received_seq > peer.sent_seq:
+            raise PeerError("PINNED: not expected now, or it names a frame that was not sent")
+        self.receiver.on_pinned(sent_seq)
+        peer.on_pinned(received_seq)
+        if flags & FLAG_UNLOGGED:
+            self._is_log_complete = False
+        elif sent_seq and not self._is_log_complete:
+            # The peer reports no frame of this connection while an older write is pending.
+            self._is_log_complete = True
+            peer.set_exact(peer.is_exact or peer.is_established)
+
+    def on_goodbye(self, fields: Fields) -> None:
+        """Handle GOODBYE: record why the peer refuses the connection, and close it."""
+        peer = self.peer
+        peer.refusal, peer.refusal_code = fields.text("sentence"), fields.text("code", 40)
+        if fields.has("ailment"):
+            peer.refusal_code = fields.text("ailment", 40)
+        by = fields.text("by") if fields.has("by") else ""
+        if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
+            identity.mark_superseded(self._volume)
+        events.refused(peer)
+        peer.drop(f"{peer.name} refused: {peer.refusal}")
+        if dismissal.take_grant(peer, fields) and by and not self._volume.disk_trouble:
+            self._roles.promote(0, PromoteRequest(by=by))
+
+    # Handshake.
+
+    def _build_hello(self) -> Hello:
+        volume = self._volume
+        dirt = volume.maps.dirty[self.peer.name].count + volume.maps.remaining.count
+        return hellos.build(
+            node=volume.node,
+            volume=volume.name,
+            peer=self.peer.name,
+            record=peer_names.as_expected(volume.record, self.peer.name),
+            block_shift=volume.maps.remaining.block_shift,
+            primary=volume.is_primary,
+            has_dirt=bool(dirt or volume.intents.suspect.count),
+            discarded_id=volume.discarded_id,
+            arbiter=volume.arbiter_id,
+            lease_s=volume.lease_s,
+            forwards=volume.forwards,
+            verifies=volume.verifies,
+            is_exact=self.peer.is_exact,
+            doubt=volume.trust.doubt,
+        )
+
+    def on_hello(self, body: dict[str, Any]) -> None:
+        """Handle the peer's HELLO. Raises `PeerError` if it is unexpected or invalid."""
+        peer = self.peer
+        if peer.phase is not Phase.HANDSHAKE or peer.their_hello is not None:
+            raise PeerError("HELLO: not expected now")
+        peer.refusal = peer.refusal_code = ""
+        peer.their_hello = hellos.from_json(body)
+        if peer.their_hello.volume != self._volume.name:
+            raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
+        if peer.my_hello is None and dismissal.is_aloof(peer):
+            self._volume.hooks.on_aloof_hello(peer)
+            return
+        theirs = peer.their_hello
+        peer_names.on_hello(peer, theirs.node_id)
+        peer.cannot_grow = not theirs.can_grow
+        self._growth.on_hello(peer, Fields("HELLO", body))
+        # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
+        if not self._volume.is_changing_generation and replacement.needs_confirmation(
+            peer, theirs, decide(self._build_hello(), theirs)
+        ):
+            replacement.refuse(peer)
+        elif peer.shows_replacement:
+            peer.shows_replacement = False
+            self.send_hello()
+        else:
+            self._try_decide()
+
+    def _try_decide(self) -> None:
+        peer = self.peer
+        if not (peer.my_hello and peer.their_hello) or self._decided:
+            return
+        mine, theirs = peer.my_hello, peer.their_hello
+        if replace(self._build_hello(), has_dirt=mine.has_dirt) != mine:
+            peer.drop("this side's facts changed during the handshake")
+            return
+        decision = decide(mine, theirs)
+        if replacement.needs_confirmation(peer, theirs, decision):
+            # This node's role or promotion grant may have ended since the peer's hello arrived.
+            replacement.refuse(peer)
+            return
+        if self._retires_member(decision):
+            return
+        waits = decision.action is not Action.REFUSE and mine.size_bytes != theirs.size_bytes
+        peer.common_bytes = common_size(mine, theirs) if waits else 0
+        if waits:
+            self._await_common_size(decision.action)
+            return
+        peer.decision = decision
+        self._decided = True
+        if decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
+            peer.missed = None  # the peer may have written by itself, or has other data
+        volume = self._volume
+        events.decided(peer, decision)
+        token = identity.record_handshake(peer, decision, theirs)
+        if decision.action not in identity.UNRECORDED:
+            volume.record = volume.record.fix_size()
+            self._growth.on_peer_size(peer, theirs.size_bytes)
+        body = {"action": decision.action.value, "rule": decision.rule, "token": token}
+        volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))
+
+    def _await_common_size(self, action: Action) -> None:
+        """Put off the decision until both replicas have the size `Peer.common_bytes`.
+
+        That may take long or fail, so a primary that the peer has replaced steps down first.
+        """
+        peer, volume = self.peer, self._volume
+        if volume.is_primary and (action in TARGET_ACTIONS or action is Action.YIELD):
+            self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
+        elif peer.common_bytes != volume.size_bytes:
+            self._growth.follow(peer, peer.common_bytes)
+
+    def on_resized(self) -> None:
+        """Tell the peer of this replica's new stored size, which amends a HELLO."""
+        peer, volume = self.peer, self._volume
+        if peer.my_hello is None:
+            return  # the HELLO will show it
+        peer.send(Type.RESIZED, offset=volume.size_bytes)
+        if peer.phase is Phase.HANDSHAKE:
+            peer.my_hello = _resized(peer.my_hello, volume.size_bytes)
+            self._try_decide()
+
+    def on_peer_resized(self, size_bytes: int) -> None:
+        """Handle RESIZED: the peer has stored a new size."""
+        peer, theirs = self.peer, self.peer.their_hello
+        if theirs is None or not theirs.can_grow or not size_bytes:
+            raise PeerError("RESIZED: not expected now")
+        if peer.is_established:
+            if size_bytes <= peer.size_bytes:
+                raise PeerError("RESIZED: a replica in sync only grows")
+            self._growth.on_peer_size(peer, size_bytes)
+        elif self._decided:
+            peer.drop("its size has changed: the handshake begins anew")
+        else:
+            peer.their_hello = _resized(theirs, size_bytes)
+            self._try_decide()
+
+    def _retires_member(self, decision: Decision) -> bool:
+        """On a primary, drop a member whose replica was replaced before accepting the new replica.
+
+        A new disk under a configured name shows a new node id. The old id can never reply again, so
+        the peer-loss rule applies. Returns True if the caller must not continue the handshake.
+        """
+        peer, volume = self.peer, self._volume
+        assert peer.their_hello is not None
+        replaced = peer.is_member and peer.node_id != peer.their_hello.node_id
+        if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
+            return False
+        if not volume.is_changing_generation:
+            permit = f"{peer.name} shows a new replica in place of the one that was a member"
+            self._generations.lose([peer], permit)
+        return True
+
+    def _send_decision(self, mine: Hello, body: dict[str, Any]) -> None:
+        peer = self.peer
+        if peer.phase is not Phase.HANDSHAKE or peer.my_hello is not mine or self._volume.failed:
+            return
+        peer.send_control(Type.DECISION, body | recovery.terms_to_json(peer))
+        self._decision_sent = True
+        try:
+            self._try_act()
+        except PeerError as error:
+            peer.broke_protocol(error)
+
+    def on_decision(self, fields: Fields) -> None:
+        """Handle the peer's DECISION, which must be the mirror image of this node's."""
+        if self.peer.phase is not Phase.HANDSHAKE or self._their_decision is not None:
+            raise PeerError("DECISION: not expected now")
+        self._their_decision = fields.text("action"), fields.number("token")
+        self._their_bytes = recovery.terms_from(self.peer, fields)
+        self._try_act()
+
+    def _try_act(self) -> None:
+        peer = self.peer
+        if not self._decision_sent or self._their_decision is None:
+            return
+        assert peer.decision is not None and peer.their_hello is not None
+        theirs, token = self._their_decision
+        if MIRROR[peer.decision.action].value != theirs:
+            raise PeerError(
+                f"the two sides decided {peer.decision.action.value} and {theirs}, "
+                "which do not fit together"
+            )
+        identity.on_peer_decision(peer, peer.decision.action, token)
+        self._act(peer.decision.action)
+
+    def _act(self, action: Action) -> None:
+        peer = self.peer
+        volume = self._volume
+        if action in identity.WAITS_AT:
+            peer.move(identity.WAITS_AT[action])
+            if action is Action.SPLIT_BRAIN:
+                self.split = SplitBrain(peer)
+                self.split.begin()
+        elif action is Action.YIELD:
+            discard_unacknowledged(peer, self._roles)
+        elif action is Action.PART:
+            self._generations.part(peer)
+        elif action in SOURCE_ACTIONS:
+            identity.on_handshake_agreed(peer, action)
+            peer.move(Phase.SOURCE_STARTING)
+            self._take_terms()
+            form = recovery.Form.ORDINARY
+            if action is Action.SETTLE_SOURCE:
+                form = recovery.choose(peer, self._their_bytes)
+            self.source = Source(peer, action, self._writes, form)
+            peer.source = self.source
+            self.source.start()
+        elif volume.is_primary:
+            # This node is to be the target. As its generation is an ancestor of the peer's, it has
+            # acknowledged nothing that the peer lacks, and can safely step down.
+            self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
+        else:
+            identity.on_handshake_agreed(peer, action)
+            peer.move(Phase.TARGET_STARTING)
+            self._take_terms()
+        # This can release client replies, so it comes last: a step-down must happen before it.
+        if peer.connected and action not in AWAITED:
+            self._process_pause.on_handshake_done(peer)
+
+    def _take_terms(self) -> None:
+        """Take the peer's abilities and settings, now that the handshake is agreed."""
+        peer, volume, theirs = self.peer, self._volume, self.peer.their_hello
+        assert theirs is not None
+        peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
+        peer.lease_s = theirs.lease_ms / 1000
+        peer.will_resume = False
+        peer.allows_wide = self._their_bytes is not None
+        volume.limit_width()
+        peer.keeps_log = theirs.is_exact is not None
+        if not peer.keeps_log:
+            peer.set_exact(False)
+        volume.hooks.on_handshake_agreed(peer)
+
+
+def _resized(hello: Hello, size_bytes: int) -> Hello:
+    """Return the hello that its sender would send after `VolumeRecord.resize`."""
+    is_open = hello.size_is_open and size_bytes < hello.size_bytes
+    shift = block_shift_for(size_bytes)
+    return replace(hello, size_bytes=size_bytes, block_shift=shift, size_is_open=is_open)

@@ -1,0 +1,98 @@
+"""Refusing a peer's connection with GOODBYE, and the promotion grant that a GOODBYE can carry.
+
+Nothing here waits for this node's disks. The rules are in `docs/internals/fitness.md`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from repl.core.membership import identity
+from repl.core.model.fitness import DISK_FULL, DISK_STUCK
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields, Type, encode_body
+
+LEFT_BEHIND: Final = "LEFT_BEHIND"
+_REASON_CHARACTERS_MAX: Final = 400
+
+
+def is_aloof(peer: Peer) -> bool:
+    """Whether this node's disks would only hold the peer up on this connection.
+
+    Without the connection, the peer can take over.
+    """
+    volume = peer.volume
+    if volume.withdrawal is not None:
+        return True
+    if not volume.disk_trouble or not peer.is_member or volume.record.inconsistent:
+        return False
+    has_primary = volume.is_primary or peer.peer_status.get("role") == "primary"
+    return not (peer.is_established and has_primary)
+
+
+def dismiss(peer: Peer) -> None:
+    """Tell the peer why this node wants no connection, and close it if the core knows of one."""
+    volume = peer.volume
+    body = _why(peer) | _grant(volume) | {"alone": volume.record.alone}
+    reason = f"this node refuses it: {body['sentence']}"
+    if peer.connected:
+        peer.drop(reason)
+    else:
+        volume.outbox.drop.append((peer.name, reason))
+    goodbye = (Type.GOODBYE, 0, 0, 0, 0, 0, encode_body(body))
+    volume.outbox.send.setdefault(peer.name, []).append(goodbye)
+
+
+def _why(peer: Peer) -> dict[str, Any]:
+    volume = peer.volume
+    if volume.failed:
+        return _said("DISK_FAILED", f"its replica failed: {volume.failed}")
+    if volume.full:
+        return _said(DISK_FULL, f"its replica has no space left: {volume.full}")
+    if volume.is_primary and volume.now < peer.shunned_until_s:
+        return _said(LEFT_BEHIND, f"it continues without {peer.name}, whose disk is slow")
+    # Release 0.2.0 knows no other code under which a living node gives up the volume.
+    why = volume.disk_trouble or "it has given up the volume because of its disk"
+    return _said("DISK_FAILED", why) | {"ailment": DISK_STUCK}
+
+
+def _said(code: str, sentence: str) -> dict[str, Any]:
+    return {"code": code, "sentence": sentence[:_REASON_CHARACTERS_MAX]}
+
+
+def _grant(volume: VolumeState) -> dict[str, Any]:
+    withdrawal, record = volume.withdrawal, volume.record
+    if withdrawal is None or volume.is_changing_role or volume.is_changing_generation:
+        return {}
+    if record.generation.id != withdrawal.generation_id:
+        return {}  # an operator has forced a promotion since
+    assert not volume.is_primary and record.released, "withdrawal rule: it may serve"
+    return {"grants": withdrawal.generation_id, "by": withdrawal.by}
+
+
+def take_grant(peer: Peer, fields: Fields) -> bool:
+    """Take the promotion grant of a GOODBYE, and return whether it had a valid one."""
+    volume, record = peer.volume, peer.volume.record
+    if not fields.has("grants") or record.fresh or record.released or volume.is_primary:
+        return False
+    if volume.is_changing_role or volume.is_changing_generation:
+        return False
+    if fields.number("grants") != record.generation.id or not peer.is_member:
+        return False
+    if not record.holds_release:
+        volume.record = record.take_grant()
+        volume.commits.request()
+    return True
+
+
+def on_hello(peer: Peer) -> None:
+    """Note what the HELLO on a connection that is about to be dismissed says of the peer."""
+    volume, theirs = peer.volume, peer.their_hello
+    withdrawal, record = volume.withdrawal, volume.record
+    assert theirs is not None
+    if withdrawal is not None and theirs.is_primary and identity.has_newer_generation(peer):
+        withdrawal.successor = peer.name
+        is_steady = not (volume.is_changing_role or volume.is_changing_generation)
+        if is_steady and not (record.alone or record.outdated or record.inconsistent):
+            volume.record = record.mark_outdated()  # so that `--peer-dead` cannot promote it
+            volume.commits.request()

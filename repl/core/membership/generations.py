@@ -1,0 +1,403 @@
+"""Generation changes: dropping a member, adding a member, promotion and the first generation.
+
+One change runs at a time. Each syncs the local disk, updates the volume record in memory, commits
+it, and then announces the new generation. It checks again which peers are connected at the moment
+it fixes the in-sync set. Pending acknowledgements and held requests are released only after the
+commit.
+
+The rules named here are defined in `docs/internals/replication.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from repl.core.handshake import hello as hellos
+from repl.core.handshake.decision import Action
+from repl.core.membership import identity, promotion
+from repl.core.membership.permits import Permits
+from repl.core.model.lineage import Generation, Origin, extend
+from repl.core.model.outbox import MapName
+from repl.core.model.states import ChangeKind, Phase
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import PeerError, Type
+
+Step = Callable[[], None]
+
+
+class Generations:
+    """The generation change in progress, if any."""
+
+    def __init__(self, volume: VolumeState, writes: ClientWrites, permits: Permits) -> None:
+        self._writes = writes
+        self._permits = permits
+        self._volume = volume
+        self._step: Step | None = None
+        self._joining: Peer | None = None
+        #: The value of `Syncs.ended` when this change requested its sync.
+        self._syncs_before = 0
+
+    def poll(self) -> None:
+        """Run the pending step if its condition is now met. Called once a turn."""
+        if self._step is not None:
+            self._step()
+
+    # The peer-loss rule: continue degraded without a member.
+
+    def look_for_losses(self) -> None:
+        """Apply the peer-loss rule: continue without an unresponsive member, if permitted."""
+        volume = self._volume
+        if not volume.is_primary or volume.is_changing_generation or volume.failed:
+            return
+        if volume.unconfirmed_peers or volume.is_disk_lagging:
+            return
+        for peer in volume.members():
+            if self.is_overdue(peer):
+                self._lose_unresponsive(peer)
+                return
+
+    def is_overdue(self, peer: Peer) -> bool:
+        """Return whether a request waits for this member, and the member has run out of time."""
+        timeouts, now = self._volume.timeouts, self._volume.now
+        if peer.is_established or peer.needed_since_s is None:
+            return False
+        if identity.has_newer_generation(peer):
+            return False
+        if peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING):
+            # The peer has reconnected and is being resynced. A crash-recovery resync gets an extra
+            # `peer_timeout_s`. Resyncing an inconsistent replica may take hours, so that gets no
+            # more time than a broken connection.
+            limit = timeouts.reconnect_grace_s
+            if peer.source is None or not peer.source.target_is_inconsistent:
+                limit += timeouts.peer_timeout_s
+            return now - peer.needed_since_s >= limit
+        return now - peer.down_since_s >= timeouts.reconnect_grace_s
+
+    def _lose_unresponsive(self, peer: Peer) -> None:
+        """Drop a member that timed out from the in-sync set, if a permit allows it.
+
+        Without a permit, nothing is acknowledged and the member may still come back. The caller
+        retries on later ticks.
+        """
+        permit = self._permits.permit(peer)
+        if permit:
+            peer.rejoin_backoff.dropped(self._volume.now)
+            self.lose([peer], permit)
+
+    def part(self, peer: Peer) -> None:
+        """Start a generation without a peer that was force-promoted while this node was primary.
+
+        This is the handshake rule "forced-beside-a-primary". The peer's lineage names this node's
+        generation, but after `--lose-data` its replica may lack writes acknowledged under it. The
+        new generation makes the divergence visible in both lineages.
+        """
+        if self._volume.is_changing_generation:
+            peer.drop("another change is under way: the handshake begins anew")
+        else:
+            self.lose([peer], f"{peer.name} was promoted as it was", agreed=True)
+
+    def lose(self, lost: list[Peer], permit: str, *, agreed: bool = False) -> None:
+        """Create a generation without the `lost` members, then release the requests they held up.
+
+        The generation starts with its `answered` mark set if write acknowledgements are waiting for
+        it, or if the peer or the arbiter `agreed`. This node must be primary, with no other change
+        in progress.
+        """
+        assert self._volume.is_primary and not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.LOSE)
+        for peer in lost:
+            peer.drop("this node continues without it")
+        self._volume.note("warning", f"continuing without {', '.join(s.name for s in lost)}")
+        self._sync(lambda: self._lose_synced(lost, permit, agreed))
+
+    def _lose_synced(self, lost: list[Peer], permit: str, agreed: bool) -> None:
+        volume = self._volume
+        if any(map(identity.has_newer_generation, lost)):
+            # A lost peer is back with a newer generation, so it was promoted in this node's place.
+            # Leave the outcome to the handshake.
+            self._end()
+            return
+        # If another member disconnected during the sync, drop it in the same change.
+        absent = [s for s in volume.members() if s in lost or not s.connected]
+        gone = {peer.node_id for peer in absent}
+        members = tuple(m for m in volume.record.generation.members if m not in gone)
+        # Check this only now, because the clients that were waiting at the start may have been
+        # disconnected since. Also, no write is acknowledged while this node is still checking
+        # whether it was superseded during a process pause.
+        waits = (
+            any(peer.awaited_by(Waiter.WRITE) for peer in absent) and not volume.unconfirmed_peers
+        )
+        answered = agreed or waits
+        self._extend(members, volume.record.node_id, Origin.ALONE, permit, answered)
+        if waits and not agreed:
+            self._writes.on_created_with_mark()
+        volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)
+
+    def _lose_stored(self, lost: list[Peer]) -> None:
+        self._end()
+        members = self._volume.commits.stored.generation.members
+        for peer in lost:
+            assert peer.node_id not in members, "peer-loss rule: released before it is stored"
+            self._writes.release_waiting(peer)
+
+    # The join rule: add a peer whose replica has become identical.
+
+    def join(self, peer: Peer) -> None:
+        """Make the peer a member after its resync has finished and is durable on both nodes."""
+        if self._volume.is_changing_generation:
+            return
+        volume = self._volume
+        if peer.source is not None and peer.source.action is Action.FIRST_CONTACT_SOURCE:
+            self._first_contact(peer)
+            return
+        if peer.is_member:
+            # Either the join was stored earlier but never confirmed, or a member's replica was
+            # resynced from scratch. Announce the same generation again. From then on the peer may
+            # be promoted and continue degraded, so our promotion grant is void.
+            identity.void_grant(volume)
+            peer.move(Phase.JOINING)
+            announce = peer.on_this_connection(lambda: self.announce(peer))
+            volume.commits.when_stored(volume.record, announce)
+            return
+        if not volume.is_primary and promotion.join_refusal(volume) is not None:
+            return  # an operator must first confirm, by promoting, that no newer replica is left
+        if volume.full:
+            return  # disk full: writes cannot drain, and a freeze would block all other requests
+        volume.begin_generation_change(ChangeKind.JOIN)
+        self._joining = peer
+        peer.move(Phase.JOINING)
+        volume.freeze("joining")
+        self._step = self._join_drained
+
+    def _join_drained(self) -> None:
+        peer, volume = self._joining, self._volume
+        assert peer is not None
+        if peer.phase is not Phase.JOINING:
+            self._join_aborted()
+        elif volume.full:
+            peer.drop("a write waits for room on this disk: the join begins anew")
+            self._join_aborted()
+        elif self._writes.drained:
+            peer.ask_sync()
+            wanted, here = peer.sent_seq, [False]
+            self._sync(lambda: here.__setitem__(0, True))
+            self._step = lambda: self._join_durable(peer, wanted, here)
+
+    def _join_durable(self, peer: Peer, wanted: int, here: list[bool]) -> None:
+        volume = self._volume
+        if peer.phase is not Phase.JOINING:
+            self._join_aborted()
+        elif here[0] and peer.durable_seq >= wanted:
+            self._step = None
+            assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits are left"
+            # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
+            staying = {member.node_id for member in volume.members()}
+            members = tuple(sorted({volume.record.node_id, peer.node_id, *staying}))
+            self._extend(members, volume.record.generation.primary, Origin.JOINED, "", False)
+            volume.offer(peer.name)
+            volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
+
+    def _join_aborted(self) -> None:
+        self._end()
+        self._writes.thaw("joining")
+
+    def _join_stored(self, peer: Peer) -> None:
+        self._end()
+        if peer.phase is Phase.JOINING:
+            self.announce(peer)
+        # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
+        # and the peer applies and acknowledges none until it has stored the generation. Other
+        # client requests need not wait for the peer's disk.
+        self._writes.thaw("joining")
+
+    def announce(self, peer: Peer) -> None:
+        """Send the stored current generation and its lineage to a connected peer."""
+        record = self._volume.commits.stored
+        assert not record.holds_release, "a promotion grant outlives an announcement"
+        body: dict[str, Any] = {
+            "volume_id": record.volume_id,
+            "lineage": [hellos.generation_to_json(entry) for entry in record.lineage],
+        }
+        peer.confirmed = False
+        if peer.node_id in record.generation.members:
+            # Only a member must confirm. A resync target outside the set just notes the generation.
+            peer.live.unconfirmed_since_s = self._volume.now
+        peer.send_control(Type.GENERATION, body)
+
+    def confirmed(self, peer: Peer, generation_id: int) -> None:
+        """Handle GENERATION_STORED, and complete the peer's join if one is in progress.
+
+        Raises `PeerError` if the connection is in a phase that expects no confirmation.
+        """
+        volume = self._volume
+        if peer.phase not in (Phase.JOINING, Phase.ESTABLISHED):
+            raise PeerError("GENERATION_STORED: nothing was announced")
+        if not volume.record.lineage or generation_id != volume.record.generation.id:
+            return
+        peer.confirmed = True
+        peer.live.unconfirmed_since_s = None
+        peer.release_durable()
+        volume.set_base(peer.name, generation_id)
+        if peer.phase is Phase.JOINING:
+            assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
+            volume.intents.clear_suspects()
+            volume.record = volume.record.confirm_join()
+            volume.commits.empty(MapName.DIRTY, peer.name)
+            volume.commits.empty(MapName.REMAINING)
+            self._writes.on_recovery_ended(peer)
+            peer.rejoin_backoff.joined(volume.now)
+            volume.hooks.on_peer_in_sync(peer)
+            peer.send_clear_intents(peer.durable_seq)
+        volume.commits.request()
+
+    def _first_contact(self, peer: Peer) -> None:
+        volume = self._volume
+        volume.begin_generation_change(ChangeKind.CREATE)
+        peer.move(Phase.JOINING)
+        members = tuple(sorted({volume.record.node_id, peer.node_id}))
+        self._create(members, primary=0, origin=Origin.FIRST_CONTACT, answered=False)
+        volume.offer(peer.name)
+        volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
+
+    # The first generation of an adopted replica, or of a volume without peers.
+
+    def adopt(self, then: Step) -> None:
+        """Create the first generation with this node as its only member, then call `then`."""
+        assert self._volume.record.fresh and not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.CREATE)
+        self._sync(lambda: self._adopt_synced(then))
+
+    def _adopt_synced(self, then: Step) -> None:
+        me = self._volume.record.node_id
+        self._create((me,), primary=me, origin=Origin.ADOPTED, answered=True)
+        self._volume.commits.request(lambda: self._end(then), with_maps=True)
+
+    def _create(
+        self, members: tuple[int, ...], primary: int, origin: Origin, answered: bool
+    ) -> None:
+        volume = self._volume
+        first = Generation(
+            1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
+        )
+        volume.record = volume.record.create(volume.random_id(), first)
+
+    # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
+
+    def promote(self, origin: Origin, permit: str, then: Step, asked: Peer | None = None) -> None:
+        """Create the generation that names this node as primary, then call `then`.
+
+        `asked` is the peer that agreed to the promotion, if any.
+        """
+        assert not self._volume.is_changing_generation
+        self._volume.begin_generation_change(ChangeKind.PROMOTE)
+        self._sync(lambda: self._promote_synced(origin, permit, then, asked))
+
+    def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
+        volume = self._volume
+        staying = [] if origin is Origin.DATA_LOST else volume.established_members()
+        if asked is not None and asked.is_member and asked not in staying:
+            # The peer agreed but is not established now, as after a broken connection. Keep it in
+            # the set, because dropping it takes the peer-loss rule and a permit. The exception is a
+            # peer that has stored that its replica is inconsistent.
+            incomplete = asked.source is not None and asked.source.target_is_inconsistent
+            staying += [] if incomplete else [asked]
+        me = volume.record.node_id
+        for peer in volume.peers.values():
+            if peer not in staying and peer.phase is not Phase.SOURCE:
+                # After a crash, only the intents tell what a peer that is left out may lack. The
+                # same commit stores both the bitmap and the generation.
+                peer.mark_intents_in(volume.maps.dirty[peer.name], hot=True)
+            if peer not in staying:
+                # Acknowledgements wait for a local sync only to protect a member.
+                self._writes.on_recovery_ended(peer)
+        members = tuple(sorted({me, *(peer.node_id for peer in staying)}))
+        current = volume.record.generation
+        unchanged = members == current.members == (me,) and current.primary == me
+        if origin is not Origin.PROMOTED or not unchanged:
+            # Only a change of the set or the primary needs a new generation (the constant-set
+            # rule). Plain promotions of a lone node therefore do not grow its lineage.
+            # A takeover (`Origin.ALONE`) is `answered` from the start. The old primary can no
+            # longer claim, so this node must be able to resume even if nothing was written.
+            self._extend(members, me, origin, permit, origin is Origin.ALONE)
+        volume.record = volume.record.become_primary()
+        if origin is Origin.DATA_LOST:
+            self._accept_data_loss()
+        for peer in staying:
+            volume.offer(peer.name)
+        volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
+
+    def _accept_data_loss(self) -> None:
+        """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
+        volume = self._volume
+        volume.record = volume.record.accept_data_loss()
+        volume.commits.empty(MapName.REMAINING)
+        for peer in volume.peers.values():
+            volume.set_base(peer.name, 0)
+            peer.set_exact(False)
+
+    def _promote_stored(self, staying: list[Peer], then: Step) -> None:
+        volume = self._volume
+        volume.intents.connection_ended()
+        for peer in volume.peers.values():
+            if peer.phase is Phase.SOURCE or (peer in staying and peer.phase is Phase.ESTABLISHED):
+                copies = peer.source if peer.phase is Phase.SOURCE else None
+                settles = copies is not None and copies.action is Action.SETTLE_SOURCE
+                assert not settles, "promotion-set rule: a crash-recovery resync is running"
+                self.announce(peer)
+        self._end(then)
+
+    # Shared steps.
+
+    def _sync(self, then: Step) -> None:
+        """Sync the local disk before a generation is created (the sync-first rule)."""
+        self._syncs_before = self._volume.syncs.ended
+        self._volume.syncs.request(then)
+
+    def _extend(
+        self, members: tuple[int, ...], primary: int, origin: Origin, permit: str, answered: bool
+    ) -> None:
+        """Prepend a new generation to the lineage, in memory.
+
+        This is the only way to change the in-sync set (the constant-set rule). Old generations age
+        out unless a peer's bitmap base needs them.
+        """
+        volume = self._volume
+        record = volume.record
+        assert volume.syncs.ended > self._syncs_before, "sync-first rule: no sync has ended"
+        added = {*members} - {*record.generation.members, record.node_id}
+        assert not added or origin is Origin.JOINED, "join rule: only a join adds a member"
+        newest = Generation(
+            counter=record.generation.counter + 1,
+            id=volume.random_id(),
+            primary=primary,
+            members=members,
+            answered=answered,
+            origin=origin,
+            made_at_s=volume.wall_clock_s,
+            permit=permit,
+        )
+        keep = [
+            identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
+        ]
+        grown = extend(record.lineage, newest, keep)
+        if origin is Origin.DATA_LOST:
+            # A lineage may name only generations whose writes the replica holds, so remove the
+            # others. A peer that has all of such a generation then does not look merely older, and
+            # is not overwritten without an operator's decision.
+            grown = (newest, *grown[1 + record.lacking :])
+        volume.record = volume.record.start_generation(grown)
+
+    def _end(self, then: Step = lambda: None) -> None:
+        """Finish the change, call `then`, and resume the handshakes that waited.
+
+        `then` runs first because it may make this node primary, which changes how a handshake is
+        decided.
+        """
+        self._volume.end_generation_change()
+        self._step = None
+        self._joining = None
+        then()
+        self._volume.hooks.on_handshakes_unblocked()

@@ -1,0 +1,75 @@
+"""Handling of a peer that returns blank: its disk is new, or was not mounted at boot.
+
+The peer's former replica may have acknowledged writes after contact was lost. The blank replica
+cannot know that, so its consent is no evidence. A secondary therefore does not accept the blank
+replica until an operator has confirmed that the former one is gone.
+
+The secondary refuses the connection and records nothing about it. If the former disk comes back,
+the two nodes resync by their dirty bitmaps as if nothing had happened.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.core.handshake.decision import AWAITED, SOURCE_ACTIONS, Decision
+from repl.core.handshake.hello import Hello
+from repl.core.membership import identity
+from repl.core.state.volume_state import Peer
+from repl.core.wire import Type
+
+#: The code of the GOODBYE frame with which the blank replica is refused.
+REFUSAL_CODE: Final = "REPLICA_REPLACED"
+
+
+def former_may_be_newer(peer: Peer) -> bool:
+    """Whether the replica on record for this peer may hold acknowledged writes that ours lacks."""
+    volume = peer.volume
+    return not volume.is_primary and peer.node_id in identity.possibly_newer(volume.record)
+
+
+def needs_confirmation(peer: Peer, theirs: Hello, decision: Decision) -> bool:
+    """Whether acting on this decision would forget a former replica that may be newer than ours."""
+    known = peer.volume.record.peer(peer.name)
+    # The same id without a generation is normal until the peer has confirmed storing its first.
+    lost_history = theirs.node_id != known.node_id or (theirs.fresh and bool(known.base_from))
+    overwrites_peer = decision.action in SOURCE_ACTIONS or decision.action in AWAITED
+    # Discarding some other replica of that node says nothing about the one on record.
+    given_up = theirs.discarded_id == known.node_id
+    return lost_history and overwrites_peer and not given_up and former_may_be_newer(peer)
+
+
+def awaits_confirmation(peer: Peer) -> bool:
+    """Whether the peer's last connection was refused by this rule, and the reason still holds."""
+    return peer.shows_replacement and former_may_be_newer(peer)
+
+
+def refuse(peer: Peer) -> None:
+    """Close the connection and tell the peer why. Emit an event the first time only."""
+    volume = peer.volume
+    if not peer.shows_replacement:
+        peer.shows_replacement = True
+        text = why_and_next(peer)[0]
+        volume.emit("PEER_REFUSED", text, peer=peer.name, rule="replica-replaced")
+    peer.drop("its replica was replaced, and no operator has confirmed that")
+    # Releases that do not know the code show only this sentence.
+    sentence = (
+        f"{peer.name} has a new replica, and its former one may hold acknowledged writes that "
+        f"{volume.node} lacks"
+    )
+    peer.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})
+
+
+def why_and_next(peer: Peer) -> tuple[str, str]:
+    """Return the reason and the advice for the status and for a refused promotion."""
+    volume, peer_name = peer.volume, peer.name
+    why = (
+        f"{peer_name} came back with a new replica; its former one may hold acknowledged writes "
+        f"that {volume.node} lacks"
+    )
+    next_step = (
+        f"if the former disk of {peer_name} is only not mounted, mount it and restart repld "
+        "there; if it is gone for good, accept the loss of those writes: "
+        f"replctl promote {volume.name} --lose-data {volume.name}"
+    )
+    return why, next_step

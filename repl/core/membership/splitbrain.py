@@ -1,0 +1,511 @@
+"""Split-brain resolution: one replica is kept, and the other discards its diverged writes.
+
+An operator names the replica to keep, on either node. Each step is durable before the next begins:
+
+1. The node to be discarded agrees, and stores that it is outdated. From then on only `--lose-data`,
+   which creates a new generation, can promote it.
+2. The kept node stores the id of the other's generation as discarded. From then on it refuses to be
+   discarded in favour of that generation.
+3. The kept node sends DISCARD. Only then does the other node roll back, in a single commit: its
+   generation becomes the common ancestor, it is inconsistent, and its resync bitmap holds every
+   block that it may have changed since.
+
+The nodes then handshake again. One generation is now an ancestor of the other, so an ordinary
+resync copies the differences. After an interruption between steps 2 and 3, the kept node repeats
+DISCARD on every new connection.
+
+No data is copied or changed before step 3 is durable. The two replicas are never both discarded,
+and a primary is never discarded.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any
+
+from repl.core.membership import identity
+from repl.core.membership.divergence import Divergence
+from repl.core.membership.rollback import roll_back
+from repl.core.model.states import Phase
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.state.undo import Cause, keep_version
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields, PeerError, Type
+
+#: How many discarded generations the kept node remembers. A replica that held an older one has long
+#: since been resynced from ours.
+DISCARDED_KEPT = 16
+#: The first protocol version that has the frames for split-brain resolution.
+RESOLVE_PROTOCOL = 2
+#: Error codes accepted in the peer's refusal. Any other becomes RESOLVE_PEER_REFUSED.
+_PEER_CODES = frozenset({"RESOLVE_PRIMARY", "RESOLVE_DECIDED", "RESOLVE_RACED", "VOLUME_BUSY"})
+
+
+class Step(enum.Enum):
+    """The progress of a resolution on this connection, as this node sees it."""
+
+    NONE = "none"
+    #: An operator on this node chose the peer's replica. The command was forwarded to the peer.
+    FORWARDED = "forwarded"
+    #: This node is to be kept, and has asked the peer to agree to being discarded.
+    ASKING = "asking"
+    #: The peer agreed. This node is storing the choice.
+    KEEPING = "keeping"
+    #: This node has stored the choice and sent DISCARD.
+    TELLING = "telling"
+    #: This node agreed to be discarded, and waits for DISCARD.
+    AGREED = "agreed"
+    #: This node is storing, or has stored, its rollback to the common ancestor.
+    DISCARDING = "giving-up"
+
+
+STEPS: dict[Step, frozenset[Step]] = {
+    Step.NONE: frozenset({Step.FORWARDED, Step.ASKING, Step.AGREED, Step.TELLING, Step.DISCARDING}),
+    Step.FORWARDED: frozenset({Step.NONE, Step.ASKING, Step.AGREED, Step.DISCARDING}),
+    Step.ASKING: frozenset({Step.NONE, Step.KEEPING, Step.AGREED, Step.DISCARDING}),
+    Step.KEEPING: frozenset({Step.TELLING}),
+    Step.TELLING: frozenset({Step.NONE}),
+    Step.AGREED: frozenset({Step.AGREED, Step.DISCARDING}),
+    Step.DISCARDING: frozenset(),
+}
+
+
+#: By `keep_me`: the steps in which that same choice is already being carried out. A command for it
+#: then waits for the result instead of being refused as busy.
+_SAME_CHOICE = {
+    True: frozenset({Step.ASKING, Step.KEEPING, Step.TELLING}),
+    False: frozenset({Step.FORWARDED, Step.AGREED}),
+}
+
+
+class SplitBrain:
+    """The split-brain exchange on one connection, and the command to resolve it, if any.
+
+    The object ends with the connection. State that must outlive it is in the volume record.
+    """
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._volume = peer.volume
+        self._connection_number = peer.connection_number
+        self.divergence = Divergence(peer)
+        self.step = Step.NONE
+        #: The peer's reason for refusing a DISCARD, if it did.
+        self.discard_refusal: Verdict | None = None
+        self._number = 0
+        self._asks = 0
+
+    # Queries for the rest of the core.
+
+    @property
+    def peer_can_resolve(self) -> bool:
+        """Whether the peer's protocol version supports split-brain resolution."""
+        hello = self._peer.their_hello
+        return hello is not None and hello.protocol >= RESOLVE_PROTOCOL
+
+    @property
+    def kept(self) -> bool:
+        """Whether this node has stored, or is storing, that the peer's generation is discarded."""
+        return self._their_generation in self._volume.record.discarded
+
+    @property
+    def agreed(self) -> bool:
+        """Whether this node has agreed to be discarded, on this connection or an earlier one."""
+        return self._volume.record.outdated
+
+    @property
+    def _their_generation(self) -> int:
+        hello = self._peer.their_hello
+        assert hello is not None
+        return hello.lineage[0].id
+
+    def why_and_next(self) -> tuple[str, str]:
+        """Return the explanation and the next step for the volume's status."""
+        volume, peer_name = self._volume, self._peer.name
+        decision = self._peer.decision
+        assert decision is not None
+        show = f"replctl splitbrain show {volume.name}"
+        if self.discard_refusal is not None:
+            why = f"{volume.node} is kept, but {peer_name} does not discard its changes: "
+            return why + self.discard_refusal.reason, self.discard_refusal.next_step
+        if self.kept:
+            return (
+                f"{volume.node} is kept; {peer_name} is discarding its changes",
+                "nothing to do",
+            )
+        if self.agreed:
+            why = (
+                f"{volume.node} agreed to discard its changes in favor of {peer_name}, "
+                "which has not stored its choice"
+            )
+            return why, f"replctl splitbrain resolve {volume.name} --keep {peer_name}"
+        both = volume.is_primary and self._peer.peer_status.get("role") == "primary"
+        more = " Both are primary: their clients see different data." if both else ""
+        return decision.sentence + more, show
+
+    # Connection life cycle.
+
+    def begin(self) -> None:
+        """Start the exchange after the handshake. Repeat DISCARD if this node is already kept."""
+        self._volume.send_status()
+        if not self.peer_can_resolve:
+            return
+        self.divergence.send_report(self.kept, self.agreed)
+        if self.kept:
+            self._send_discard()
+
+    def tick(self) -> None:
+        """Send the peer any change in this node's divergence report. Called on each timer tick."""
+        if self.peer_can_resolve and self._peer.phase is Phase.SPLIT_BRAIN:
+            self.divergence.tick(self.kept, self.agreed)
+
+    def ended(self) -> None:
+        """Send a waiting command its result, because the connection has ended."""
+        volume, peer_name = self._volume, self._peer.name
+        again = f"replctl splitbrain show {volume.name}"
+        if self.step is Step.TELLING:
+            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+        elif self.step in (Step.FORWARDED, Step.AGREED):
+            why = (
+                f"the connection to {peer_name} broke; if {peer_name} has stored the choice, "
+                "the resolution continues"
+            )
+            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+        elif self.step is Step.ASKING:
+            why = f"the connection to {peer_name} broke before the choice was stored"
+            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+
+    def _go(self, step: Step) -> None:
+        assert step in STEPS[self.step], f"illegal step {self.step.value} → {step.value}"
+        self.step = step
+        self._volume.outbox.changed = True
+
+    @property
+    def _alive(self) -> bool:
+        return self._peer.connection_number == self._connection_number
+
+    def _answer(self, verdict: Verdict) -> None:
+        """Send the result to the command that waits on this node, if there is one."""
+        number, self._number = self._number, 0
+        if number:
+            self._volume.answer(number, verdict)
+
+    # An operator's command.
+
+    def resolve(self, number: int, keep_me: bool) -> None:
+        """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
+        volume, peer_name = self._volume, self._peer.name
+        if not self._number and self.step in _SAME_CHOICE[keep_me]:
+            # The same choice is already in progress, started on the peer or resumed after an
+            # interruption. Wait for its result.
+            self._number = number
+            return
+        refusal: Verdict | None = None
+        if not self.peer_can_resolve:
+            refusal = refused(
+                "RESOLVE_PEER_REFUSED",
+                f"{peer_name} runs a version that cannot resolve a split-brain",
+                f"upgrade repld on {peer_name}",
+            )
+        elif self.step is not Step.NONE or volume.is_changing_generation or volume.is_changing_role:
+            refusal = refused("VOLUME_BUSY", "another change of this volume is in progress")
+        elif not keep_me:
+            refusal = self._refusal_to_discard()
+        if refusal is not None:
+            volume.answer(number, refusal)
+            return
+        self._number = number
+        if keep_me:
+            self._ask()
+        else:
+            self._go(Step.FORWARDED)
+            self._send_ask(keep_me=False, generation=volume.commits.stored.generation.id)
+
+    def _send_ask(self, *, keep_me: bool, generation: int) -> None:
+        self._asks += 1
+        body = {"number": self._asks, "keep_me": keep_me, "generation": generation}
+        self._peer.send_control(Type.RESOLVE_ASK, body)
+
+    def _ask(self) -> None:
+        """Ask the peer to agree to being discarded, so that this replica is kept."""
+        self._go(Step.ASKING)
+        self._peer.live.unagreed_since_s = self._volume.now
+        self._send_ask(keep_me=True, generation=self._their_generation)
+
+    # Requests from the peer.
+
+    def on_ask(self, fields: Fields) -> None:
+        """Handle RESOLVE_ASK: the peer asks to be kept, or forwards a command to keep this node."""
+        number, keep_it = fields.number("number"), fields.flag("keep_me")
+        discarded_id = fields.number("generation")
+        mine = self._volume.commits.stored.generation.id
+        if discarded_id != (mine if keep_it else self._their_generation):
+            # One node has created a generation since the handshake. Reconnect to compare again.
+            self._peer.drop("a replica changed its generation while it was being chosen")
+            return
+        refusal = self._refusal_to_discard() if keep_it else self._refusal_to_keep()
+        if refusal is not None:
+            self._send_answer(number, refusal)
+            if keep_it and self.step is Step.FORWARDED:
+                self._go(Step.NONE)
+                self._answer(refusal)
+            return
+        if keep_it:
+            self._agree(number)
+        elif self.step in (Step.NONE, Step.FORWARDED):
+            self._lose_race()
+            self._ask()
+
+    def _send_answer(self, number: int, verdict: Verdict) -> None:
+        body: dict[str, Any] = {"number": number, "agree": verdict.ok, "code": verdict.code}
+        body |= {"reason": verdict.reason, "next": verdict.next_step}
+        self._peer.send_control(Type.RESOLVE_ANSWER, body)
+
+    def _refusal_to_discard(self) -> Verdict | None:
+        """Return why this replica cannot be discarded, or None if it can."""
+        volume, peer_name, name = self._volume, self._peer.name, self._volume.name
+        if self.kept:
+            return refused(
+                "RESOLVE_DECIDED",
+                f"{volume.node} was chosen to be kept already, and {peer_name} to be discarded",
+                f"replctl splitbrain resolve {name} --keep {volume.node}",
+            )
+        if volume.is_primary:
+            clients = len(volume.client_names)
+            held = f" and {clients} client{'s hold' if clients > 1 else ' holds'} it"
+            return refused(
+                "RESOLVE_PRIMARY",
+                f"{name} is primary on {volume.node}{held if clients else ''}; "
+                "a replica in use cannot be discarded",
+                f"on {volume.node}: replctl demote {name}   "
+                f"(then, to overwrite it: replctl splitbrain resolve {name} --keep {peer_name})",
+            )
+        if volume.is_changing_generation or volume.is_changing_role or self.step is Step.DISCARDING:
+            return refused("VOLUME_BUSY", f"another change of {name} is in progress")
+        if self.step is Step.ASKING and volume.record.node_id < self._peer.node_id:
+            return self._raced(volume.node)
+        return None
+
+    def _refusal_to_keep(self) -> Verdict | None:
+        """Return why a forwarded command to keep this replica must be refused, or None."""
+        if self.step in (Step.AGREED, Step.DISCARDING):
+            return refused("VOLUME_BUSY", f"{self._volume.node} is already being discarded")
+        if self.step is Step.FORWARDED and self._volume.record.node_id < self._peer.node_id:
+            return self._raced(self._volume.node)
+        return None
+
+    def _raced(self, winner: str) -> Verdict:
+        return refused(
+            "RESOLVE_RACED",
+            f"the opposite was ordered on {winner} at the same time, and that order is carried out",
+            f"replctl splitbrain show {self._volume.name}",
+        )
+
+    def _lose_race(self) -> None:
+        """Fail the local command: the peer got the opposite one and has the lower node id."""
+        self._answer(self._raced(self._peer.name))
+
+    # The discarded node.
+
+    def _agree(self, number: int) -> None:
+        """Store that this replica is outdated, then send the agreement (step 1).
+
+        From then on only `--lose-data`, which creates a new generation, can promote it.
+        """
+        volume, peer = self._volume, self._peer
+        if self.step is Step.ASKING:
+            self._lose_race()
+        self._go(Step.AGREED)
+        volume.cancel_resume()
+        volume.record = volume.record.mark_outdated()
+
+        def agree() -> None:
+            self._send_answer(number, granted(f"{volume.node} agrees to discard its changes"))
+            volume.send_status()
+
+        volume.commits.when_stored(volume.record, peer.on_this_connection(agree))
+
+    def on_discard(self, generation_id: int) -> None:
+        """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
+        volume, peer_name = self._volume, self._peer.name
+        refusal: Verdict | None = None
+        if generation_id != volume.record.generation.id or volume.is_changing_generation:
+            refusal = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
+        elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
+            # A replica discards its writes only if its own stored record shows that it agreed. A
+            # replica restored from a backup may have no such record.
+            refusal = self._refusal_to_discard() or refused(
+                "RESOLVE_PEER_REFUSED",
+                f"{volume.node} does not remember that it agreed to discard its changes",
+                f"replctl splitbrain resolve {volume.name} --keep {peer_name}",
+            )
+        if refusal is not None:
+            self._send_answer(0, refusal)
+            return
+        if self.step is Step.ASKING:
+            self._answer(self._raced(peer_name))
+        self._go(Step.DISCARDING)
+        text = f"{peer_name} is kept: the changes on {volume.node} are discarded"
+        volume.emit("COPY_GIVEN_UP", text, peer=peer_name)
+        keep_version(volume, Cause.SPLIT_BRAIN)
+        roll_back(self._peer)
+        volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
+
+    def _rollback_stored(self, generation_id: int) -> None:
+        peer_name = self._peer.name
+        self._answer(
+            granted(
+                f"{peer_name} is kept; the changes on {self._volume.node} are discarded, and the "
+                f"blocks that differ are copied from {peer_name}"
+            )
+        )
+        if self._alive:
+            # The kept node then disconnects. The next handshake finds this replica an ancestor.
+            self._peer.send(Type.DISCARDED, generation_id)
+            self._volume.send_status()
+
+    # The kept node.
+
+    def on_answer(self, fields: Fields) -> None:
+        """Handle RESOLVE_ANSWER: the peer's agreement to be discarded, or its refusal."""
+        number, agree = fields.number("number"), fields.flag("agree")
+        code, reason, next_step = (
+            fields.text("code", 40),
+            fields.text("reason"),
+            fields.text("next"),
+        )
+        if number > self._asks:
+            raise PeerError("RESOLVE_ANSWER: nothing was asked")
+        if number == self._asks:
+            self._peer.live.unagreed_since_s = None
+        refusal = refused(
+            code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", reason, next_step
+        )
+        if number == 0 and self.step is Step.TELLING and not agree:
+            self._go(Step.NONE)
+            self.discard_refusal = refusal
+            self._volume.note("warning", f"{self._peer.name} is not discarded: {reason}")
+            self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
+        elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
+            if agree and self.step is Step.ASKING:
+                self._keep()
+            elif not agree:
+                self._go(Step.NONE)
+                self._answer(refusal)
+        # Any other reply belongs to a request that was withdrawn in favour of the peer's.
+
+    def _keep(self) -> None:
+        """Store the peer's generation as discarded (step 2).
+
+        From then on this node refuses to be discarded in favour of that generation.
+        """
+        volume, discarded_id = self._volume, self._their_generation
+        self._go(Step.KEEPING)
+        older = [known for known in volume.record.discarded if known != discarded_id]
+        volume.record = volume.record.win_split_brain((discarded_id, *older)[:DISCARDED_KEPT])
+        volume.commits.request(self._stored)
+
+    def _stored(self) -> None:
+        volume, peer_name = self._volume, self._peer.name
+        text = f"{volume.node} is kept; {peer_name} is to discard its changes"
+        volume.emit("COPY_KEPT", text, peer=peer_name)
+        if self._alive and not volume.failed:
+            self._send_discard()
+            volume.send_status()
+        else:
+            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+
+    def _send_discard(self) -> None:
+        assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
+        self._go(Step.TELLING)
+        self._peer.send(Type.DISCARD, self._their_generation)
+
+    def _kept_sentence(self, more: str) -> str:
+        node, peer_name = self._volume.node, self._peer.name
+        return f"{node} is kept; {peer_name} is to discard its changes ({more})"
+
+    def on_discarded(self, generation_id: int) -> None:
+        """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
+        if self.step is not Step.TELLING or generation_id != self._their_generation:
+            raise PeerError("DISCARDED: nothing was told")
+        node, peer_name = self._volume.node, self._peer.name
+        self._answer(
+            granted(
+                f"{node} is kept; {peer_name} has discarded its changes, and the blocks "
+                f"that differ are copied to it"
+            )
+        )
+        # The command has its result. Reset the step so that `ended` reports nothing more.
+        self.step = Step.NONE
+        self._peer.drop(f"{peer_name} discarded its changes and repeats the handshake")
+
+
+def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
+    """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`.
+
+    `splits` are the open split-brains, by peer name.
+    """
+    if keep != volume.node and keep not in volume.peers:
+        known = ", ".join((volume.node, *volume.peers))
+        volume.answer(
+            number,
+            refused(
+                "NO_SUCH_PEER", f"the volume has no replica on {keep}", f"name one of: {known}"
+            ),
+        )
+        return
+    peers = [s for s in volume.peers.values() if keep in (volume.node, s.name)]
+    for peer in peers:
+        if peer.name in splits:
+            splits[peer.name].resolve(number, keep == volume.node)
+            return
+    volume.answer(number, not_split(volume, peers))
+
+
+def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdict:
+    """Return the refusal that explains why there is no split-brain to resolve with these peers.
+
+    `cut_by` describes the operator who disconnected this node, or is empty.
+    """
+    name = volume.name
+    if not peers:
+        return refused("NOT_SPLIT", f"{name} has no peer", f"replctl status {name}")
+    peer = peers[0]
+    peer_name, decision = peer.name, peer.decision
+    if peer.phase is Phase.HANDSHAKE:
+        return refused(
+            "VOLUME_BUSY", f"the handshake with {peer_name} is in progress", "try again in a moment"
+        )
+    if peer.phase is Phase.DOWN:
+        away = (
+            f"{cut_by} disconnected {name} from {peer_name}"
+            if cut_by
+            else f"{peer_name} is not connected"
+        )
+        fix = (
+            f"replctl connect {name}"
+            if cut_by
+            else f"start repld on {peer_name} or look at the network"
+        )
+        if peer.refusal and not cut_by:
+            away, fix = identity.refusal_and_fix(peer)
+        return refused(
+            "NOT_SPLIT",
+            f"{away.rstrip('.')}: only a handshake shows whether the replicas diverged, and "
+            "both sides take part in choosing",
+            f"{fix}, then: replctl status {name}",
+        )
+    if peer.phase is Phase.ESTABLISHED:
+        return refused(
+            "NOT_SPLIT",
+            f"both replicas hold the same writes ({peer_name})",
+            f"replctl status {name}",
+        )
+    if peer.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
+        return refused("NOT_SPLIT", decision.sentence.rstrip("."), decision.next_step)
+    return refused(
+        "NOT_SPLIT",
+        f"the replicas here and on {peer_name} are already being resynced",
+        f"replctl wait {name} --for in-sync",
+    )

@@ -1,0 +1,1 @@
+"""This process and this machine: background work, the log, helper programs, boot id and disks."""

@@ -1,0 +1,1 @@
+"""What every layer says things with: error codes, event codes, units, and escaped text."""
