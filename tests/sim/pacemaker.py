@@ -58,7 +58,7 @@ class Pacemaker:
             view = PacemakerView(request.number, error="not connected")
             if path is not Path.DOWN:
                 view = self._serve(node, request)
-            node.later(self._delay_s(path), lambda: node.core.membership_done(view))
+            node.later(self._delay_s(path), lambda: node.core.pacemaker_done(view))
 
         if path is not Path.SILENT:
             self._world.clock.after(self._delay_s(path), arrive)
