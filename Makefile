@@ -45,7 +45,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo deb lint test test-all bench-quick bench bench-full bench-scale \
-  bench-failover bench-operations bench-micro sim torture fuzz screenshot clean
+  bench-failover bench-operations bench-micro sim torture fuzz cases screenshot clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -98,6 +98,9 @@ test-all: ## everything: about three hours on two quiet cores
 	  "init system" "$(PYTHON) -m pytest -q $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
+
+cases: setup ## known cases and the tests that cover them: build/cases/*.md
+	@$(PYTHON) -m tests.meta.tables
 
 screenshot: ## the README's picture of the web page, from real nodes: docs/web.png
 	@deploy/setup/setup.sh slow

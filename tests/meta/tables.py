@@ -1,9 +1,7 @@
-"""The tables in docs/development/coverage, generated from the cases and the marks on the tests.
+"""The tables of cases and their tests, which `make cases` writes into build/cases.
 
-    python -m tests.meta.tables
-
-`tests/cases/PAGE.toml` lists the cases of `PAGE.md`. Each TOML table fills the section of the page
-that is marked `<!-- generated: TABLE -->`. The id of a case is `PAGE/KEY`.
+`tests/cases/PAGE.toml` lists the cases, and `tests/cases/PAGE.md` has the text around them. Each
+TOML table takes the place of the line `<!-- generated: TABLE -->`. The id of a case is `PAGE/KEY`.
 
 A test names its cases with `@pytest.mark.covers("PAGE/KEY", ...)`. A script has a line
 `# covers: PAGE/KEY ...`, and a checker of the simulator has such a line above its `def`. The marks
@@ -22,10 +20,10 @@ from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 CASES = TESTS / "cases"
-PAGES = TESTS.parent / "docs" / "development" / "coverage"
+PAGES = TESTS.parent / "build" / "cases"
 
 COMMENT = re.compile(r"^ *# covers: (.+)$", re.MULTILINE)
-SECTION = re.compile(r"(<!-- generated: (\S+) -->)\n.*?(<!-- end -->)", re.DOTALL)
+SECTION = re.compile(r"<!-- generated: (\S+) -->")
 
 #: The id of a case → the tests, scripts and checkers that name it, relative to `tests/`.
 Marks = dict[str, list[str]]
@@ -119,29 +117,28 @@ def table(cases: list[Case], marks: Marks) -> str:
     return "\n".join([count, "", head, "|---" * len(rows[0]) + "|", *body])
 
 
-def updated(page: Path, marks: Marks) -> str:
-    """Return the text of a page with its tables brought up to date."""
-    sections = sections_of(CASES / f"{page.stem}.toml")
-    text = SECTION.sub(
-        lambda found: "\n\n".join([found[1], table(sections.pop(found[2]), marks), found[3]]),
-        page.read_text(encoding="utf-8"),
-    )
-    assert not sections, f"{page.name} has no section for {', '.join(sections)}"
+def page_of(path: Path, marks: Marks) -> str:
+    """Return the page for a file of cases, with its tables filled in."""
+    sections = sections_of(path)
+    frame = path.with_suffix(".md").read_text(encoding="utf-8")
+    text = SECTION.sub(lambda found: table(sections.pop(found[1]), marks), frame)
+    assert not sections, f"{path.stem}.md has no section for {', '.join(sections)}"
     return text
 
 
-def pages() -> list[Path]:
-    return [PAGES / f"{path.stem}.md" for path in sorted(CASES.glob("*.toml"))]
+def write_pages(folder: Path, marks: Marks) -> list[Path]:
+    folder.mkdir(parents=True, exist_ok=True)
+    pages = {folder / f"{path.stem}.md": path for path in sorted(CASES.glob("*.toml"))}
+    for page, path in pages.items():
+        page.write_text(page_of(path, marks), encoding="utf-8")
+    return list(pages)
 
 
 def main() -> None:
     marks = read_marks()
     if found := mistakes(all_cases(), marks):
         raise SystemExit("\n".join(found))
-    for page in pages():
-        if (text := updated(page, marks)) != page.read_text(encoding="utf-8"):
-            page.write_text(text, encoding="utf-8")
-            print(f"updated {page}")
+    print(*write_pages(PAGES, marks), sep="\n")
 
 
 if __name__ == "__main__":

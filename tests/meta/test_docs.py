@@ -19,7 +19,9 @@ def pages_matching(*patterns):
     return sorted({str(path.relative_to(ROOT)) for each in patterns for path in ROOT.glob(each)})
 
 
-PAGES = pages_matching("*.md", "docs/**/*.md", *(f"{each}/**/README.md" for each in SOURCE_FOLDERS))
+PAGES = pages_matching(
+    "*.md", "docs/**/*.md", "tests/cases/*.md", *(f"{each}/**/README.md" for each in SOURCE_FOLDERS)
+)
 #: The pages from which an operator copies commands.
 OPERATOR_PAGES = pages_matching("README.md", "docs/*.md", "docs/operations/*.md")
 #: The how-tos whose marked commands a test in `tests/e2e/` runs apart from the other pages.

@@ -1,4 +1,4 @@
-"""Every listed case has a test, every mark names a case, and the generated tables are current."""
+"""Every listed case has a test, every mark names a case, and the tables can be generated."""
 
 import pytest
 
@@ -15,14 +15,10 @@ def test_every_case_has_a_test_and_every_mark_names_a_case(marks):
     assert tables.mistakes(tables.all_cases(), marks) == []
 
 
-def test_pages_are_current(marks):
-    assert tables.pages() == sorted(tables.PAGES.glob("*.md"))
-    stale = [
-        page.name
-        for page in tables.pages()
-        if tables.updated(page, marks) != page.read_text(encoding="utf-8")
-    ]
-    assert not stale, "run:  python -m tests.meta.tables"
+def test_every_case_gets_a_row(marks, tmp_path):
+    pages = {page.stem: page.read_text("utf-8") for page in tables.write_pages(tmp_path, marks)}
+    ids = [case.id.split("/") for case in tables.all_cases()]
+    assert not [key for page, key in ids if f"\n| `{key}` |" not in pages[page]]
 
 
 def test_every_hazard_has_the_script_of_its_name_or_says_why_not(marks):

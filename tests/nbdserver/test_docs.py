@@ -17,19 +17,19 @@ from tests.nbdserver.serving import ROOT
 
 README = ROOT / "nbdserver" / "README.md"
 MANUAL = ROOT / "docs" / "nbdserver.md"
-COVERAGE = ROOT / "docs" / "development" / "coverage" / "nbd.md"
+CASES = tables.CASES / "nbd.toml"
 
 
 def test_manual_lists_every_limit_with_its_default() -> None:
     text = MANUAL.read_text()
-    assert set(re.findall(r"`([a-z_]+_s)`", text + COVERAGE.read_text())) <= set(limits.names())
+    assert set(re.findall(r"`([a-z_]+_s)`", text + CASES.read_text())) <= set(limits.names())
     listed = re.findall(r"^\| `([a-z_]+)` \| ([0-9][^|]*) \|", text, re.MULTILINE)
     printed = [re.split(" {2,}", line)[:2] for line in limits.table().splitlines()]
     assert listed == [tuple(row) for row in printed]
 
 
 def test_every_enforced_limit_has_a_row_of_tests() -> None:
-    rows = " ".join(case.case for case in tables.sections_of(tables.CASES / "nbd.toml")["limits"])
+    rows = " ".join(case.case for case in tables.sections_of(CASES)["limits"])
     assert set(re.findall(r"`([a-z_]+)`", rows)) == set(limits.names()) - {"tls_proxies"}
 
 
