@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from repl.core import wire
+from repl.core import actions, wire
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.core.model.outbox import Outbox, WriteKind
@@ -110,7 +110,7 @@ def test_core_turn_answers_a_batch_of_writes(benchmark: Any, offsets: list[int])
         wall_clock_s=0,
     )
     _carry_out(volume)
-    volume.promote(1, PromoteRequest())
+    volume.command(1, actions.Promote(PromoteRequest()))
     _carry_out(volume)
     assert volume.is_primary
     ops = itertools.count()

@@ -10,40 +10,35 @@ inspected. `docs/internals/replication.md` describes this contract and the layer
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Sized
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from repl.core import dispatch
+from repl.core.actions import Action
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
-from repl.core.membership import adopt as adopting
-from repl.core.membership import dismissal, full_resync, identity, promotion, splitbrain
-from repl.core.membership.full_resync import FullResyncMethod
+from repl.core.membership import dismissal, identity
 from repl.core.membership.permits import AskOperator, Manual, Provider
-from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.failover import (
-    NOTICE_CHARACTERS_MAX,
     Arming,
     FailoverPolicy,
     PacemakerView,
     RegisterResult,
 )
 from repl.core.model.fitness import Ailment
-from repl.core.model.growth import GrowOrder
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import AGREED, Phase
+from repl.core.model.states import Phase
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
-from repl.core.model.undo import Cause, Room
-from repl.core.model.verdict import Verdict, refused
+from repl.core.model.undo import Room
+from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
-from repl.core.resync import throttling
 from repl.core.state import invariants, undo
 from repl.core.state.volume_state import VolumeState
-from repl.core.status import out_of_sync, split_brain_status, volume_status
+from repl.core.status import out_of_sync, volume_status
 from repl.core.timers import Timers
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.wire import Frame, PeerError, Type
@@ -55,8 +50,8 @@ TICK_S: Final = 0.2
 TICKS_PER_LEASE: Final = 8
 #: The most that is compared because a backing is `Trust.DATED`.
 DATED_BYTES_MAX: Final = 256 << 20
-#: The first version of the peer protocol that carries notices.
-_NOTICES_SINCE: Final = 3
+
+T = TypeVar("T")
 
 
 class Volume:
@@ -113,7 +108,7 @@ class Volume:
         self.now = now_s
         #: The client writes in flight, for counting.
         self.writes_in_flight: Sized = self._writes.in_flight
-        #: Verify and repair. The data path gives it their commands and the results of their jobs.
+        #: Verify and repair. The data path gives it the results of their jobs.
         self.verification = self.parts.verification
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
@@ -495,21 +490,6 @@ class Volume:
         number, ping = probed.connection_number, probed.ping()
         return lambda: probed.connection_number != number or probed.live.has_answered(ping)
 
-    def send_notice(self, peer: str, text: str) -> Verdict | None:
-        """Send a text to the peer's supervisor, or return why that is impossible.
-
-        It arrives at most once, as a `Notice`. It is lost if the connection breaks.
-        """
-        assert len(text) <= NOTICE_CHARACTERS_MAX
-        to, status = self.state.peers[peer], f"replctl status {self.name}"
-        if to.phase not in AGREED or to.their_hello is None:
-            return refused("PEER_NOT_IN_SYNC", f"{peer} is not connected", status)
-        if to.their_hello.protocol < _NOTICES_SINCE:
-            why = f"{peer} speaks version {to.their_hello.protocol} of the peer protocol"
-            return refused("PEER_TOO_OLD", why, f"upgrade {peer}, or use demote and promote")
-        to.send_status({"notice": text})
-        return None
-
     # The arbiter.
 
     def register_done(self, result: RegisterResult) -> None:
@@ -522,49 +502,15 @@ class Volume:
         if isinstance(self.parts.failover, ManagedFailover):
             self.parts.failover.arbiter.on_view(view)
 
-    # Operators.
+    # Commands and settings.
 
-    def pause_failover(self, number: int, paused: bool, by: str) -> None:
-        """Pause or resume takeovers and automatic promotions, on both nodes."""
-        if self.parts.failover is not None:
-            self.parts.failover.arbiter.set_paused(number, paused, by)
-        else:
-            why = 'its [failover] engine is "manual", so it never fails over by itself'
-            self.state.answer(number, refused("FAILOVER_MANUAL", why, "nothing to do"))
+    def command(self, number: int, action: Action) -> None:
+        """Begin an action. Its verdict appears in `Outbox.answers` under `number`, unless 0."""
+        action.apply(self.parts, number)
 
-    def promote(self, number: int, request: PromoteRequest) -> None:
-        """Request promotion. The verdict appears in `Outbox.answers` under `number`.
-
-        On a primary that waits for its arbiter, `peer_dead` takes the place of the grant.
-        """
-        if self.parts.giving_way.ask_to_withdraw(number, request):
-            return
-        if self.parts.failover is not None:
-            self.parts.failover.promote(number, request)
-        else:
-            self.parts.roles.promote(number, request)
-
-    def demote(self, number: int, *, drop_clients: bool, hand_over_by: str = "") -> None:
-        """Request demotion. The caller must first check for clients that hold the export.
-
-        If the node has to withdraw, its peer promotes itself in the name of any `hand_over_by`.
-        """
-        if self.parts.failover is not None:
-            self.parts.failover.on_demotion_ordered()
-        self.parts.giving_way.demote(number, drop_clients=drop_clients, hand_over_by=hand_over_by)
-
-    def adopt(self, number: int) -> None:
-        """Make this fresh replica authoritative: create a first generation with only this node."""
-        adopting.adopt(self.state, self.parts.generations, number)
-
-    def resolve(self, number: int, keep: str) -> None:
-        """Resolve a split-brain: keep the replica on node `keep`, and roll back the other."""
-        splitbrain.resolve(self.state, self.parts.splits, number, keep)
-
-    def continue_degraded(self, number: int, by: str) -> None:
-        """Give operator `by`'s permit to a primary that is frozen for lack of its peer."""
-        if self.parts.permits.give(number, by):
-            self.parts.generations.look_for_losses()
+    def query(self, read: Callable[..., T], *arguments: str) -> T:
+        """Return the result of a function of `repl.core.queries`. It must not be modified."""
+        return read(self.parts, *arguments)
 
     def set_timeouts(self, timeouts: Timeouts) -> None:
         """Use other timeouts from the next tick on. No lease depends on them."""
@@ -575,38 +521,9 @@ class Volume:
         if self.parts.failover is not None:
             self.parts.failover.policy = policy
 
-    def set_throttle(self, number: int, throttle_settings: ThrottleSettings) -> None:
-        """Set this node's pause and rate limit for resyncs."""
-        throttling.set_throttle(self.state, number, throttle_settings)
-
-    def start_full_resync(self, number: int, source: str, by: str) -> None:
-        """Hand over to `source` and invalidate this replica, so that all of it is compared."""
-        full_resync.start(self.state, self.parts.roles, number, source, by)
-
-    def grow(self, number: int, order: GrowOrder) -> None:
-        """Grow both replicas to the ordered size, and then the primary's device."""
-        self.parts.growth.grow(number, order)
-
-    def stop_grow(self, number: int) -> None:
-        """Stop a grow that is still checking the new space."""
-        self.parts.growth.stop(number)
-
-    def keep_version(self, cause: Cause) -> None:
-        """Keep the replica's content as an undo version, before a resync overwrites it."""
-        undo.keep_version(self.state, cause)
-
     def set_undo_room(self, room: Room) -> None:
         """Report the room in the undo area, which the peer's operator is shown too."""
         undo.set_room(self.state, room)
-
-    def leave(self, number: int) -> None:
-        """Prepare a clean stop: hand over, drain, sync. Call `close` after the verdict.
-
-        A primary that has clients (`set_clients`) will resume its role at the next start, unless
-        the peer is promoted meanwhile. So will a node that is still waiting to resume.
-        """
-        has_clients = self.state.is_primary and bool(self.state.client_names)
-        self.parts.roles.leave(number, resume=has_clients or self.state.resume_pending)
 
     def close(self, then: Callable[[], None]) -> None:
         """Finish a clean stop: sync, commit the record as cleanly closed, then call `then`."""
@@ -630,7 +547,7 @@ class Volume:
             state.record = state.record.close(resume=resume, exact_peers=exact)
             state.commits.request(then, with_maps=True)
 
-    # Queries. They have no side effects, and their results must not be modified.
+    # What the data path reads. It must not modify the results.
 
     @property
     def record(self) -> VolumeRecord:
@@ -663,21 +580,6 @@ class Volume:
         return self.state.timeouts
 
     @property
-    def lease_s(self) -> float:
-        """The longest read lease that this node gives to a peer; 0 if it gives none."""
-        return self.state.lease_s or max((p.lease_s for p in self.state.peers.values()), default=0)
-
-    @property
-    def forced_wait_s(self) -> float:
-        """How long the caller may have to repeat a forced promotion; see `Forcing`."""
-        return 0.0 if self.parts.failover is None else self.parts.failover.forced_wait_s
-
-    @property
-    def wall_clock_s(self) -> int:
-        """The wall-clock time at which the current turn began."""
-        return self.state.wall_clock_s
-
-    @property
     def failed(self) -> str:
         """Why the local replica failed. Empty while it is healthy."""
         return self.state.failed
@@ -703,11 +605,6 @@ class Volume:
         return bool(self.state.unconfirmed_peers)
 
     @property
-    def is_connected(self) -> bool:
-        """Whether there is a connection to any peer, in any phase."""
-        return any(peer.connected for peer in self.state.peers.values())
-
-    @property
     def has_peer_hello(self) -> bool:
         """Whether any connected peer has described its replica in a HELLO."""
         return any(peer.their_hello is not None for peer in self.state.peers.values())
@@ -717,21 +614,6 @@ class Volume:
         """Whether any peer is connected and in sync."""
         return any(peer.is_established for peer in self.state.peers.values())
 
-    @property
-    def handshakes_decided(self) -> int:
-        """The number of handshakes decided. Each disproves an earlier `--peer-dead`."""
-        return self.state.handshakes_decided
-
-    @property
-    def throttle_settings(self) -> ThrottleSettings:
-        """This node's pause and rate limit for resyncs."""
-        return self.state.throttle.own
-
-    @property
-    def undo_rooms(self) -> dict[str, Room | None]:
-        """The room in each peer's undo area; None if the peer has reported none."""
-        return {name: peer.undo_room for name, peer in self.state.peers.items()}
-
     def out_of_sync(self, peer: str) -> Bitmap:
         """Return the blocks known to be out of sync with `peer`."""
         return out_of_sync(self.state, peer)
@@ -739,31 +621,3 @@ class Volume:
     def status(self, cut_by: str = "", link: LinkAdvice | None = None) -> dict[str, Any]:
         """Return the status JSON. `cut_by` describes the operator who disconnected this node."""
         return volume_status(self.parts, cut_by, link)
-
-    def split_brain_status(self, cut_by: str = "") -> dict[str, Any]:
-        """Return the JSON of `splitbrain show`; `cut_by` as for `status`."""
-        return split_brain_status(self.parts, cut_by)
-
-    def explain_not_split(self, cut_by: str) -> Verdict:
-        """Return the refusal of `resolve` without a split-brain; `cut_by` as for `status`."""
-        return splitbrain.not_split(self.state, list(self.state.peers.values()), cut_by)
-
-    def awaits_handshake(self, code: str) -> bool:
-        """Return whether a handshake that is due may lift a promotion's refusal with this code."""
-        return promotion.awaits_handshake(self.state, code)
-
-    def judge_data_loss(self) -> Verdict:
-        """Decide whether `--lose-data` may be tried. Ask after `probe_peer`, before `promote`."""
-        return promotion.judge_data_loss(self.state)
-
-    def judge_full_resync(self, source: str) -> FullResyncMethod | Verdict:
-        """Return how a full comparison with `source` can be started, or the refusal."""
-        return full_resync.judge(self.state, source)
-
-    def judge_discard(self) -> Verdict:
-        """Decide whether the local replica may be discarded. See also `handover_peer`."""
-        return adopting.judge_discard(self.state, self.parts.splits.values())
-
-    def handover_peer(self) -> str:
-        """Return the peer from which `start_full_resync` must succeed before a discard, or ""."""
-        return adopting.handover_peer(self.state)

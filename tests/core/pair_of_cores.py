@@ -8,13 +8,13 @@ honest pair never breaks the protocol, so tests may claim that `broken` stays em
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import count
 from typing import Any
 
-from repl.core import wire
+from repl.core import actions, wire
 from repl.core.membership.connect import Session
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.outbox import (
@@ -187,21 +187,20 @@ class Node:
         return op
 
     def promote(self, request: PromoteRequest | None = None) -> int:
-        return self.ask(lambda n: self.volume.promote(n, request or PromoteRequest()))
+        return self.ask(actions.Promote(request or PromoteRequest()))
 
     def demote(self) -> int:
-        return self.ask(lambda n: self.volume.demote(n, drop_clients=False))
+        return self.ask(actions.Demote(drop_clients=False))
 
     def leave(self) -> int:
-        return self.ask(self.volume.leave)
+        return self.ask(actions.Leave())
 
     def adopt(self) -> int:
-        return self.ask(self.volume.adopt)
+        return self.ask(actions.Adopt())
 
-    def ask(self, ask: Callable[[int], None]) -> int:
+    def ask(self, action: actions.Action) -> int:
         number = next(self._numbers)
-        self.begin_turn()
-        ask(number)
+        self.begin_turn().command(number, action)
         return number
 
     def event_kinds(self, *wanted: str) -> list[str]:

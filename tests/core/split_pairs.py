@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from repl.core import actions
 from repl.core.model.states import Phase
 from repl.vocabulary.errors import CODES
 from tests.core.asking import contact_until_rest
@@ -41,7 +42,7 @@ def named(pair: Pair, name: str) -> Node:
 
 def resolve(node: Node, keep: str) -> int:
     """Order it; nothing has moved yet."""
-    return node.ask(lambda number: node.volume.resolve(number, keep))
+    return node.ask(actions.Resolve(keep))
 
 
 def code(node: Node, number: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
 from tests.core.pair_of_cores import BLOCK, Pair, data, established_pair
@@ -44,7 +45,7 @@ def test_checkpoint_keeps_the_intent_of_a_write_that_waits_for_room() -> None:
 
 def test_full_primary_demotes_without_draining_and_the_copies_are_compared() -> None:
     pair, op = full_primary()
-    number = pair.alpha.ask(lambda n: pair.alpha.volume.demote(n, drop_clients=True))
+    number = pair.alpha.ask(actions.Demote(drop_clients=True))
     pair.run()
     assert pair.alpha.answers[number].ok
     assert not pair.alpha.metadata.record.is_primary

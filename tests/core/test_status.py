@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
@@ -298,9 +299,9 @@ def test_a_split_brain_is_not_forgotten_with_its_connection() -> None:
     assert "to keep one of the two: replctl splitbrain show r0" in shown["next"]
     assert "--peer-dead" not in shown["next"]
     assert shown["peers"][0]["split_brain"]
-    known = node.volume.split_brain_status()
+    known = node.volume.query(queries.split_brain)
     assert (known["split_brain"], known["unresolved"]) == (False, True)
-    assert not at("down").volume.split_brain_status()["unresolved"]
+    assert not at("down").volume.query(queries.split_brain)["unresolved"]
 
 
 def test_a_copy_that_agreed_to_be_given_up_is_in_no_split_brain_any_more() -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 from crc32c import crc32c
 
+from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
 from tests.core.every_phase import behind_pair, split_pair
 from tests.core.pair_of_cores import Pair, data, established_pair
@@ -119,7 +120,7 @@ def _resolving() -> Pair:
     pair = split_pair()
     pair.connect()
     pair.run()
-    pair.alpha.ask(lambda number: pair.alpha.volume.resolve(number, "alpha"))
+    pair.alpha.ask(actions.Resolve("alpha"))
     return pair
 
 

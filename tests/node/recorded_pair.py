@@ -30,7 +30,7 @@ from nbdserver.disk.queue import DiskQueue
 from nbdserver.disk.threads import Done, IoThreads
 from nbdserver.export import ExportInfo
 from nbdserver.linux import fallocate
-from repl.core import wire
+from repl.core import actions, wire
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -420,15 +420,15 @@ class RecordedPair:
             f"the intents of {name} to be cleared",
         )
 
-    async def _granted(self, ask: Callable[[Callable[[Verdict], None]], None]) -> None:
+    async def _granted(self, engine: DataPath, action: actions.Action) -> None:
         answers: list[Verdict] = []
-        ask(answers.append)
+        engine.command(action, answers.append)
         await self.until(lambda: answers, "an operator's answer")
         assert answers[0].ok, answers[0].reason
 
     async def promote(self, name: str) -> None:
         """Make the node primary, with a client that takes the place of any earlier one."""
-        await self._granted(partial(self.engines[name].promote, PromoteRequest()))
+        await self._granted(self.engines[name], actions.Promote(PromoteRequest()))
         ours, theirs = socket.socketpair()
         for sock in (ours, theirs):
             sock.setblocking(False)
@@ -441,12 +441,12 @@ class RecordedPair:
     async def demote(self, name: str) -> None:
         """Close the client, and make the node secondary."""
         self._close_client()
-        await self._granted(partial(self.engines[name].demote, True))
+        await self._granted(self.engines[name], actions.Demote(True))
 
     async def stop(self, name: str) -> None:
         """A clean stop of a secondary, in the steps of `ServedVolume.stop`."""
         engine, store = self.engines.pop(name), self.stores.pop(name)
-        await self._granted(engine.leave)
+        await self._granted(engine, actions.Leave())
         engine.drop_peer(_OTHER[name], "this node is stopping")
         closed: list[bool] = []
         engine.last_commit(lambda: closed.append(True))

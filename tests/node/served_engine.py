@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from nbdserver.connection import Connection
@@ -14,6 +13,7 @@ from nbdserver.disk.ring import open_ring
 from nbdserver.export import ExportInfo
 from nbdserver.limits import Limits
 from nbdserver.terms import ReplyStyle, Terms
+from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -66,15 +66,14 @@ class ServedEngine:
     ) -> ServedEngine:
         """Without `ring`, all disk work passes the blocking methods of `Backing`."""
         served = cls(folder, direct=direct, ring=ring)
-        engine = served.engine
-        assert (await served._asked(engine.adopt)).ok
-        verdict = await served._asked(lambda answer: engine.promote(PromoteRequest(), answer))
+        assert (await served.ask(actions.Adopt())).ok
+        verdict = await served.ask(actions.Promote(PromoteRequest()))
         assert verdict.ok, verdict
         return served
 
-    async def _asked(self, ask: Callable[[Callable[[Verdict], None]], None]) -> Verdict:
+    async def ask(self, action: actions.Action) -> Verdict:
         answered: asyncio.Future[Verdict] = self.loop.create_future()
-        ask(answered.set_result)
+        self.engine.command(action, answered.set_result)
         return await answered
 
     def client(self, terms: Terms = STRUCTURED) -> LoopClient:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core import actions
 from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowthJob, Step
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
@@ -61,7 +62,7 @@ def order(node: Node, wanted: GrowOrder) -> list[Verdict]:
             if named.name in wanted.overwrite:
                 old = named.data.old_sectors
                 old.update({at: True for at in old if at < wanted.size_bytes})
-        node.core.grow(number, wanted)
+        node.core.command(number, actions.Grow(wanted))
 
     def answered(verdict: Verdict) -> None:
         if verdict.ok and node.core.served_bytes < wanted.size_bytes:

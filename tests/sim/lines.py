@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from repl.core import actions
 from repl.core.model.lineage import Generation, Origin, sole_and_answered
 from repl.core.model.record import VolumeRecord
 from repl.core.model.verdict import Verdict
@@ -262,7 +263,7 @@ class Lines:
                 self.granted += 1
                 self._confirmed(order)
 
-        node.admin(lambda number: node.core.resolve(number, keep.name), answered)
+        node.command(actions.Resolve(keep.name), answered)
         return verdicts
 
     def _confirmed(self, order: _Order) -> None:

@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
+from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, FailoverPolicy, PacemakerRequest, RegisterRequest
 from repl.core.model.outbox import Outbox
@@ -375,7 +376,7 @@ class Node:
         def leave(number: int) -> None:
             self.core.set_clients(["client"] * self.client_port.client_count)
             self.client_port.on_stopping()
-            self.core.leave(number)
+            self.core.command(number, actions.Leave())
 
         self.admin(leave, left)
         self.later(LEAVE_TIMEOUT_S, lambda: left(None))
@@ -611,6 +612,12 @@ class Node:
         self._answers[number] = answer
         self.backlog.unless_frozen(lambda: self.turn(lambda: ask(number)))
 
+    def command(
+        self, action: actions.Action, answer: Callable[[Verdict], None] = lambda _verdict: None
+    ) -> None:
+        """Give the core an action; the verdict comes to `answer`."""
+        self.admin(lambda number: self.core.command(number, action), answer)
+
     def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
         """`replctl promote`. The worker repeats a forced one that etcd has not recorded yet.
 
@@ -642,7 +649,7 @@ class Node:
 
         def ask(number: int) -> None:
             if request.lose_data and not self.core.is_primary:
-                verdict = self.core.judge_data_loss()
+                verdict = self.core.query(queries.judge_data_loss)
                 if not verdict.ok:
                     self.core.state.answer(number, verdict)
                     return
@@ -653,7 +660,7 @@ class Node:
                 self.vouched_truly = self.world.may_vouch(self)
                 if request.peer_dead:
                     self.world.gave_word(self.world.other(self))
-            self.core.promote(number, request)
+            self.core.command(number, actions.Promote(request))
 
         def answered(verdict: Verdict) -> None:
             if not verdict.ok and self.request is request:
@@ -672,18 +679,17 @@ class Node:
         """`replctl demote`."""
         self.note(Event.DEMOTE)
         self.was_demoted = True
-        options = {"drop_clients": drop_clients, "hand_over_by": hand_over_by}
-        self.admin(lambda number: self.core.demote(number, **options), answer)
+        self.command(actions.Demote(drop_clients, hand_over_by), answer)
 
     def pause_failover(self, paused: bool, answer: Callable[[Verdict], None]) -> None:
         """`replctl failover pause` or `resume`."""
         self.say(f"failover {'pause' if paused else 'resume'}")
-        self.admin(lambda number: self.core.pause_failover(number, paused, "uid 0"), answer)
+        self.command(actions.PauseFailover(paused, "uid 0"), answer)
 
     def adopt(self, answer: Callable[[Verdict], None]) -> None:
         """`replctl volume adopt`."""
         self.note(Event.ADOPT)
-        self.admin(self.core.adopt, answer)
+        self.command(actions.Adopt(), answer)
 
     def disconnect(self) -> None:
         """`replctl disconnect`."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from repl.core import queries
 from repl.core.membership import replacement
 from repl.core.membership.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
@@ -158,12 +159,12 @@ class Operators:
 
     def _discard(self, node: Node) -> None:
         """`volume adopt --discard`, after a demotion where that is needed."""
-        verdict = node.core.judge_discard()
+        verdict = node.core.query(queries.judge_discard)
         if verdict.code == "ADOPT_PRIMARY":
             node.demote(lambda _verdict: None)
         elif not verdict.ok:
             node.say(f"its copy is not discarded: {verdict.reason}")
-        elif node.core.handover_peer():
+        elif node.core.query(queries.handover_peer):
             self._world.compare_all(node)
         else:
             node.say("its copy is discarded by an operator")

@@ -64,6 +64,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import repl
+from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
@@ -486,7 +487,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "intents": lambda node: str(node.core.maps.intents.count),
     "dirty": lambda node: str(node.core.maps.dirty[node.peer].set_bytes),
     "shows-differing": lambda node: str(
-        node.core.split_brain_status().get("differing_bytes_at_most")
+        node.core.query(queries.split_brain).get("differing_bytes_at_most")
     ),
 }
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from repl.core import actions, queries
 from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.membership.promotion import PromoteRequest
@@ -506,16 +507,19 @@ class World:
             self.continued.add((node.name, question.generation_id))
         node.say("continue")
         node.note(Event.CONTINUE)
-        node.admin(lambda number: node.core.continue_degraded(number, "uid 0"), answer)
+        node.command(actions.Continue("uid 0"), answer)
 
     def compare_all(self, node: Node) -> None:
         """`replctl resync --full` on a node whose copy may be the target."""
         core = node.core
-        if not node.stopping and core.judge_full_resync(node.peer) is FullResyncMethod.INVALIDATE:
+        if (
+            not node.stopping
+            and core.query(queries.judge_full_resync, node.peer) is FullResyncMethod.INVALIDATE
+        ):
             self.fault(node.name, "resync --full")
             node.note(Event.COMPARE)
-            node.admin(
-                lambda number: core.start_full_resync(number, node.peer, "uid 0"),
+            node.command(
+                actions.StartFullResync(node.peer, "uid 0"),
                 lambda _verdict: None,
             )
 

@@ -441,10 +441,12 @@ class SplitBrain:
         self._peer.drop(f"{peer_name} discarded its changes and repeats the handshake")
 
 
-def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str) -> None:
+def resolve(
+    volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, keep: str, cut_by: str
+) -> None:
     """Resolve a split-brain in favour of node `keep`. The verdict comes under `number`.
 
-    `splits` are the open split-brains, by peer name.
+    `splits` are the open split-brains, by peer name. `cut_by` is as for `not_split`.
     """
     if keep != volume.node and keep not in volume.peers:
         known = ", ".join((volume.node, *volume.peers))
@@ -460,7 +462,7 @@ def resolve(volume: VolumeState, splits: Mapping[str, SplitBrain], number: int, 
         if peer.name in splits:
             splits[peer.name].resolve(number, keep == volume.node)
             return
-    volume.answer(number, not_split(volume, peers))
+    volume.answer(number, not_split(volume, peers, cut_by))
 
 
 def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdict:

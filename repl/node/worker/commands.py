@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from repl.api.usage import dropping
+from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.node.clock import volume_now_s
@@ -47,30 +48,34 @@ async def promote(data_path: DataPath, args: Args) -> Verdict:
     # respond, so wait at least that long.
     timeouts = data_path.volume.timeouts
     timeout_s = max(timeouts.peer_timeout_s, min(timeouts.meeting_s, REVALIDATION_S_MAX))
-    timeout_s = max(timeout_s, data_path.volume.lease_s) + HANDSHAKE_MARGIN_S
+    timeout_s = max(timeout_s, data_path.volume.query(queries.lease_s)) + HANDSHAKE_MARGIN_S
     if request.peer_dead or request.lose_data:
-        timeout_s += data_path.volume.forced_wait_s
-    before = data_path.demotions_requested, data_path.volume.handshakes_decided
+        timeout_s += data_path.volume.query(queries.forced_wait_s)
+    before = data_path.demotions_requested, data_path.volume.query(queries.handshakes_decided)
 
     def is_current() -> bool:
         # A new handshake disproves `peer_dead`, even if that connection is lost again.
         demotions, meetings = before
         if data_path.demotions_requested != demotions or not wanted(args)():
             return False
-        return not request.peer_dead or data_path.volume.handshakes_decided == meetings
+        return (
+            not request.peer_dead or data_path.volume.query(queries.handshakes_decided) == meetings
+        )
 
     if (request.peer_dead or request.lose_data) and not data_path.volume.is_primary:
         await _probe_peers(data_path, is_current)
         if not is_current():
             raise _overtaken(data_path)
     if request.lose_data and not data_path.volume.is_primary:
-        require_granted(f"Cannot promote {here(data_path)}", data_path.volume.judge_data_loss())
+        require_granted(
+            f"Cannot promote {here(data_path)}", data_path.volume.query(queries.judge_data_loss)
+        )
 
     def is_transient(code: str) -> bool:
-        return code in TRANSIENT_CODES or data_path.volume.awaits_handshake(code)
+        return code in TRANSIENT_CODES or data_path.volume.query(queries.awaits_handshake, code)
 
     verdict = await ask_with_retries(
-        lambda answer: data_path.promote(request, answer), timeout_s, is_current, is_transient
+        partial(data_path.command, actions.Promote(request)), timeout_s, is_current, is_transient
     )
     return require_granted(f"Cannot promote {here(data_path)}", verdict)
 
@@ -118,7 +123,7 @@ async def demote(data_path: DataPath, args: Args) -> Verdict:
     # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from
     # clients that have disconnected. They are never acknowledged, so they need no permit.
     by = (giver(args) or "a switch")[:200] if args.get("hand_over") else ""
-    verdict = await ask(lambda answer: data_path.demote(True, answer, by))
+    verdict = await ask(partial(data_path.command, actions.Demote(True, by)))
     return require_granted(f"Cannot demote {here(data_path)}", verdict)
 
 
@@ -128,52 +133,44 @@ def _holders(count: int) -> str:
 
 async def continue_degraded(data_path: DataPath, args: Args) -> Verdict:
     """Permit a frozen primary to continue degraded, without its peer."""
-    volume, by = data_path.volume, giver(args)
-    verdict = await ask(
-        lambda answer: data_path.ask(lambda n: volume.continue_degraded(n, by), answer)
-    )
+    verdict = await ask(partial(data_path.command, actions.Continue(giver(args))))
     return require_granted(f"Cannot continue {here(data_path)}", verdict)
 
 
 async def pause_failover(paused: bool, data_path: DataPath, args: Args) -> Verdict:
     """Pause or resume automatic failover of the volume, on both nodes."""
     volume, by = data_path.volume, giver(args)
-    verdict = await ask(
-        lambda answer: data_path.ask(lambda n: volume.pause_failover(n, paused, by), answer)
-    )
+    verdict = await ask(partial(data_path.command, actions.PauseFailover(paused, by)))
     verb = "pause" if paused else "resume"
     return require_granted(f"Cannot {verb} the failover of {volume.name}", verdict)
 
 
-def send_notice(data_path: DataPath, args: Args) -> None:
+async def send_notice(data_path: DataPath, args: Args) -> None:
     """Send `text` to the supervisor of `peer`. Raises Refused."""
-    refusal = data_path.send_notice(args["peer"], args["text"])
-    if refusal is not None:
-        require_granted(f"Cannot reach {args['peer']} about {data_path.volume.name}", refusal)
+    verdict = await ask(partial(data_path.command, actions.SendNotice(args["peer"], args["text"])))
+    require_granted(f"Cannot reach {args['peer']} about {data_path.volume.name}", verdict)
 
 
 async def resolve(data_path: DataPath, args: Args) -> Verdict:
     """Resolve a split-brain in favour of the replica on the node `keep`."""
     keep = str(args.get("keep"))
     verdict = await ask_with_retries(
-        lambda answer: data_path.ask(lambda number: data_path.volume.resolve(number, keep), answer),
+        partial(data_path.command, actions.Resolve(keep, str(args.get("cut_by") or ""))),
         is_current=wanted(args),
     )
-    cut_by = str(args.get("cut_by") or "")
-    if verdict.code == "NOT_SPLIT" and cut_by:
-        # The core does not know that an operator disconnected the peer. Add that to the reason.
-        verdict = data_path.volume.explain_not_split(cut_by)
     return require_granted(f"Cannot resolve the split-brain of {data_path.volume.name}", verdict)
 
 
 async def adopt(data_path: DataPath) -> Verdict:
     """Declare the local replica to be the volume's data."""
-    return require_granted(f"Cannot adopt {here(data_path)}", await ask(data_path.adopt))
+    return require_granted(
+        f"Cannot adopt {here(data_path)}", await ask(partial(data_path.command, actions.Adopt()))
+    )
 
 
 def check_discard(data_path: DataPath) -> None:
     """Raise Refused unless the core allows the local replica to be discarded."""
-    verdict = data_path.volume.judge_discard()
+    verdict = data_path.volume.query(queries.judge_discard)
     primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
     require_granted(f"Cannot discard the replica of {here(data_path)}{primary}", verdict)
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from nbdserver.connection import Connection
 from repl.config import kinds
+from repl.core import actions
 from repl.core.model.growth import GrowOrder
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -50,7 +51,9 @@ class GrowCommand:
     async def stop(self) -> dict[str, Any]:
         """Stop a grow that is still checking. Raises ReplError."""
         volume = self._data_path.volume
-        verdict = await commands.ask(lambda answer: self._data_path.ask(volume.stop_grow, answer))
+        verdict = await commands.ask(
+            lambda answer: self._data_path.command(actions.StopGrow(), answer)
+        )
         commands.require_granted(f"Cannot stop a grow of {volume.name}", verdict)
         return {"reason": verdict.reason}
 
@@ -58,7 +61,7 @@ class GrowCommand:
         data_path, loop = self._data_path, asyncio.get_running_loop()
 
         def ask(answer: commands.Answer) -> None:
-            data_path.ask(lambda number: data_path.volume.grow(number, order), answer)
+            data_path.command(actions.Grow(order), answer)
 
         task = loop.create_task(commands.ask_with_retries(ask))
         task.add_done_callback(lambda _: loop.call_later(KEPT_S, self._forget, order, task))

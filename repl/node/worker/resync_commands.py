@@ -6,10 +6,12 @@ throttled and whether a comparison is safe.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from repl.core import actions, queries
 from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX, ThrottleSettings
 from repl.core.model.verdict import Verdict, granted
@@ -38,17 +40,17 @@ def throttle_settings_of(volume: Mapping[str, Any]) -> ThrottleSettings:
 async def pause(data_path: DataPath, args: Args) -> Verdict:
     """Pause the volume's resyncs. If they are already paused, keep the recorded caller and time."""
     volume = data_path.volume
-    throttle_settings = volume.throttle_settings
+    throttle_settings = volume.query(queries.throttle_settings)
     if not throttle_settings.paused:
         throttle_settings = ThrottleSettings(
-            True, throttle_settings.rate_bytes_per_s, giver(args), volume.wall_clock_s
+            True, throttle_settings.rate_bytes_per_s, giver(args), int(time.time())
         )
     return await _set_throttle(data_path, throttle_settings)
 
 
 async def resume(data_path: DataPath, args: Args) -> Verdict:
     """Resume the volume's resyncs."""
-    throttle_settings = data_path.volume.throttle_settings
+    throttle_settings = data_path.volume.query(queries.throttle_settings)
     return await _set_throttle(
         data_path, replace(throttle_settings, paused=False, by=giver(args), since_s=0)
     )
@@ -63,7 +65,7 @@ async def limit(data_path: DataPath, args: Args) -> Verdict:
             f"it must be 0 (none) to {RATE_BYTES_PER_S_MAX}",
             f"replctl resync {volume.name} limit 100MB/s",
         )
-    throttle_settings = volume.throttle_settings
+    throttle_settings = volume.query(queries.throttle_settings)
     by = throttle_settings.by if throttle_settings.paused else giver(args)
     return await _set_throttle(data_path, replace(throttle_settings, rate_bytes_per_s=rate, by=by))
 
@@ -84,19 +86,17 @@ async def compare(data_path: DataPath, args: Args) -> FullResyncMethod | Verdict
         )
 
     def look(answer: Answer) -> None:
-        found = volume.judge_full_resync(source)
+        found = volume.query(queries.judge_full_resync, source)
         answer(granted(found.name) if isinstance(found, FullResyncMethod) else found)
 
     verdict = require_granted(f"{what} with {source}'s", await ask_with_retries(look))
     if verdict.reason == FullResyncMethod.RESET.name:
         return FullResyncMethod.RESET
 
-    def command(number: int) -> None:
-        # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
-        data_path.forget_cached()
-        volume.start_full_resync(number, source, giver(args))
-
-    return require_granted(what, await ask(lambda answer: data_path.ask(command, answer)))
+    # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
+    data_path.forget_cached()
+    command = actions.StartFullResync(source, giver(args))
+    return require_granted(what, await ask(lambda answer: data_path.command(command, answer)))
 
 
 async def hand_over_to_peer(data_path: DataPath, by: str) -> None:
@@ -105,14 +105,12 @@ async def hand_over_to_peer(data_path: DataPath, by: str) -> None:
     Raises `Refused` if the peer does not prove that it has every write on stable storage.
     """
     volume = data_path.volume
-    peer = volume.handover_peer()
+    peer = volume.query(queries.handover_peer)
     if not peer:
         return
 
-    def command(number: int) -> None:
-        volume.start_full_resync(number, peer, by)
-
-    verdict = await ask_with_retries(lambda answer: data_path.ask(command, answer))
+    command = actions.StartFullResync(peer, by)
+    verdict = await ask_with_retries(lambda answer: data_path.command(command, answer))
     if not verdict.ok:
         verdict = replace(verdict, next_step=f"replctl wait {volume.name} --for in-sync")
     require_granted(f"Cannot discard the replica of {here(data_path)}", verdict)
@@ -126,10 +124,6 @@ RESYNC_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[Verdict
 
 
 async def _set_throttle(data_path: DataPath, throttle_settings: ThrottleSettings) -> Verdict:
-    volume = data_path.volume
-
-    def command(number: int) -> None:
-        volume.set_throttle(number, throttle_settings)
-
-    verdict = await ask(lambda answer: data_path.ask(command, answer))
+    command = actions.SetThrottle(throttle_settings)
+    verdict = await ask(lambda answer: data_path.command(command, answer))
     return require_granted(f"Cannot throttle the resyncs of {here(data_path)}", verdict)

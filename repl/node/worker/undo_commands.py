@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from repl.core import queries
 from repl.core.model.undo import Room
 from repl.core.model.verdict import operator
 from repl.node.worker.commands import Args, giver, here
@@ -36,7 +37,9 @@ async def request(data_path: DataPath, store: Store, verb: str, args: Args) -> d
     if verb == "undo-delete":
         await _delete(data_path, store, args["number"], giver(args))
     volume, area = data_path.volume, store.undo
-    rooms = volume.undo_rooms | {volume.node: Room(area.room_bytes(), area.has_whole_version)}
+    rooms = volume.query(queries.undo_rooms) | {
+        volume.node: Room(area.room_bytes(), area.has_whole_version)
+    }
     return {
         "volume": volume.name,
         "node": volume.node,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from repl.core.model.differences import RANGES_MAX
+from repl.core import actions, queries
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
 from repl.core.verify.orders import Order
 from repl.node.worker.commands import (
@@ -56,7 +56,7 @@ async def _order(data_path: DataPath, args: Args, source: str) -> dict[str, Any]
         by=giver(args),
     )
     verdict = await ask_with_retries(
-        lambda answer: data_path.ask(lambda n: volume.verification.start(n, order), answer),
+        lambda answer: data_path.command(actions.StartVerify(order), answer),
         is_current=wanted(args),
     )
     require_granted(f"Cannot {'repair' if source else 'verify'} {volume.name}", verdict)
@@ -73,8 +73,7 @@ def _number(args: Args, key: str) -> int:
 
 async def stop(data_path: DataPath, args: Args) -> dict[str, Any]:
     """Stop the verify or repair that is running."""
-    verification, by = data_path.volume.verification, giver(args)
-    verdict = await ask(lambda answer: data_path.ask(lambda n: verification.stop(n, by), answer))
+    verdict = await ask(lambda answer: data_path.command(actions.StopVerify(giver(args)), answer))
     return await show(data_path, args) | {"reason": verdict.reason}
 
 
@@ -82,7 +81,7 @@ async def show(data_path: DataPath, _args: Args) -> dict[str, Any]:
     """Return the findings, once this node has stored them."""
     while data_path.verify_host.is_storing:
         await asyncio.sleep(STORE_STEP_S)
-    return {"verify": data_path.volume.verification.status(RANGES_MAX)}
+    return {"verify": data_path.volume.query(queries.findings)}
 
 
 VERIFY_COMMANDS: Final[Mapping[str, Callable[[DataPath, Args], Awaitable[dict[str, Any]]]]] = {

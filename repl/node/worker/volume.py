@@ -22,6 +22,7 @@ from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.api.usage import dropping
+from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.fitness import SUPERVISOR_SILENT, Ailment
 from repl.core.model.liveness import LinkAdvice
@@ -189,8 +190,8 @@ class ServedVolume:
         rate = settings.volume.resync_rate_bytes_max
         if self._engine is not None and rate != before.volume.resync_rate_bytes_max:
             core = self._engine.volume
-            throttle = replace(core.throttle_settings, rate_bytes_per_s=rate)
-            self._engine.ask(lambda number: core.set_throttle(number, throttle), lambda _: None)
+            throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
+            self._engine.command(actions.SetThrottle(throttle))
 
     def _set_timeouts(self, timeouts: Timeouts) -> None:
         if self._engine is not None:
@@ -248,7 +249,7 @@ class ServedVolume:
         # Refresh the client list, which `DataPath` updates only once a tick. It decides whether the
         # primary role is resumed after a restart.
         engine.volume.set_clients(names or (["its services"] if resume else []))
-        engine.leave(lambda verdict: _resolve(left, verdict))
+        engine.command(actions.Leave(), lambda verdict: _resolve(left, verdict))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
         engine.abandon_clients()
@@ -409,12 +410,12 @@ class ServedVolume:
             assert self._store is not None
             return await undo_commands.request(engine, self._store, verb, args)
         if verb == "notice":
-            commands.send_notice(engine, args)
+            await commands.send_notice(engine, args)
             return {}
         if verb == "resync-full":
             return await self._compare(engine, args)
         if verb == "splitbrain":
-            return engine.volume.split_brain_status(self._cut_by)
+            return engine.volume.query(queries.split_brain, self._cut_by)
         if verb in ("connect", "disconnect"):
             return self._switch_link(engine, verb == "connect", commands.giver(args))
         assert verb == "metadata-dump", verb
@@ -429,8 +430,7 @@ class ServedVolume:
         self._emit("FULL_COMPARISON_ORDERED", text, peer=source, by=by)
         self._reopen(discard=True, in_contact=True)
         assert self._engine is not None
-        self._engine.volume.keep_version(Cause.FULL_RESYNC)
-        self._engine.run()
+        self._engine.command(actions.KeepVersion(Cause.FULL_RESYNC))
         return {"reason": text, "volume": self.status()}
 
     def _switch_link(self, engine: DataPath, enabled: bool, by: str) -> dict[str, Any]:

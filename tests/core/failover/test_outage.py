@@ -2,6 +2,7 @@
 
 import pytest
 
+from repl.core import actions
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.membership.promotion import PromoteRequest
 
@@ -17,7 +18,7 @@ def test_forced_promotion_that_is_not_repeated_never_takes_effect(ready):
     beta, verdicts = ready.world.beta, []
     request = PromoteRequest(peer_dead="alpha")
     for _ in range(2):
-        beta.admin(lambda number: beta.core.promote(number, request), verdicts.append)
+        beta.command(actions.Promote(request), verdicts.append)
         ready.play("run 12s", "expect not beta role primary")
     assert [verdict.code for verdict in verdicts] == ["PROMOTE_UNRECORDED"] * 2
 

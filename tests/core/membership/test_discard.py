@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from repl.core import queries
 from repl.core.membership.adopt import _may_be_last_replica
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
@@ -14,7 +15,7 @@ from tests.core.split_pairs import resolve, split, until
 def may_be_last_copy(volume: Volume) -> bool:
     last = _may_be_last_replica(volume.state, volume.parts.splits.values())
     code = "ADOPT_PRIMARY" if volume.is_primary else "ADOPT_LAST_COPY" if last else ""
-    verdict = volume.judge_discard()
+    verdict = volume.query(queries.judge_discard)
     assert (verdict.ok, verdict.code) == (not code, code)
     return last
 
@@ -62,4 +63,4 @@ def test_a_copy_that_was_chosen_to_be_kept_is_never_discarded() -> None:
     [("established-secondary", "alpha"), ("down", ""), ("target", ""), ("split-brain", "")],
 )
 def test_only_a_valid_replica_with_a_peer_in_sync_hands_over_first(stage: str, peer: str) -> None:
-    assert at(stage).volume.handover_peer() == peer
+    assert at(stage).volume.query(queries.handover_peer) == peer

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from repl.core import queries
 from repl.core.membership.divergence import (
     CLIENT_NAME_MAX,
     CLIENTS_SENT,
@@ -29,7 +30,7 @@ def connected(pair: Pair) -> Pair:
 
 def shown(node: Node) -> dict[str, Any]:
     """The object as a client reads it: through strict JSON."""
-    read: dict[str, Any] = json.loads(json.dumps(node.volume.split_brain_status()))
+    read: dict[str, Any] = json.loads(json.dumps(node.volume.query(queries.split_brain)))
     assert read["split_brain"]
     return read
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from repl.core import actions, queries
 from repl.core.membership import full_resync
 from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.membership.promotion import PromoteRequest
@@ -25,7 +26,7 @@ from tests.core.pair_of_cores import (
 
 
 def judged(node: Node) -> FullResyncMethod | Verdict:
-    return node.volume.judge_full_resync(node.peer_name)
+    return node.volume.query(queries.judge_full_resync, node.peer_name)
 
 
 def refused(node: Node) -> str:
@@ -38,7 +39,7 @@ def refused(node: Node) -> str:
 def order(node: Node) -> int:
     """Give the order; the node stands back first, and nothing moves yet."""
     assert judged(node) is FullResyncMethod.INVALIDATE
-    return node.ask(lambda n: node.volume.start_full_resync(n, node.peer_name, "uid 0"))
+    return node.ask(actions.StartFullResync(node.peer_name, "uid 0"))
 
 
 def carried_out(node: Node) -> None:
@@ -370,7 +371,7 @@ def test_a_split_brain_is_for_a_person_to_resolve() -> None:
 
 def test_an_unknown_peer_and_a_busy_volume_are_refused() -> None:
     pair = established_pair()
-    verdict = pair.beta.volume.judge_full_resync("gamma")
+    verdict = pair.beta.volume.query(queries.judge_full_resync, "gamma")
     assert isinstance(verdict, Verdict) and verdict.code == "NO_SUCH_PEER"
     assert refused(at("greeting").other) == "VOLUME_BUSY"
 

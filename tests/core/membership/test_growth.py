@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from repl.core import actions
 from repl.core.model.growth import NOT_BLANK, GrowOrder, Step
 from repl.core.model.states import Phase
 from tests.sim import growth_work
@@ -91,7 +92,7 @@ def test_no_confirmation_is_asked_for_while_a_node_lacks_room(world: World) -> N
 def test_either_node_stops_the_check(world: World, name: str) -> None:
     node, verdicts = world.nodes[name], order(world.alpha, GrowOrder(GROWN_BYTES))
     until(world, lambda: step_of(world.beta) is Step.CHECK)
-    node.admin(node.core.stop_grow, verdicts.append)
+    node.command(actions.StopGrow(), verdicts.append)
     until(world, lambda: len(verdicts) == 2)
     assert [verdict.code for verdict in verdicts] == ["", "GROW_INCOMPLETE"]
     assert all(each.core.size_bytes == FIRST_BYTES for each in world.nodes.values())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from repl.core import actions
 from repl.core.model.states import Task
 from repl.core.wire import Type
 from tests.core.pair_of_cores import Node, Pair, data, established_pair
@@ -40,7 +41,7 @@ def test_a_copy_is_given_up_amid_a_promotion_only_when_the_primary_goes_on_witho
     alpha, beta = pair.nodes
     # The end of a join may end what beta has agreed to, before the promotion has begun.
     beta.begin_turn().state.end_agreement(beta.peer_state)
-    number = beta.ask(lambda n: beta.volume.start_full_resync(n, "alpha", "uid 0"))
+    number = beta.ask(actions.StartFullResync("alpha", "uid 0"))
     pair.run()
     alpha.hold_commits = alpha.hold_syncs = False
     pair.run()

@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from repl.core import actions
 from repl.core.membership.permits import SHOWN_MAX, AskOperator, Manual, PermitRequest
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
@@ -34,7 +35,7 @@ def frozen_pair() -> tuple[Pair, str]:
 
 
 def go_on(node: Node, by: str = "uid 0") -> int:
-    number = node.ask(lambda n: node.volume.continue_degraded(n, by))
+    number = node.ask(actions.Continue(by))
     node.pair.run()
     return number
 
@@ -192,7 +193,7 @@ def test_a_peer_whose_copy_is_incomplete_is_evidence_enough() -> None:
 
 def test_a_frozen_primary_can_be_demoted_and_acknowledges_nothing_by_that() -> None:
     pair, op = frozen_pair()
-    number = pair.alpha.ask(lambda n: pair.alpha.volume.demote(n, drop_clients=True))
+    number = pair.alpha.ask(actions.Demote(drop_clients=True))
     pair.advance(3.0)
     assert pair.alpha.answers[number].ok
     assert not pair.alpha.volume.is_primary
@@ -211,7 +212,7 @@ def test_a_frozen_primary_can_be_stopped() -> None:
 
 def test_a_failed_disk_ends_the_freeze() -> None:
     pair, _ = frozen_pair()
-    waiting = pair.alpha.ask(lambda n: pair.alpha.volume.continue_degraded(n, "uid 0"))
+    waiting = pair.alpha.ask(actions.Continue("uid 0"))
     pair.alpha.begin_turn().disk_failed("test")
     pair.run()
     assert pair.alpha.volume.parts.permits.question is None
@@ -234,7 +235,7 @@ def test_nothing_is_continued_where_nothing_waits() -> None:
 def test_two_permits_at_once_are_one_too_many() -> None:
     pair, _ = frozen_pair()
     pair.alpha.hold_syncs = True
-    first = pair.alpha.ask(lambda n: pair.alpha.volume.continue_degraded(n, "uid 0"))
+    first = pair.alpha.ask(actions.Continue("uid 0"))
     pair.run()
     second = go_on(pair.alpha)
     assert pair.alpha.answers[second].code == "VOLUME_BUSY"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest, judge
 from repl.core.model.record import PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
@@ -75,7 +76,7 @@ def test_the_only_whole_copy_is_promoted_while_a_new_disk_is_filled_from_it() ->
 
 def test_the_only_whole_copy_is_promoted_while_an_incomplete_member_is_mended_from_it() -> None:
     pair = established_pair(primary=False)
-    number = pair.beta.ask(lambda n: pair.beta.volume.start_full_resync(n, "alpha", ""))
+    number = pair.beta.ask(actions.StartFullResync("alpha", ""))
     pair.run()
     assert pair.beta.answers[number].ok
     pair.alpha.hold_copies = True
@@ -368,8 +369,8 @@ def test_a_release_is_void_once_its_giver_shows_a_history_that_was_cut() -> None
 
 def test_data_loss_is_refused_only_beside_a_connected_up_to_date_primary() -> None:
     beta = at("established-secondary")
-    assert beta.volume.judge_data_loss().code == "PROMOTE_PEER_REFUSED"
-    assert beta.other.volume.judge_data_loss().ok
+    assert beta.volume.query(queries.judge_data_loss).code == "PROMOTE_PEER_REFUSED"
+    assert beta.other.volume.query(queries.judge_data_loss).ok
     beta.pair.cut()
     beta.pair.run()
-    assert beta.volume.judge_data_loss().ok
+    assert beta.volume.query(queries.judge_data_loss).ok

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from repl.core import queries
 from repl.core.membership.splitbrain import DISCARDED_KEPT, STEPS, Step
 from repl.core.model.states import Phase
 from repl.core.wire import Type
@@ -99,7 +100,7 @@ def test_a_forced_stale_copy_is_compared_wholly() -> None:
     demoted(pair.alpha)
     pair.connect()
     pair.run()
-    found = pair.alpha.volume.split_brain_status()
+    found = pair.alpha.volume.query(queries.split_brain)
     assert not found["differing_known_from_maps"]
     assert found["differing_bytes_at_most"] == pair.alpha.volume.size_bytes
     resolve(pair.alpha, "beta")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from repl.core import queries
 from repl.core.membership.splitbrain import not_split
 from repl.core.model.states import Phase
 from repl.core.wire import PeerError, Type, encode_body
@@ -206,7 +207,7 @@ def test_a_volume_that_is_not_split_refuses_with_the_way_on(stage: str, keep: st
     assert verdict.code in ("NOT_SPLIT", "VOLUME_BUSY"), verdict
     assert verdict.reason and verdict.next_step
     assert (verdict.code == "VOLUME_BUSY") == (node.peer_state.phase is Phase.HANDSHAKE)
-    shown = node.volume.split_brain_status()
+    shown = node.volume.query(queries.split_brain)
     assert not shown["split_brain"] and shown["why"] == verdict.reason
 
 

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.core import actions
 from repl.core.model.states import Phase
 from repl.core.model.throttle import (
     BURST_S,
@@ -113,7 +114,7 @@ def test_a_wish_of_no_meaning_is_the_peers_error(odd: dict[str, object]) -> None
 
 
 def order(node: Node, throttle_settings: ThrottleSettings) -> str:
-    number = node.ask(lambda n: node.volume.set_throttle(n, throttle_settings))
+    number = node.ask(actions.SetThrottle(throttle_settings))
     node.pair.run()
     assert node.answers[number].ok
     return node.answers[number].reason

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from repl.core import actions
 from repl.core.model.findings import RunState
 from repl.core.model.verdict import Verdict
 from repl.core.verify.orders import Order
@@ -60,7 +61,7 @@ class Rig:
     def order(self, node: Node, order: Order) -> Verdict:
         verdicts: list[Verdict] = []
         while not verdicts or verdicts[-1].code == "VOLUME_BUSY":
-            node.admin(lambda n: node.core.verification.start(n, order), verdicts.append)
+            node.command(actions.StartVerify(order), verdicts.append)
             self.run(0.0001)
         return verdicts[-1]
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from repl.core import actions, queries
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.node.worker import commands
@@ -26,24 +27,14 @@ class CoreWithAnswers:
     name, node, is_primary = "r0", "alpha", True
     peer_names: tuple[str, ...] = ()
     timeouts = Timeouts(peer_timeout_s=0.2)
-    lease_s = forced_wait_s = 0.0
 
     def __init__(self, verdicts: list[Verdict]) -> None:
         self.verdicts = verdicts
-        self.asked: list[Any] = []
+        self.asked: list[actions.Action] = []
         self.handshakes_decided = 0
 
-    def awaits_handshake(self, code: str) -> bool:
-        return False
-
-    def continue_degraded(self, number: int, by: str) -> None:
-        self.asked.append(by)
-
-    def pause_failover(self, number: int, paused: bool, by: str) -> None:
-        self.asked.append(paused)
-
-    def resolve(self, number: int, keep: str) -> None:
-        self.asked.append(keep)
+    def query(self, read: Callable[..., Any], *_arguments: str) -> Any:
+        return self.handshakes_decided if read is queries.handshakes_decided else 0
 
 
 class EngineWithAnswers:
@@ -58,16 +49,8 @@ class EngineWithAnswers:
         verdicts = self.volume.verdicts
         return verdicts.pop(0) if len(verdicts) > 1 else verdicts[0]
 
-    def ask(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
-        ask(1)
-        answer(self._next())
-
-    def promote(self, request: object, answer: Callable[[Verdict], None]) -> None:
-        self.volume.asked.append(request)
-        answer(self._next())
-
-    def demote(self, drop_clients: bool, answer: Callable[[Verdict], None], _by: str) -> None:
-        self.volume.asked.append(drop_clients)
+    def command(self, action: actions.Action, answer: Callable[[Verdict], None]) -> None:
+        self.volume.asked.append(action)
         answer(self._next())
 
 
@@ -200,7 +183,7 @@ def test_a_reachable_primary_is_not_discarded_for_another_replica() -> None:
     engine = EngineWithAnswers(granted("promoted"))
     engine.volume.is_primary, engine.volume.peer_names = False, beta.volume.peer_names
     engine.volume.probe_peer = beta.volume.probe_peer
-    engine.volume.judge_data_loss = beta.volume.judge_data_loss
+    engine.volume.query = beta.volume.query
     engine.run = beta.pair.run
     with pytest.raises(Refused) as caught:
         carried_out("promote", engine, lose_data=True)

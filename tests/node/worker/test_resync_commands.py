@@ -8,6 +8,7 @@ from typing import cast
 
 import pytest
 
+from repl.core import actions, queries
 from repl.core.membership.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -30,9 +31,9 @@ class EngineOfCore:
     def volume(self) -> Volume:
         return self._node.volume
 
-    def ask(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
+    def command(self, action: actions.Action, answer: Callable[[Verdict], None]) -> None:
         self.asked = True
-        number = self._node.ask(ask)
+        number = self._node.ask(action)
         self._meanwhile()
         answer(self._node.answers[number])
 
@@ -75,7 +76,7 @@ def test_a_replica_is_kept_when_its_primary_is_gone_and_nobody_has_noticed() -> 
     assert not pair.beta.metadata.record.inconsistent
     # It has agreed to be left behind, and yet it is the one that has everything.
     assert pair.beta.metadata.record.outdated
-    assert pair.beta.volume.judge_discard().code == "ADOPT_LAST_COPY"
+    assert pair.beta.volume.query(queries.judge_discard).code == "ADOPT_LAST_COPY"
 
 
 @pytest.mark.parametrize("stage", ["idle", "target", "first-copy-target", "split-brain", "refused"])

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from unittest import mock
 
+from repl.core import actions
 from repl.core.model.findings import Findings, RunState
 from repl.core.verify import pieces, sweep
 from repl.core.verify.orders import Order
@@ -95,7 +96,7 @@ def damage(scenario: Scenario, node: Node, values) -> None:
 def _order(node: Node, order: Order) -> None:
     if node.running and not node.stopping:
         node.say(f"verify: {order}")
-        node.admin(lambda number: node.core.verification.start(number, order), lambda _: None)
+        node.command(actions.StartVerify(order), lambda _: None)
 
 
 def _draw_verify(choice: random.Random):
@@ -114,7 +115,7 @@ def verify(scenario: Scenario, node: Node, values) -> None:
 @action("stop-verify", own_seeds=True)
 def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
     if node.running and not node.stopping:
-        node.admin(lambda number: node.core.verification.stop(number, "uid 0"), lambda _: None)
+        node.command(actions.StopVerify("uid 0"), lambda _: None)
 
 
 @action("repair", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)

@@ -39,7 +39,7 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Request, Responder
 from repl.core import wire
-from repl.core.membership.promotion import PromoteRequest
+from repl.core.actions import Action
 from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
@@ -421,13 +421,6 @@ class DataPath:
         self.run()
         self._on_lost(name, reason)
 
-    def send_notice(self, name: str, text: str) -> Verdict | None:
-        """Send a text to the peer's supervisor, or return why that is impossible."""
-        self._now()
-        refusal = self.volume.send_notice(name, text)
-        self.run()
-        return refusal
-
     def set_ailments(self, ailments: list[Ailment]) -> None:
         """Run a turn for what the supervisor has found."""
         self._run_again(lambda: self.volume.set_ailments(ailments))
@@ -440,39 +433,21 @@ class DataPath:
         """Run a turn for Pacemaker's answer."""
         self._run_again(lambda: self.volume.pacemaker_done(view))
 
-    # Operator commands.
+    # Commands.
 
-    def promote(self, request: PromoteRequest, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core to promote this node; call `answer` with the result."""
-        self.ask(lambda number: self.volume.promote(number, request), answer)
-
-    def demote(
-        self, drop_clients: bool, answer: Callable[[Verdict], None], hand_over_by: str = ""
-    ) -> None:
-        """Ask the core to demote this node; call `answer` with the result."""
-        demote = self.volume.demote
-        self.ask(lambda n: demote(n, drop_clients=drop_clients, hand_over_by=hand_over_by), answer)
-
-    def adopt(self, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core to adopt the local replica; call `answer` with the result."""
-        self.ask(self.volume.adopt, answer)
-
-    def leave(self, answer: Callable[[Verdict], None]) -> None:
-        """Ask the core for the handover before a clean stop; call `answer` with the result."""
-        self.ask(self.volume.leave, answer)
+    def command(self, action: Action, answer: Callable[[Verdict], None] | None = None) -> None:
+        """Run a turn for an action, and call `answer` when the core has given its verdict."""
+        self._answer_number += 1
+        if answer is not None:
+            self._answers[self._answer_number] = answer
+        self._now()
+        self.volume.command(self._answer_number, action)
+        self.run()
 
     def last_commit(self, done: Callable[[], None]) -> None:
         """Start the final commit of a clean stop; call `done` when it is durable."""
         self._now()
         self.volume.close(done)
-        self.run()
-
-    def ask(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
-        """Call `ask` with a new command id, and later call `answer` with the core's result."""
-        self._answer_number += 1
-        self._answers[self._answer_number] = answer
-        self._now()
-        ask(self._answer_number)
         self.run()
 
     # The turn.

@@ -14,6 +14,7 @@ import pytest
 from nbdserver import protocol as nbd
 from nbdserver.disk.direct import DirectRefused
 from nbdserver.terms import Terms
+from repl.core import actions
 from repl.store.backing import Backing
 from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write
 from tests.node.served_engine import SIZE_BYTES, ServedEngine
@@ -72,12 +73,12 @@ def test_a_read_that_is_on_the_disk_gets_no_reply_after(
 
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path, direct=True, ring=False)
-        client, engine = served.client(Terms()), served.engine
+        client = served.client()
         monkeypatch.setattr(Backing, "preadv", slow)
         await client.send(read(64 * KIB, 4096))
         await eventually(begun.is_set, "the disk is asked")
         if event == "demotion":
-            assert (await served._asked(lambda answer: engine.demote(True, answer))).ok
+            assert (await served.ask(actions.Demote(True))).ok
         else:
             os.truncate(served.store.backing.path, 0)
             os.truncate(served.store.backing.path, SIZE_BYTES)

@@ -76,7 +76,7 @@ def test_a_handshake_waits_for_the_writes_of_the_last_connection(pair: RecordedP
         pair.connect()
         turns = beta.turns
         await pair.until(lambda: beta.turns > turns + 1, "some turns")
-        assert not beta.volume.is_connected
+        assert not beta.volume.state.peers["alpha"].connected
         disk.holds_writes = False
         await pair.established()
         await written

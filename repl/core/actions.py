@@ -1,0 +1,200 @@
+"""What the core can be told to do, one class for each action. `Volume.command` takes them.
+
+An action only names the part that decides. Its verdict appears in `Outbox.answers`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from repl.core.membership import adopt, full_resync, splitbrain
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import NOTICE_CHARACTERS_MAX
+from repl.core.model.growth import GrowOrder
+from repl.core.model.states import AGREED
+from repl.core.model.throttle import ThrottleSettings
+from repl.core.model.undo import Cause
+from repl.core.model.verdict import granted, refused
+from repl.core.parts import Parts
+from repl.core.resync import throttling
+from repl.core.state import undo
+from repl.core.verify.orders import Order
+
+#: The first version of the peer protocol that carries notices.
+_NOTICES_SINCE: Final = 3
+
+
+class Action(Protocol):
+    def apply(self, parts: Parts, number: int) -> None:
+        """Begin the action, and answer under `number`, now or in a later turn."""
+
+
+# Roles.
+
+
+@dataclass
+class Promote:
+    """On a primary that waits for its arbiter, `peer_dead` takes the place of the grant."""
+
+    request: PromoteRequest
+
+    def apply(self, parts: Parts, number: int) -> None:
+        if not parts.giving_way.ask_to_withdraw(number, self.request):
+            (parts.failover or parts.roles).promote(number, self.request)
+
+
+@dataclass
+class Demote:
+    """The caller must first check for clients that hold the export."""
+
+    drop_clients: bool
+    #: If the node has to withdraw, its peer promotes itself in this name.
+    hand_over_by: str = ""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        if parts.failover is not None:
+            parts.failover.on_demotion_ordered()
+        parts.giving_way.demote(
+            number, drop_clients=self.drop_clients, hand_over_by=self.hand_over_by
+        )
+
+
+class Leave:
+    """Prepare a clean stop: hand over, drain, sync. Call `Volume.close` after the verdict.
+
+    A primary that has clients (`Volume.set_clients`) will resume its role at the next start, unless
+    the peer is promoted meanwhile. So will a node that is still waiting to resume.
+    """
+
+    def apply(self, parts: Parts, number: int) -> None:
+        has_clients = parts.state.is_primary and bool(parts.state.client_names)
+        parts.roles.leave(number, resume=has_clients or parts.state.resume_pending)
+
+
+@dataclass
+class Continue:
+    """Give an operator's permit to a primary that is frozen for lack of its peer."""
+
+    by: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        if parts.permits.give(number, self.by):
+            parts.generations.look_for_losses()
+
+
+@dataclass
+class PauseFailover:
+    """Pause or resume takeovers and automatic promotions, on both nodes."""
+
+    paused: bool
+    by: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        if parts.failover is not None:
+            parts.failover.arbiter.set_paused(number, self.paused, self.by)
+        else:
+            why = 'its [failover] engine is "manual", so it never fails over by itself'
+            parts.state.answer(number, refused("FAILOVER_MANUAL", why, "nothing to do"))
+
+
+@dataclass
+class SendNotice:
+    """Send a text to the peer's supervisor. It arrives at most once, as a `Notice`."""
+
+    peer: str
+    text: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        assert len(self.text) <= NOTICE_CHARACTERS_MAX
+        volume, peer = parts.state, self.peer
+        to, status = volume.peers[peer], f"replctl status {volume.name}"
+        if to.phase not in AGREED or to.their_hello is None:
+            verdict = refused("PEER_NOT_IN_SYNC", f"{peer} is not connected", status)
+        elif to.their_hello.protocol < _NOTICES_SINCE:
+            why = f"{peer} speaks version {to.their_hello.protocol} of the peer protocol"
+            verdict = refused("PEER_TOO_OLD", why, f"upgrade {peer}, or use demote and promote")
+        else:
+            to.send_status({"notice": self.text})
+            verdict = granted("the notice is sent")
+        volume.answer(number, verdict)
+
+
+# The replica's content.
+
+
+class Adopt:
+    """Make this fresh replica authoritative: create a first generation with only this node."""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        adopt.adopt(parts.state, parts.generations, number)
+
+
+@dataclass
+class Resolve:
+    """Resolve a split-brain: keep the replica on node `keep`, and roll back the other."""
+
+    keep: str
+    #: Describes the operator who disconnected this node, for a refusal.
+    cut_by: str = ""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        splitbrain.resolve(parts.state, parts.splits, number, self.keep, self.cut_by)
+
+
+@dataclass
+class KeepVersion:
+    """Keep the replica's content as an undo version. There is no answer."""
+
+    cause: Cause
+
+    def apply(self, parts: Parts, number: int) -> None:
+        undo.keep_version(parts.state, self.cause)
+
+
+@dataclass
+class StartFullResync:
+    """Hand over to `source` and invalidate this replica, so that all of it is compared."""
+
+    source: str
+    by: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        full_resync.start(parts.state, parts.roles, number, self.source, self.by)
+
+
+@dataclass
+class SetThrottle:
+    settings: ThrottleSettings
+
+    def apply(self, parts: Parts, number: int) -> None:
+        throttling.set_throttle(parts.state, number, self.settings)
+
+
+@dataclass
+class StartVerify:
+    order: Order
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.verification.start(number, self.order)
+
+
+@dataclass
+class StopVerify:
+    by: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.verification.stop(number, self.by)
+
+
+@dataclass
+class Grow:
+    order: GrowOrder
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.growth.grow(number, self.order)
+
+
+class StopGrow:
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.growth.stop(number)

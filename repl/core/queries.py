@@ -1,0 +1,64 @@
+"""What a command can ask the core through `Volume.query`. No query has a side effect."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from repl.core import status
+from repl.core.membership import adopt, full_resync, promotion
+from repl.core.model.differences import RANGES_MAX
+from repl.core.model.throttle import ThrottleSettings
+from repl.core.model.undo import Room
+from repl.core.model.verdict import Verdict
+from repl.core.parts import Parts
+
+
+def lease_s(parts: Parts) -> float:
+    """Return the longest read lease that this node gives to a peer; 0 if it gives none."""
+    return parts.state.lease_s or max((p.lease_s for p in parts.state.peers.values()), default=0)
+
+
+def forced_wait_s(parts: Parts) -> float:
+    """Return how long the caller may have to repeat a forced promotion; see `Forcing`."""
+    return 0.0 if parts.failover is None else parts.failover.forced_wait_s
+
+
+def handshakes_decided(parts: Parts) -> int:
+    return parts.state.handshakes_decided
+
+
+def awaits_handshake(parts: Parts, code: str) -> bool:
+    return promotion.awaits_handshake(parts.state, code)
+
+
+def judge_data_loss(parts: Parts) -> Verdict:
+    return promotion.judge_data_loss(parts.state)
+
+
+def judge_discard(parts: Parts) -> Verdict:
+    return adopt.judge_discard(parts.state, parts.splits.values())
+
+
+def handover_peer(parts: Parts) -> str:
+    return adopt.handover_peer(parts.state)
+
+
+def judge_full_resync(parts: Parts, source: str) -> full_resync.FullResyncMethod | Verdict:
+    return full_resync.judge(parts.state, source)
+
+
+def throttle_settings(parts: Parts) -> ThrottleSettings:
+    return parts.state.throttle.own
+
+
+def split_brain(parts: Parts, cut_by: str = "") -> dict[str, Any]:
+    return status.split_brain_status(parts, cut_by)
+
+
+def findings(parts: Parts) -> dict[str, Any] | None:
+    return parts.verification.status(RANGES_MAX)
+
+
+def undo_rooms(parts: Parts) -> dict[str, Room | None]:
+    """Return the room in each peer's undo area; None if the peer has reported none."""
+    return {name: peer.undo_room for name, peer in parts.state.peers.items()}
