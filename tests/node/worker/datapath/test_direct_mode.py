@@ -73,7 +73,7 @@ def test_a_read_that_is_on_the_disk_gets_no_reply_after(
 
     async def scenario() -> None:
         served = await ServedEngine.primary(tmp_path, direct=True, ring=False)
-        client = served.client()
+        client = served.client(Terms())
         monkeypatch.setattr(Backing, "preadv", slow)
         await client.send(read(64 * KIB, 4096))
         await eventually(begun.is_set, "the disk is asked")
