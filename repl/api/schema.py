@@ -365,6 +365,7 @@ class FitnessStatus(TypedDict):
     fit: Annotated[bool, "True while this node has no ailment."]
     ailments: Annotated[list[AilmentStatus], "Those of this node, and of a connected peer."]
     gives_way: Annotated[bool, "True while this unfit primary is to give way to its fit peer."]
+    can_hand_over: Annotated[bool, "True on a primary whose peer could take over from it now."]
     withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
     successor: Annotated[str | None, "The peer, once it has taken over from a withdrawn node."]
     in_doubt: Annotated[bool, "True on a primary that may have been replaced 30 s ago."]

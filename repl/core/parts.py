@@ -145,8 +145,8 @@ class Parts:
         if self.failover is not None:
             self.failover.arbiter.disarm("it has given the volume up to its peer")
 
-    def on_aloof_hello(self, peer: Peer) -> None:
-        self.giving_way.on_hello(peer)
+    def on_aloof_hello(self, peer: Peer, is_trusted: bool) -> None:
+        self.giving_way.on_hello(peer, is_trusted)
 
     def on_checkpoint_aborted(self) -> None:
         self.checkpoints.abort()

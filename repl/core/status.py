@@ -115,6 +115,7 @@ def _fitness(parts: Parts) -> dict[str, Any]:
             for ailment in report.ailments
         ],
         "gives_way": parts.giving_way.is_due,
+        "can_hand_over": parts.giving_way.heir_on_order() is not None,
         "withdrawn": withdrawal is not None,
         "successor": (withdrawal.successor or None) if withdrawal else None,
         "in_doubt": parts.failover is not None and parts.failover.is_in_doubt,
@@ -122,8 +123,9 @@ def _fitness(parts: Parts) -> dict[str, Any]:
     }
 
 
-def _unfit_why_and_next(volume: VolumeState) -> tuple[str, str] | None:
+def _unfit_why_and_next(parts: Parts) -> tuple[str, str] | None:
     """Return the worst ailment of either node, and how to move the volume if that would help."""
+    volume = parts.state
     reports, name = volume.fitness_reports(), volume.name
     found = [(node, ailment) for node, report in reports for ailment in report.ailments]
     found = [(node, ailment) for node, ailment in found if ailment.code in _OF_THE_WORKER]
@@ -140,7 +142,8 @@ def _unfit_why_and_next(volume: VolumeState) -> tuple[str, str] | None:
     node, ailment = min(found, key=lambda each: _OF_THE_WORKER.index(each[1].code))
     primaries = [p.name for p in volume.peers.values() if p.peer_status.get("role") == "primary"]
     is_primary = node in primaries or (node == volume.node and volume.is_primary)
-    is_alone_unfit = {each for each, _ in found} == {node} and bool(volume.established_members())
+    has_heir = bool(volume.established_members() or parts.giving_way.heir_on_order())
+    is_alone_unfit = {each for each, _ in found} == {node} and has_heir
     if is_primary and is_alone_unfit and ailment.code in DISK_UNFIT:
         return ailment.why, f"{ailment.next_step}; or {_serve_on_peer(volume)}"
     return ailment.why, ailment.next_step
@@ -512,7 +515,7 @@ def _why_and_next(parts: Parts, cut_by: str, link: LinkAdvice) -> tuple[str, str
         return _full_why_and_next(parts)
     if parts.permits.question is not None:
         return _frozen_why_and_next(parts, parts.permits.question)
-    if (unfit := _unfit_why_and_next(volume)) is not None:
+    if (unfit := _unfit_why_and_next(parts)) is not None:
         return unfit
     if not volume.is_primary and identity.removed_members(volume):
         refusal = judge(volume, PromoteRequest()).verdict

@@ -315,3 +315,34 @@ def test_without_an_engine_status_warns_and_a_switch_works(make_ward, sickness, 
         writers.wait_served_by(beta)
     judge_over_nbd(ward.ledger, beta.uri())
     assert ward.assert_recovers() is beta
+
+
+def test_without_an_engine_a_stuck_primary_switches_after_the_connection_broke(make_ward):
+    ward = make_ward(alpha="syncs hang", engine=False)
+    alpha, beta = ward.nodes
+    with ward.writing() as writers:
+        writers.wait_served_by(alpha, 100)
+        ward.faults["alpha"].begin()
+        wait_ailment(alpha, alpha, "DISK_STUCK")
+        beta.ctl_ok("disconnect", "r0")
+        alpha.wait_volume(lambda v: not v["fitness"]["can_hand_over"], "has lost its peer")
+        assert outcome(alpha, "switch", "r0", "--drop-clients") == "PEER_NOT_IN_SYNC"
+        beta.ctl_ok("connect", "r0")
+        alpha.wait_volume(lambda v: v["fitness"]["can_hand_over"], "hears its peer")
+        assert outcome(alpha, "switch", "r0", "--drop-clients")["primary"] == "beta"
+        writers.wait_served_by(beta)
+    judge_over_nbd(ward.ledger, beta.uri())
+    assert ward.assert_recovers() is beta
+
+
+def test_pair_recovers_when_both_disks_hang_and_one_comes_back(make_ward):
+    ward = make_ward(alpha="disk hangs", beta="disk hangs")
+    with ward.writing() as writers:
+        writers.wait_served_by(ward.alpha, 100)
+        for node in ward.nodes:
+            ward.faults[node.name].begin()
+        for node in ward.nodes:
+            wait_ailment(node, node, "DISK_STUCK")
+        ward.faults["beta"].end()
+        writers.wait_served_by(ward.beta)
+    assert ward.assert_recovers() is ward.beta

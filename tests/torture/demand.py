@@ -99,7 +99,7 @@ def _operate(scene: Scene, candidates: list[Node], sick: Node | None) -> None:
         candidates.reverse()
         scene.promote(fit[0])
     elif fit and sick is not None and sick.name in primaries and _is_unfit(volumes[sick.name]):
-        scene.order(fit[0], "switch", VOLUME, "--to", fit[0].name, "--drop-clients")
+        scene.order(sick, "switch", VOLUME, "--to", fit[0].name, "--drop-clients")
 
 
 def _is_unfit(volume: Json) -> bool:
@@ -113,7 +113,6 @@ def _must_wait(scene: Scene, volume: Json) -> bool:
     if volume["disk_state"] != "up-to-date":
         return True
     if scene.voters is None:
-        # Without an arbiter, a promotion needs the peer's consent.
-        return bool(volume["peers"][0]["connection_state"] != "connected")
+        return False
     blockers = (volume.get("failover") or {}).get("blockers", ())
     return any(blocker["code"] in EXCUSES for blocker in blockers)

@@ -6,6 +6,7 @@ refuses each connection with a GOODBYE that carries a promotion grant.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from repl.core.failover.readiness import Readiness
@@ -32,6 +33,8 @@ from repl.core.wire import Fields
 WAIT_RATIO: Final = 4.0
 #: A node whose disks work again keeps offering its grant for at most this long.
 OFFER_S: Final = 10.0
+#: A member whose connections this node refuses counts as alive for this long after a HELLO.
+KNOCK_S: Final = 10.0
 
 
 class GivingWay:
@@ -45,6 +48,8 @@ class GivingWay:
         self._troubled_s: float | None = None
         #: Of the running demotion: who wants the peer to promote itself, or "".
         self._hand_over_by = ""
+        #: The refused member that could take over, its generation, and the time of its last HELLO.
+        self._knock: tuple[Peer, int, float] | None = None
 
     def tick(self) -> None:
         """Run everything that is due."""
@@ -55,7 +60,7 @@ class GivingWay:
             self._troubled_s = volume.disk.clock_s
         self._end_withdrawal_if_over()
         is_ordered = volume.role_task is Task.DEMOTING and bool(volume.disk_trouble)
-        if is_ordered and (heir := self._heir()) is not None:
+        if is_ordered and (heir := self.heir_on_order()) is not None:
             self._withdraw(heir, self._hand_over_by)
         elif self.is_due and not volume.is_changing_role and (heir := self._heir()) is not None:
             self._give_way(heir)
@@ -102,6 +107,19 @@ class GivingWay:
                 return peer
         return None
 
+    def heir_on_order(self) -> Peer | None:
+        """Return the peer to which this primary could withdraw if an operator ordered that.
+
+        That includes a member whose connections it refuses: nothing is acknowledged without one.
+        """
+        volume = self._volume
+        if self._knock is None or not volume.disk_trouble or self._knock[0].is_established:
+            return self._heir()
+        peer, generation_id, heard_s = self._knock
+        is_steady = not (volume.is_changing_generation or volume.unconfirmed_peers)
+        is_current = volume.record.generation.id == generation_id and volume.now - heard_s < KNOCK_S
+        return peer if volume.is_primary and is_steady and is_current else None
+
     def _give_way(self, heir: Peer) -> None:
         volume, ailments = self._volume, self._volume.fitness
         is_managed = volume.arbiter_id == PACEMAKER
@@ -129,7 +147,10 @@ class GivingWay:
         self._announce(heir)
         volume.hooks.on_withdrawing()
         volume.begin_withdrawal(Withdrawal(stored.generation.id, volume.now, by))
-        self._roles.withdraw(lambda: dismissal.dismiss(heir))
+        # A peer without a connection gets the grant in answer to its next HELLO.
+        self._roles.withdraw(
+            partial(dismissal.dismiss, heir) if heir.is_established else lambda: None
+        )
 
     def _end_withdrawal_if_over(self) -> None:
         volume, withdrawal = self._volume, self._volume.withdrawal
@@ -148,7 +169,7 @@ class GivingWay:
         """Demote, by a withdrawal if the disks would not let writes drain."""
         volume = self._volume
         is_full = bool(volume.full) and (volume.is_watched or bool(hand_over_by))
-        heir = self._heir() if is_full or volume.disk_trouble else None
+        heir = self.heir_on_order() if is_full or volume.disk_trouble else None
         if heir is not None and not volume.is_changing_role:
             self._withdraw(heir, hand_over_by)
         if volume.withdrawal is not None and not volume.is_changing_role:
@@ -179,10 +200,21 @@ class GivingWay:
         if is_asked and not volume.is_changing_role and (heir := self._heir()) is not None:
             self._withdraw(heir, "")
 
-    def on_hello(self, peer: Peer) -> None:
-        """Refuse the connection on which an aloof node has received the peer's HELLO."""
-        volume = self._volume
+    def on_hello(self, peer: Peer, is_trusted: bool) -> None:
+        """Refuse the connection on which an aloof node has received the peer's HELLO.
+
+        is_trusted: a handshake would accept the peer. A restored or cloned one gets no grant.
+        """
+        volume, theirs = self._volume, peer.their_hello
+        assert theirs is not None
+        self._knock = None
+        may_lack_writes = (
+            theirs.cache_lost or theirs.inconsistent or theirs.outdated or theirs.doubt
+        )
+        is_member = not theirs.fresh and peer.is_member and theirs.node_id == peer.node_id
+        if is_trusted and is_member and not (may_lack_writes or theirs.is_primary):
+            self._knock = (peer, theirs.lineage[0].id, volume.now)
         dismissal.on_hello(peer)
         if volume.is_primary and identity.has_newer_generation(peer):
             self._roles.step_down(f"{peer.name} has continued without it")
-        dismissal.dismiss(peer)
+        dismissal.dismiss(peer, may_grant=is_trusted)

@@ -250,7 +250,8 @@ class Session:
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
         if peer.my_hello is None and dismissal.is_aloof(peer):
-            self._volume.hooks.on_aloof_hello(peer)
+            is_trusted = decide(self._build_hello(), peer.their_hello).action is not Action.REFUSE
+            self._volume.hooks.on_aloof_hello(peer, is_trusted)
             return
         theirs = peer.their_hello
         peer_names.on_hello(peer, theirs.node_id)

@@ -30,10 +30,10 @@ def is_aloof(peer: Peer) -> bool:
     return not (peer.is_established and has_primary)
 
 
-def dismiss(peer: Peer) -> None:
+def dismiss(peer: Peer, *, may_grant: bool = True) -> None:
     """Tell the peer why this node wants no connection, and close it if the core knows of one."""
     volume = peer.volume
-    body = _why(peer) | _grant(volume) | {"alone": volume.record.alone}
+    body = _why(peer) | (_grant(volume) if may_grant else {}) | {"alone": volume.record.alone}
     reason = f"this node refuses it: {body['sentence']}"
     if peer.connected:
         peer.drop(reason)

@@ -48,7 +48,8 @@ _FIXES = {
     "VOLUME_BUSY": "wait; to see the progress, on {peer}: replctl status {volume}",
     "disconnected": "on {peer}: replctl connect {volume}",
     "stopped": "see how to start it, on {peer}: replctl status {volume}",
-    "DISK_STUCK": "look at the disks of {peer}; it comes back by itself when they work again",
+    "DISK_STUCK": "look at the disks of {peer}; it comes back by itself when they work again. "
+    "To move the volume off it, see on {peer}: replctl status {volume}",
     "LEFT_BEHIND": "look at the disks of {node}; it rejoins by itself when they have recovered",
     "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
 }

@@ -86,8 +86,8 @@ class Hooks(Protocol):
     def on_withdrawing(self) -> None:
         """This node is about to offer its peer a promotion grant that it has not stored."""
 
-    def on_aloof_hello(self, peer: Peer) -> None:
-        """A HELLO has arrived on a connection that this node does not want."""
+    def on_aloof_hello(self, peer: Peer, is_trusted: bool) -> None:
+        """A HELLO has arrived on an unwanted connection. `is_trusted`: a handshake would pass."""
 
     def on_checkpoint_aborted(self) -> None:
         """The barrier of the running checkpoint will never complete."""

@@ -1337,6 +1337,14 @@ MUTANTS: tuple[Mutant, ...] = (
         script="fitness-primary-hangs",
     ),
     _mutant(
+        "grant-to-a-restored-peer",
+        "GivingWay.on_hello",
+        "may_grant=is_trusted",
+        "may_grant=True",
+        Rule.LEDGER,
+        script="fitness-no-grant-for-a-restored-peer",
+    ),
+    _mutant(
         "ignore-a-hung-commit",
         "Examination._disk_trouble",
         "disk.wait_s > timeout_s",

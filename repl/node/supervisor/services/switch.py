@@ -144,7 +144,7 @@ class Switch:
         volume, node, peer = self._volume, self._site.node, self._peer
         with self._exclusive():
             await self._check_movable(drop_clients)
-            await self._calls.call("check")
+            await self._check_peer()
             self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
             try:
                 result = await self._pass_on(drop_clients, by, or_back)
@@ -202,13 +202,20 @@ class Switch:
     def _own_sickness(self, status: VolumeStatus) -> AilmentStatus | None:
         return _ailment(status, self._site.node, frozenset({DISK_STUCK, DISK_FULL}))
 
+    async def _check_peer(self) -> None:
+        """Raise ReplError unless the peer would take the volume."""
+        status = await self._status()
+        # A stuck primary refuses the connection that a call needs. The core has judged the HELLO.
+        if is_peer_in_sync(status) or not _can_hand_over(status):
+            await self._calls.call("check")
+
     async def _check_movable(self, drop_clients: bool) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
         what, advice = f"Cannot switch {volume} to {self._peer}.", f"replctl status {volume}"
         if status["role"] != "primary":
             raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
         _refuse_unfit(status, self._peer)
-        if not is_peer_in_sync(status):
+        if not (is_peer_in_sync(status) or _can_hand_over(status)):
             advice = f"replctl wait {volume} --for in-sync"
             why = f"{self._peer} is not in sync"
             if (sick := self._own_sickness(status)) is not None:
@@ -278,7 +285,7 @@ class Switch:
                 if (record := self._site.attachment()) is not None and not may_stay:
                     raise self._device_in_use(record.device)
                 # The stop may have taken long. Without the peer, there is no way back after this.
-                await self._calls.call("check")
+                await self._check_peer()
             deadline_s = time.monotonic() + (CLIENT_LEAVES_S if had_services else 0)
             while not (drop_clients or self._why_cut_off) and time.monotonic() < deadline_s:
                 if not clients_that_hold(await self._status()):
@@ -437,6 +444,10 @@ def _refuse_unfit(status: VolumeStatus, node: str) -> None:
     if (ailment := _ailment(status, node, DISK_UNFIT)) is not None:
         what = f"Cannot switch {status['name']} to {node}."
         raise Refused(what, ailment["why"], ailment["next"], code="PEER_UNFIT")
+
+
+def _can_hand_over(status: VolumeStatus) -> bool:
+    return "fitness" in status and status["fitness"]["can_hand_over"]
 
 
 def _has_withdrawn(status: VolumeStatus) -> bool:
