@@ -14,7 +14,6 @@ from collections.abc import Collection, Container, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from repl.api.client import Client
 from tests.e2e.judging import assert_no_error_reached
 from tests.support.daemon import MIB, CommandFailed, Json, Node, VolumeSpec, wait_for
 from tests.support.etcd import Voters, pause_failover, wait_ready
@@ -168,13 +167,13 @@ class Scene:
     def crash(self, node: Node, what: str) -> None:
         """Kill the node's "worker", "daemon" or "machine". Return when its peer has noticed."""
         survivor = self.pair.other(node)
-        losses = len(events(survivor, "PEER_DISCONNECTED"))
+        losses = len(survivor.events("PEER_DISCONNECTED"))
         if what == "worker":
             killed = node.signal_worker(signal.SIGKILL)
             node.wait_volume(lambda v: v["worker_pid"] != killed, "has lost its worker")
         else:
             {"daemon": node.kill, "machine": node.kill_machine}[what]()
-        wait_for(lambda: len(events(survivor, "PEER_DISCONNECTED")) > losses, what="a loss")
+        wait_for(lambda: len(survivor.events("PEER_DISCONNECTED")) > losses, what="a loss")
 
     def crash_both(self) -> None:
         """Kill both machines before either can react to the other's end."""
@@ -231,12 +230,6 @@ def is_refused(volume: Json) -> bool:
 
 def is_open_and_in_sync(volume: Json) -> bool:
     return not volume["problem"] and is_in_sync(volume)
-
-
-def events(node: Node, code: str) -> list[Json]:
-    """Return the fields of the node's events with this code."""
-    found = Client(str(node.control)).events(None, "r0", follow=False)
-    return [event["fields"] for event in found if event["code"] == code]
 
 
 @contextlib.contextmanager

@@ -273,7 +273,8 @@ def answer(agent: Agent, line: bytes) -> dict[str, Any]:
         method: Callable[..., Any] = getattr(agent, question["ask"])
         return {"answer": method(*question["with"])}
     except Exception as error:  # the test decides what a failure means
-        words = f"{type(error).__name__}: {error} {getattr(error, 'why', '')}"
+        kind = getattr(error, "code", type(error).__name__)
+        words = f"{kind}: {error} {getattr(error, 'why', '')}"
         return {"error": words, "trace": traceback.format_exc()}
 
 

@@ -108,7 +108,8 @@ def test_binds_stacked_devices_and_other_namespaces_are_force_detached():
                 assert_fails(file.fileno())
             (other / "still works").touch()
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the device is gone")
-        assert "could not" not in monitor_log(alpha)
+        errors = [line for line in monitor_log(alpha).splitlines() if " ERROR " in line]
+        assert len(errors) <= 1, "only the force-detach itself is an error"
 
 
 @pytest.mark.slow

@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from repl.attach.drivers.loop_device import binding_of
+from repl.attach.monitor.history import TAKEN_OVER
+from repl.attach.registry import Folder
 from tests.support.attached import (
     BY_FUSE,
     BY_NBDFUSE,
@@ -56,7 +58,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
             alpha.kill()
             alpha.start()
             writer.read(len(writer.promises) + 10)
-        assert "has resumed" in monitor_log(alpha)
+        wait_for(lambda: not frozen(alpha), what="the device goes on")
         assert broken_promises(here, writer.promises) == []
         device = traces_of(alpha).record.device
         assert alpha.ctl_ok("attach", "r0", *BY_FUSE) == f"{device}\n"
@@ -95,7 +97,7 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the old device is cut off")
         # The supervisor and the monitor both notice it, and either may be first.
         is_told = "LETTING_GO" in alpha.log_text()
-        assert is_told or "another node has been primary" in monitor_log(alpha)
+        assert is_told or TAKEN_OVER in monitor_log(alpha)
         assert (there / "kept").read_text() == "kept"
         assert (there / "also").read_text() == "also kept"
         beta.ctl_ok("umount", str(there))
@@ -124,8 +126,7 @@ def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command(way: str) -
         second = traces_of(alpha)
         second.record.guardian.signal(signal.SIGKILL)
         wait_for(lambda: not second.record.guardian.alive, what="the monitor is dead")
-        said = alpha.ctl("umount", str(here))
-        assert said.returncode == 0 and "monitor of its device was dead" in said.stderr
+        assert json.loads(alpha.ctl_ok("--json", "umount", str(here)))["lost"]
         assert second.left() == []
 
         device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
@@ -146,7 +147,7 @@ def test_end_of_the_program_takes_everything_down(way: str) -> None:
         assert traces.record.program is not None
         traces.record.program.signal(signal.SIGKILL)
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
-        assert f" {way} ended" in monitor_log(pair.alpha)
+        assert way in Folder(pair.alpha.folder, "r0").why_lost(traces.record.guardian)
 
 
 @pytest.mark.slow
@@ -242,15 +243,17 @@ def test_device_keeps_its_content_through_many_restarts() -> None:
         fio += ["--verify_backlog=512", "--verify_fatal=1", "--fsync=200", "--time_based"]
         fio += ["--verify_state_save=0"]
         load = subprocess.Popen([*fio, "--runtime=12"], stdout=subprocess.PIPE, text=True)
+        survived = 0
         while load.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 load.wait(1.5)
             alpha.signal_worker(signal.SIGKILL)
             alpha.wait_primary()
+            survived += load.poll() is None
         assert load.stdout is not None
         assert load.returncode == 0, load.stdout.read()
         load.stdout.close()
-        assert monitor_log(alpha).count("has resumed") >= 2
+        assert survived >= 2
         # The daemon serves before the device has connected again.
         wait_for(lambda: not frozen(alpha), what="the device goes on")
         alpha.ctl_ok("detach", "r0")

@@ -190,7 +190,7 @@ def test_peers_of_different_size_refuse_each_other() -> None:
             node.wait_volume(
                 lambda v: v["peers"][0]["connection_state"] == "refused", "refuses the other size"
             )
-            assert "size" in node.volume()["why"] + str(node.peer_of())
+            assert node.peer_of()["last_handshake"]["rule"] == "size"
 
 
 def test_node_that_the_other_does_not_know_is_refused() -> None:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.e2e.failover_checks import events
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.machines import ADDRESSES, Machine, two_machines
 from tests.support.daemon import Place, wait_for
@@ -53,12 +54,6 @@ def patient() -> Iterator[Networked]:
         yield both
 
 
-def assert_said_slow_first(log: str) -> None:
-    """The log names the peer as slow, and only later as dropped."""
-    slow, dropped = log.find("beta is slow: "), log.find("continuing without beta")
-    assert 0 <= slow < dropped, log
-
-
 @pytest.mark.parametrize("deaf", ["beta", pytest.param("alpha", marks=pytest.mark.slow)])
 def test_one_way_loss_ends_in_a_timeout_and_a_resync(
     networked: Networked, ledger: Ledger, deaf: str
@@ -69,7 +64,9 @@ def test_one_way_loss_ends_in_a_timeout_and_a_resync(
         machines[deaf].drop_what_arrives()
         client.wait_acknowledged(200)
         pair.alpha.wait_alone()
-        assert_said_slow_first(pair.alpha.log_text())
+        assert pair.alpha.events("SET_CHANGED")[-1]["left"] == ["beta"]
+        codes = events(pair.alpha)
+        assert codes.index("PEER_SLOW") < codes.index("PEER_DISCONNECTED")
         refused = pair.beta.ctl("promote", "r0")
         assert refused.returncode == 5, refused.stderr
         machines[deaf].take_what_arrives()

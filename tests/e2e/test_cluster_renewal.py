@@ -148,7 +148,7 @@ def test_status_on_the_witness_reports_its_voter(trial):
     assert "systemctl start repl-voter" in replctl("status").stdout
     for arguments in (("failover", "status"), ("status", "r0")):
         refused = replctl(*arguments)
-        assert refused.returncode == 3 and "alpha or beta" in refused.stderr
+        assert refused.returncode == 3 and "alpha" in refused.stderr and "beta" in refused.stderr
 
 
 def test_lost_witness_needs_a_new_bundle_and_then_votes_again(trial, monkeypatch):

@@ -11,7 +11,6 @@ from tests.e2e.crash_scene import (
     COLD_EXTENTS,
     SIZE_BYTES,
     Scene,
-    events,
     is_open_and_in_sync,
     watching_disk_state,
 )
@@ -33,12 +32,12 @@ def slow(*values):
 @contextlib.contextmanager
 def exact_recovery(scene: Scene, survivor: Node) -> Iterator[None]:
     """Assert that the recovery in the block flows from the survivor, and skips the cold data."""
-    earlier, sent_bytes = len(events(survivor, "RESYNC_STARTED")), sent_in_resyncs(survivor)
+    earlier, sent_bytes = len(survivor.events("RESYNC_STARTED")), sent_in_resyncs(survivor)
     with watching_disk_state(survivor) as disk_states:
         yield
     scene.judge(survivor)
     assert "inconsistent" not in disk_states, f"{survivor.name} could not have taken over"
-    resyncs = events(survivor, "RESYNC_STARTED")[earlier:]
+    resyncs = survivor.events("RESYNC_STARTED")[earlier:]
     assert all(each["source"] == survivor.name for each in resyncs), resyncs
     written_bytes = scene.scattered_bytes
     assert all(each["bytes"] <= written_bytes + COMPARED_EXTRA_BYTES for each in resyncs), resyncs
@@ -161,9 +160,9 @@ def is_compared(scene: Scene) -> None:
 
 def restart_until_event(scene: Scene, code: str) -> None:
     alpha, beta = scene.pair.nodes
-    earlier = len(events(beta, code))
+    earlier = len(beta.events(code))
     alpha.start(wait=False)
-    wait_for(lambda: len(events(beta, code)) > earlier, what=f"beta reports {code}")
+    wait_for(lambda: len(beta.events(code)) > earlier, what=f"beta reports {code}")
 
 
 def serves(scene: Scene) -> None:
@@ -236,7 +235,7 @@ def test_unreadable_cold_sector_comes_from_the_other_node_after_a_crash_of_both(
         assert disk.bad_sectors == 0
         scene.wait_recovered()
         scene.assert_whole(pair.alpha)
-        assert not any(events(node, "DISK_FAILED") for node in pair.nodes)
+        assert not any(node.events("DISK_FAILED") for node in pair.nodes)
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ def broken_connections(node: Node) -> int:
 
 def warnings_of_broken(node: Node) -> int:
     lines = node.log_text().splitlines()
-    return sum("warning" in line and "broken frame" in line for line in lines)
+    return sum("warning" in line and "code=PEER_BROKE_PROTOCOL" in line for line in lines)
 
 
 @pytest.mark.covers("drbd/suspend-resume-io", "hazards/old-frames-new-hello")

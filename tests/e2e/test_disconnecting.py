@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import signal
 
 import pytest
 
+from tests.e2e.advice import advised
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.support.daemon import wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
@@ -55,24 +58,26 @@ def test_what_an_operator_disconnected_stays_so_without_its_worker_and_says_so(p
         lambda v: v["problem"] is None and v["worker_pid"] not in (None, before),
         "has a worker again",
     )
-    assert "disconnected r0 from alpha" in shown["why"]
+    assert shown["cut_by"] and shown["cut_by"] in shown["why"]
+    assert beta.link_code() == "LINK_DISABLED"
     assert shown["next"].startswith("replctl connect r0")
-    told = pair.alpha.wait_volume(lambda v: "disconnected r0" in v["why"], "knows who did it")
+    told = pair.alpha.wait_volume(lambda v: shown["cut_by"] in v["why"], "knows who did it")
     assert told["next"].startswith("on beta: replctl connect r0")
     shown_there = pair.alpha.ctl_ok("splitbrain", "show", "r0")
-    assert "disconnected r0" in shown_there and "on beta: replctl connect r0" in shown_there
-    refused = beta.ctl("wait", "r0", "--for", "connected", "--timeout", "0")
-    assert refused.returncode == 6 and "Next  replctl connect r0" in refused.stderr
-    connect = "Next    replctl connect r0, then: replctl status r0"
-    assert connect in beta.ctl_ok("splitbrain", "show", "r0")
-    resolved = beta.ctl("splitbrain", "resolve", "r0", "--keep", "beta", "--confirm", "r0")
-    assert resolved.returncode == 5 and "Next  replctl connect r0, then" in resolved.stderr
+    assert shown["cut_by"] in shown_there and "on beta: replctl connect r0" in shown_there
+    for status, command in (
+        (6, "wait r0 --for connected --timeout 0"),
+        (5, "splitbrain resolve r0 --keep beta --confirm r0"),
+    ):
+        error = json.loads(beta.ctl("--json", *command.split()).stdout)["error"]
+        assert error["exit_status"] == status and error["next"].startswith("replctl connect r0")
+    assert advised(beta.ctl_ok("splitbrain", "show", "r0"))[0] == ["connect", "r0"]
     beta.ctl_ok("connect", "r0")
     pair.wait_in_sync()
     beta.ctl_ok("disconnect", "r0")
-    pair.alpha.wait_volume(lambda v: "disconnected r0" in v["why"], "knows who did it")
+    wait_for(lambda: pair.alpha.link_code() == "LINK_DISABLED", what="alpha knows the cause")
     beta.kill()
     gone = pair.alpha.wait_volume(
-        lambda v: "disconnected r0" not in v["why"], "says no more what a node that is gone said"
+        lambda v: shown["cut_by"] not in v["why"], "says no more what a node that is gone said"
     )
     assert "beta" in gone["next"] and "replctl connect" not in gone["next"]

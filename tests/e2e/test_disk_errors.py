@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from repl.node.worker.main import EXIT_METADATA
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
@@ -287,7 +288,8 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
         state.fail("write")
         disk.release()
         wait_for(
-            lambda: "metadata cannot be written" in beta.log_text(), what="beta stores nothing"
+            lambda: any(str(EXIT_METADATA) in it["ended"] for it in beta.events("WORKER_ENDED")),
+            what="beta stores nothing",
         )
         beta.kill()
         assert alpha.wait_alone()["peers"][0]["member"]

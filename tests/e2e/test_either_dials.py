@@ -4,7 +4,7 @@ import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.certificates import make_released_certificates
-from tests.support.daemon import PORTS, VolumeSpec
+from tests.support.daemon import PORTS, VolumeSpec, wait_for
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
 from tests.support.released import released_tree
@@ -20,7 +20,7 @@ def configure(pair, has_tls):
 
 
 def connections(node):
-    return node.log_text().count("handshake with ")
+    return len(node.events("PEER_CONNECTED") + node.events("PEER_REFUSED"))
 
 
 @pytest.mark.parametrize(
@@ -77,10 +77,7 @@ def test_release_that_takes_no_offer_is_named_and_connects_once_corrected(pair, 
     pair.alpha.peer = ("beta", PORTS.take())
     configure(pair, has_tls)
     pair.start()
-    pair.beta.wait_volume(
-        lambda v: (v["peers"][0].get("link_problem") or {}).get("code") == "LINK_CLOSED",
-        "says that alpha closes its offers",
-    )
+    wait_for(lambda: pair.beta.link_code() == "LINK_CLOSED", what="alpha closes beta's offers")
     pair.alpha.stop()
     pair.alpha.peer = right
     pair.alpha.write_config()

@@ -47,7 +47,7 @@ def test_status_and_metrics_follow_a_client_from_no_primary_through_a_switch():
         pair.start_in_sync(primary=alpha)
         client = connected(beta)
         client.pwrite(b"a" * 512, 0)
-        assert "forwarded to alpha" in beta.ctl_ok("status")
+        assert beta.volume()["forwarding"]["to"] == "alpha"
         alpha.wait_volume(lambda v: v["forwarding"]["peer_clients"] == 1, "counts the client")
         wait_for(lambda: has_metric('repl_volume_client_routes{route="peer",volume="r0"} 1.0'))
 
@@ -82,7 +82,7 @@ def test_device_of_the_last_release_is_served_by_the_primary_only():
             ).stderr
             for node in pair.nodes
         ]
-        assert said[0] == "" and "never forwarded" in said[1]
+        assert said[0] == "" and "alpha" in said[1], "the secondary names its primary"
 
 
 @pytest.mark.slow

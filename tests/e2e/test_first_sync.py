@@ -82,10 +82,10 @@ def test_image_of_unknown_origin_is_refused_until_adopted(pair: Pair) -> None:
     pair.start()
     volume = pair.alpha.wait_closed()
     assert volume["problem"]["code"] == "BACKING_UNKNOWN"
-    assert "volume adopt" in volume["problem"]["next"]
+    assert "replctl volume adopt r0" in volume["problem"]["next"]
     refused = pair.alpha.ctl("promote", "r0")
     assert refused.returncode == 5, refused.stderr
-    assert "volume adopt" in refused.stderr
+    assert "replctl volume adopt r0" in refused.stderr
     assert pair.alpha.backing().read_bytes() == before
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -126,7 +127,8 @@ def test_address_that_another_machine_or_the_administrator_uses_is_left_alone(ad
         Pair.start(lab)
         lab.wait_in_sync()
         assert outcome(lab.alpha, "switch", "r0") == "SERVICE_FAILED"
-        assert "is in use by 02:" in lab.alpha.volume()["services"]["error"]["why"]
+        why = lab.alpha.volume()["services"]["error"]["why"]
+        assert re.search(r"\b02(:\w\w){5}\b", why), "it names the MAC address of the other user"
         assert floating(alpha) == set()
         assert ("beta", "SERVICE_UNAVAILABLE") in blockers(lab.alpha)
         lab.alpha.ctl_ok("demote", "r0")

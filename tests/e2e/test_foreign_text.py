@@ -27,10 +27,10 @@ def test_export_name_and_peer_refusal_forge_no_line(pair, log_format):
         node.start()
         node.wait_open()
         client = nbd.NBD()
-        client.set_export_name(FORGED)
+        client.set_export_name(f"export-{FORGED}")
         with pytest.raises(nbd.Error):
             client.connect_unix(str(node.nbd_socket))
-        wait_for(lambda: "has no volume" in node.log_text())
+        wait_for(lambda: "export-" in node.log_text())
 
         fake_beta.settimeout(30)
 
@@ -48,7 +48,8 @@ def test_export_name_and_peer_refusal_forge_no_line(pair, log_format):
     assert_harmless(node.log_path.read_bytes().decode())
     lines = node.log_text().splitlines()
     texts = lines if log_format == "text" else [json.loads(line)["event"] for line in lines]
-    assert any(f"has no volume {ESCAPED}" in text for text in texts)
+    # Once as the name that was asked for, and once in the reason.
+    assert any(text.count(f"export-{ESCAPED}") == 2 for text in texts)
     assert ESCAPED in status["why"]
     for done in outputs:
         assert_harmless(done.stdout + done.stderr)

@@ -138,7 +138,8 @@ def test_abandoned_promotion_is_not_run_after_a_process_pause(
     pair.beta.freeze()
     order_and_leave(pair.beta.control, "/v1/volumes/r0/promote", b'{"peer_dead": "alpha"}')
     pair.beta.thaw()
-    wait_for(lambda: "promote was not run" in pair.beta.log_text())
+    wait_for(lambda: "/v1/volumes/r0/promote" in pair.beta.log_text(), what="it is turned down")
+    assert "Traceback" not in pair.beta.log_text()
     assert pair.beta.volume()["role"] == "secondary"
 
 

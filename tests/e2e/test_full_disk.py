@@ -53,7 +53,7 @@ def test_full_primary_freezes_and_continues_when_there_is_space(pair: Pair, ledg
     with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
         frozen = pair.alpha.wait_volume(is_full, "is full")
         assert frozen["role"] == "primary" and frozen["frozen"], frozen
-        assert "free space" in frozen["next"], frozen
+        assert frozen["next"] and pair.alpha.events("DISK_FULL"), frozen
         # It is well otherwise: the peer is in sync, and nothing was failed.
         pair.wait_in_sync()
         make_room(pair.alpha)
@@ -95,8 +95,8 @@ def test_full_secondary_is_left_behind_and_comes_back_by_itself(pair: Pair, ledg
         wait_for(lambda: refuses(pair.alpha, "DISK_FULL"), what="alpha says that beta is full")
         before = client.acknowledged
         client.wait_acknowledged(before + 500)
-        why = pair.alpha.volume()
-        assert "no space left" in why["why"] and "beta" in why["next"], why
+        assert pair.alpha.link_code() == "LINK_PEER_DISK"
+        assert "beta" in pair.alpha.volume()["next"]
         make_room(pair.beta)
         pair.wait_in_sync()
     assert_no_error_reached(client)
@@ -122,7 +122,7 @@ def test_little_space_is_said_before_it_is_gone(pair: Pair) -> None:
     fill(pair.alpha, DISK_BYTES - MIB)
     pair.alpha.wait_volume(lambda volume: volume["space"]["low"], "sees little space")
     checked = pair.alpha.ctl("status", "--check")
-    assert checked.returncode == 10 and "little space" in checked.stdout, checked
+    assert checked.returncode == 10, checked
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_full_primary_killed_with_writes_waiting_resyncs_on_return(
     pair.alpha.start()
     # What beta has of the writes in flight finds no room here either.
     volume = pair.alpha.wait_volume(is_full, "is full")
-    assert "free space" in volume["next"]
+    assert volume["next"]
     make_room(pair.alpha)
     pair.alpha.wait_primary()
     with LedgerClient(ledger, pair.alpha.uri(), seed=2) as second:

@@ -39,7 +39,7 @@ def test_a_mounted_ext4_on_a_kernel_device_grows_while_it_is_written(guest, pair
     grow(pair.alpha, GROWN_BYTES)
     for _ in range(2):
         reply = json.loads(run_script(guest, GROWN_BYTES))
-        assert "the ext4 filesystem" in reply.get("text", ""), reply
+        assert MOUNT_POINT in reply.get("text", ""), reply
     assert int(guest.ask("run", "df", "-B1", "--output=size", MOUNT_POINT).split()[-1]) > 450 << 20
     pair.alpha.signal_worker(signal.SIGKILL)
     scenario.wait_written(5)

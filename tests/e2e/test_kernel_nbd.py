@@ -255,7 +255,7 @@ def test_mounted_kernel_device_is_left_alone_unless_forced(scenario: Scenario) -
     pair, guest = scenario.pair, scenario.guest
     scenario.attach(pair.alpha)
     scenario.write_files()
-    with pytest.raises(GuestFailed, match="is in use"):
+    with pytest.raises(GuestFailed, match=r"^DEVICE_IN_USE"):
         guest.ask("detach", scenario.device)
     scenario.wait_written(5)
     pair.alpha.kill()
@@ -292,7 +292,7 @@ def test_guarded_kernel_device_is_detached_when_it_is_closed(scenario: Scenario)
     pair, guest = scenario.pair, scenario.guest
     scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
     guest.ask("open_device", scenario.device)
-    with pytest.raises(GuestFailed, match="still open"):
+    with pytest.raises(GuestFailed, match=f"^ATTACH_FAILED.*{scenario.device}"):
         guest.ask("detach_guarded", scenario.device)
     # Its user notices nothing, also if a connection is lost.
     pair.alpha.signal_worker(signal.SIGKILL)

@@ -28,6 +28,6 @@ def test_mount_interrupted_while_its_promotion_waits_leaves_a_secondary() -> Non
                 mounting.send_signal(signal.SIGINT)
                 asleep.close()
                 _, words = mounting.communicate(timeout=60)
-        assert mounting.returncode == 130 and "Not undone" not in words, words
+        assert mounting.returncode == 130 and "replctl demote" not in words, words
         pair.wait_in_sync()
         assert alpha.volume()["role"] == "secondary"

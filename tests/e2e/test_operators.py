@@ -71,12 +71,11 @@ def test_nothing_is_acknowledged_alone_until_an_operator_continues(
         # Longer than everything after which a primary that need not ask goes on.
         alpha.wait_volume(lambda v: v["alone"]["for_s"] > 3, "is still frozen")
         assert client.acknowledged == before
-        said = alpha.ctl("continue", "r0")
-        assert (said.returncode, said.stderr) == (0, "it continues without beta\n")
+        alpha.ctl_ok("continue", "r0")
         client.wait_acknowledged(200)
         [permit] = alpha.volume()["permits"]
         assert permit["kind"] == "alone" and ME in permit["permit"]
-        assert f"({ME}) continued without beta" in alpha.ctl_ok("status")
+        assert ME in alpha.ctl_ok("status")
         assert alpha.ctl("continue", "r0").returncode == 5
         pair.beta.start()
         pair.wait_in_sync()
@@ -116,7 +115,8 @@ def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair
         paused = alpha.wait_volume(
             lambda v: v["peers"][0]["replication_state"] == "paused", "shows the pause"
         )
-        assert f"paused by an operator ({ME}) on beta" in paused["peers"][0]["resync"]["stalled"]
+        stalled = paused["peers"][0]["resync"]["stalled"]
+        assert ME in stalled and "beta" in stalled
         assert "replctl resync r0 resume" in paused["next"]
     left = alpha.peer_of()["resync"]["remaining_bytes"]
     assert left > 0
@@ -128,9 +128,10 @@ def test_a_pause_outlives_connections_and_workers_and_a_limit_holds(limited_pair
     )["peers"][0]["resync"]
     assert limited["rate_limit_bytes_per_s"] == MIB
     assert 0 < limited["rate_bytes_per_s"] < 2.5 * MIB
-    assert "limit 1 MB/s" in alpha.ctl_ok("status")
-    said = alpha.ctl("resync", "r0", "limit", "none").stderr
-    assert "beta limits them to 1 MB/s" in said, "the stricter of both holds"
+    assert "1 MB/s" in alpha.ctl_ok("status")
+    alpha.ctl_ok("resync", "r0", "limit", "none")
+    assert alpha.volume()["resync_order"]["rate_limit_bytes_per_s"] == 0
+    assert alpha.peer_of()["resync"]["rate_limit_bytes_per_s"] == MIB, "the stricter of both holds"
     beta.ctl_ok("resync", "r0", "limit", "none")
     pair.wait_in_sync()
     pair.assert_copies_equal()

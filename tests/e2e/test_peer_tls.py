@@ -30,8 +30,9 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         yield pair
 
 
-def failure_seen(node: Node, words: str) -> bool:
-    return words in str(node.peer_of().get("last_failure")) or words in node.log_text()
+def failure_seen(node: Node, code: str) -> bool:
+    causes = [fields.get("cause") for fields in node.events("PEER_UNREACHABLE")]
+    return code in (node.link_code(), *causes)
 
 
 def test_encrypted_pair_fails_over_and_resyncs(pair: Pair, ledger: Ledger) -> None:
@@ -53,7 +54,7 @@ def test_node_without_tls_is_refused_with_the_reason(pair: Pair) -> None:
     pair.alpha.tls_folder = None
     pair.alpha.write_config()
     pair.alpha.start()
-    wait_for(lambda: failure_seen(pair.beta, "encrypted connections only"), what="refused")
+    wait_for(lambda: failure_seen(pair.beta, "LINK_TLS_ONE_SIDED"), what="refused")
     pair.alpha.kill()
     pair.alpha.tls_folder = pair.beta.tls_folder
     pair.alpha.write_config()
@@ -64,8 +65,8 @@ def test_node_without_tls_is_refused_with_the_reason(pair: Pair) -> None:
 def test_a_disconnected_node_says_so_before_any_tls(pair: Pair) -> None:
     pair.start_in_sync()
     pair.beta.ctl_ok("disconnect", "r0")
-    told = pair.alpha.wait_volume(lambda v: "disconnected r0" in v["why"], "knows who did it")
-    assert told["next"].startswith("on beta: replctl connect r0")
+    wait_for(lambda: pair.alpha.link_code() == "LINK_DISABLED", what="alpha knows the cause")
+    assert pair.alpha.volume()["next"].startswith("on beta: replctl connect r0")
     pair.beta.ctl_ok("connect", "r0")
     pair.wait_in_sync()
 
@@ -78,7 +79,7 @@ def test_certificate_of_another_authority_is_refused(pair: Pair, tmp_path: Path)
     pair.alpha.tls_folder = tmp_path / "other"
     pair.alpha.write_config()
     pair.alpha.start()
-    wait_for(lambda: failure_seen(pair.alpha, "not accepted"), what="alpha refuses beta")
+    wait_for(lambda: failure_seen(pair.alpha, "LINK_TLS_UNTRUSTED"), what="alpha refuses beta")
 
 
 def test_stranger_who_knows_the_names_changes_nothing(pair: Pair) -> None:
@@ -89,7 +90,7 @@ def test_stranger_who_knows_the_names_changes_nothing(pair: Pair) -> None:
         sock = socket.create_connection(("127.0.0.1", pair.beta.peer_port))
         sock.sendall(encode(Preamble("r0", "alpha", "beta", True)) + b"not a ClientHello")
         calls.append(sock)
-    wait_for(lambda: failure_seen(pair.beta, "refused"), what="the stranger is refused")
+    wait_for(lambda: failure_seen(pair.beta, "LINK_NOT_A_PEER"), what="the stranger is refused")
     pair.wait_in_sync()
     connection = pair.alpha.peer_of()
     assert connection["connection_state"] == "connected"

@@ -130,9 +130,9 @@ def test_both_promoted_while_cut_off_and_one_is_kept(
     for node in pair.nodes:
         assert node.ctl("status", "--check").returncode == 11
         status = node.ctl_ok("status")
-        assert "Both are primary" in status and "replctl splitbrain show r0" in status
+        assert "replctl splitbrain show r0" in status
         text = node.ctl_ok("splitbrain", "show", "r0")
-        assert "promoted with --peer-dead" in text and "--keep beta" in text
+        assert "--peer-dead" in text and "--keep beta" in text
 
     # Who uses which side decides what is given up: a client of alpha is named on both nodes.
     client = load().NBD()
@@ -140,7 +140,8 @@ def test_both_promoted_while_cut_off_and_one_is_kept(
     for node in pair.nodes:
         wait_for(partial(knows_its_clients, node, [1, 0]), what=f"{node.name} knows the clients")
         text = node.ctl_ok("splitbrain", "show", "r0")
-        assert f"1 client (unix pid {os.getpid()})" in text
+        (name,) = shown(node)["sides"][0]["client_names"]
+        assert str(os.getpid()) in name and name in text
     client.shutdown()
 
     # What is not meant, not known or in use changes nothing.

@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from repl.node.worker.main import EXIT_BUG
 from tests.e2e.failover_checks import events
 from tests.e2e.test_background_failures import WORKER, broken
 from tests.support.attached import BY_FUSE, attaching_pair, frozen, traces_of
@@ -75,7 +76,8 @@ def test_worker_with_a_bug_is_replaced_and_its_traceback_waits(pair, log, monkey
     node.start()
     node.wait_volume(lambda v: v["worker_starts_total"] > 2, "has new workers")
     assert "WORKER_SILENT" not in events(node)
-    wait_for(lambda: "injected" in log.read() and "status 70" in log.read())
+    wait_for(lambda: "injected" in log.read() and "WORKER_ENDED" in log.read())
+    assert str(EXIT_BUG) in node.events("WORKER_ENDED")[0]["ended"]
 
 
 def test_daemon_that_refuses_to_start_exits_with_its_status(pair, log):

@@ -114,6 +114,7 @@ def test_pair_runs_on_one_file_and_shows_its_mount(monkeypatch: pytest.MonkeyPat
         assert alpha.volume()["attachment"] == {"device": device, "mount_points": [point]}
         assert pair.beta.volume()["attachment"] is None
         assert alpha.peer_of()["encrypted"] is False
-        assert f"{device}, mounted on {point}" in alpha.ctl_ok("status")
+        shown = alpha.ctl_ok("status")
+        assert device in shown and point in shown
         alpha.ctl_ok("umount", point)
         assert alpha.volume()["attachment"] is None

@@ -34,7 +34,7 @@ def test_other_client_keeps_the_volume_mounted() -> None:
         client, _ = dial(str(alpha.nbd_socket), "r0", 10)
         with contextlib.closing(client):
             refused = refusal(alpha, "umount", str(here), "--demote")
-            assert refused["code"] == "DEMOTE_CLIENTS" and "still mounted" in refused["why"]
+            assert refused["code"] == "DEMOTE_CLIENTS" and str(os.getpid()) in refused["why"]
             assert str(here) in Path("/proc/mounts").read_text()
             assert alpha.volume()["role"] == "primary"
         alpha.ctl_ok("umount", str(here), "--demote")

@@ -114,7 +114,7 @@ def test_hanging_detach_is_ended_by_force() -> None:
             done = alpha.ctl("detach", "r0", "--force")
             assert done.returncode == 0, done.stderr
             _, words = detaching.communicate(timeout=30)
-        assert detaching.returncode == 1 and "an operator requested it" in words, words
+        assert detaching.returncode == 1 and "[WRITES_LOST]" in words, words
 
 
 @pytest.mark.parametrize("dies", ["relay", "repld"])

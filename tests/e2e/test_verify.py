@@ -41,11 +41,6 @@ def spans(found: Json) -> list[tuple[int, int]]:
     return [(each["offset"], each["length"]) for each in found["ranges"]]
 
 
-def events(node: Node, code: str) -> list[Json]:
-    found = json.loads(node.ctl_ok("--json", "events", "r0"))["events"]
-    return [event for event in found if event["code"] == code]
-
-
 def wait_differing(pair: Pair, count_bytes: int) -> None:
     for node in pair.nodes:
         node.wait_volume(
@@ -151,7 +146,7 @@ def test_verify_is_limited_stopped_and_resumed_and_outlives_faults(small_pair: P
     found = verify(alpha, "--resume", exit_status=10)
     assert spans(found) == [(UNSAMPLED, 4096)] and found["verified_s"]
     assert found["run"]["started_s"] == timed_out["run"]["started_s"]
-    assert events(alpha, "VERIFY_STARTED")[-1]["fields"]["offset"] > 0
+    assert alpha.events("VERIFY_STARTED")[-1]["offset"] > 0
 
 
 @pytest.mark.slow
@@ -164,7 +159,7 @@ def test_timers_on_both_nodes_verify_a_huge_sparse_volume_once() -> None:
         replies.append(pair.beta.ctl_ok(*command))
         runs = [json.loads(reply)["volumes"][0]["run"] for reply in replies]
         assert {(run["id"], run["done_bytes"]) for run in runs} == {(runs[0]["id"], 4 << 40)}
-        assert len(events(pair.alpha, "VERIFY_FINISHED")) == 1
+        assert len(pair.alpha.events("VERIFY_FINISHED")) == 1
 
 
 @pytest.mark.slow
@@ -191,8 +186,8 @@ def test_unreadable_sector_is_rewritten_and_the_replica_stays(damaged: str) -> N
         disk.spoil(range(3 * MIB + 512, 3 * MIB + 1024))
         assert verify(pair.beta)["differing_bytes"] == 0
         assert not disk.bad_sectors
-        (event,) = events(bad, "SECTOR_REPAIRED")
-        assert (event["fields"]["offset"], event["fields"]["length"]) == (3 * MIB, 4096)
+        (event,) = bad.events("SECTOR_REPAIRED")
+        assert (event["offset"], event["length"]) == (3 * MIB, 4096)
         pair.wait_in_sync()
         pair.assert_copies_equal()
 
@@ -204,7 +199,7 @@ def test_peer_of_the_last_release_is_refused_and_stays_connected(small_pair: Pai
     small_pair.beta.root = released_tree()
     small_pair.start_in_sync(primary=small_pair.alpha)
     assert verify(small_pair.alpha, exit_status=5)["error"]["code"] == "PEER_TOO_OLD"
-    assert not events(small_pair.alpha, "PEER_DISCONNECTED")
+    assert not small_pair.alpha.events("PEER_DISCONNECTED")
 
 
 @pytest.mark.covers("drbd/verify-target-becomes-inconsistent")
@@ -220,8 +215,8 @@ def test_full_resync_ends_a_verify_and_reports_what_differed(small_pair: Pair) -
     wait_differing(pair, 0)
     pair.wait_in_sync()
     for node in pair.nodes:
-        (event,) = events(node, "FULL_RESYNC_COMPARED")
-        assert (event["fields"]["target"], spans(event["fields"])) == ("beta", [(3 * MIB, 4096)])
+        (event,) = node.events("FULL_RESYNC_COMPARED")
+        assert (event["target"], spans(event)) == ("beta", [(3 * MIB, 4096)])
         assert node.volume()["verify"]["run"]["state"] == "stopped"
     assert json.loads(beta.ctl_ok("--json", "undo", "list", "r0"))["versions"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 import pytest
 
@@ -36,14 +37,14 @@ def assert_refused(node: Node, code: str, hint: str, *options: str) -> None:
     assert node.volume()["role"] == "secondary"
 
 
-def assert_recorded(node: Node, origin: str, words: str) -> None:
+def assert_recorded(node: Node, origin: str) -> None:
     """The leave to promote is in the lineage, and people see it."""
     entry = newest_generation(node)
-    assert entry["origin"] == origin and words in entry["permit"], entry
-    assert words in node.ctl_ok("metadata", "dump", "r0")
+    assert entry["origin"] == origin and f"uid {os.getuid()}" in entry["permit"], entry
+    assert entry["permit"] in node.ctl_ok("metadata", "dump", "r0")
     generation = node.volume()["generation"]
     assert (generation["origin"], generation["permit"]) == (origin, entry["permit"])
-    assert words in node.ctl_ok("status", "r0")
+    assert entry["permit"] in node.ctl_ok("status", "r0")
 
 
 def test_disconnected_secondary_needs_manual_fencing_and_the_lineage_records_it(
@@ -56,10 +57,8 @@ def test_disconnected_secondary_needs_manual_fencing_and_the_lineage_records_it(
     client.join()
     pair.beta.wait_alone()
     assert_refused(pair.beta, "PROMOTE_NO_EVIDENCE", "replctl promote r0 --peer-dead alpha")
-    vouched = pair.beta.ctl("promote", "r0", "--peer-dead", "alpha")
-    assert vouched.returncode == 0
-    assert "You confirm: alpha is down and acknowledged no write" in vouched.stderr
-    assert_recorded(pair.beta, "peer-dead", "an operator confirmed that alpha is stopped")
+    pair.beta.promote("r0", "--peer-dead", "alpha")
+    assert_recorded(pair.beta, "peer-dead")
     judge_over_nbd(ledger, pair.beta.uri())
     pair.alpha.start()
     assert_promises_kept(pair, pair.beta, ledger)
@@ -78,11 +77,11 @@ def test_replica_left_behind_is_served_only_for_the_loss_of_data_by_name(
     pair.alpha.kill()
     pair.beta.start()
     for options in ((), ("--peer-dead", "alpha")):
-        assert_refused(pair.beta, "PROMOTE_OUTDATED", "start the peer", *options)
+        assert_refused(pair.beta, "PROMOTE_OUTDATED", "replctl promote r0 --lose-data r0", *options)
     unnamed = pair.beta.ctl("promote", "r0", "--lose-data")
     assert unnamed.returncode == 7, unnamed
     pair.beta.promote("r0", "--lose-data", "r0")
-    assert_recorded(pair.beta, "data-lost", "accepted the loss of data by name")
+    assert_recorded(pair.beta, "data-lost")
 
     # What was given up is not lost yet: alpha keeps it, and a person chooses.
     theirs = Ledger(ledger.block_count, seed=1)

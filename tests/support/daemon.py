@@ -446,6 +446,15 @@ class Node:
         assert isinstance(peer, dict)
         return peer
 
+    def events(self, code: str) -> list[Json]:
+        """Return the fields of each event with this code, oldest first."""
+        found = Client(str(self.control)).events(None, None, follow=False)
+        return [event["fields"] for event in found if event["code"] == code]
+
+    def link_code(self, volume: str = "r0") -> str | None:
+        """Return the code of what keeps this node from its peer, if anything does."""
+        return (self.peer_of(volume).get("link_problem") or {}).get("code")
+
     def promote(self, volume: str = "r0", *options: str) -> None:
         self.ctl_ok("promote", volume, *options)
 

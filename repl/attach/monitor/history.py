@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+TAKEN_OVER = "another node has been primary of the volume meanwhile"
+
 
 @dataclass(frozen=True, slots=True)
 class Generation:
@@ -39,7 +41,7 @@ def taken_over(lineage: Lineage, since: int) -> str:
         if generation.id == since:
             return ""
         if generation.primary != lineage.node_id:
-            return "another node has been primary of the volume meanwhile"
+            return TAKEN_OVER
         if generation.data_lost:
             return "the volume was promoted with data loss meanwhile (--lose-data)"
     return "the volume's lineage no longer contains the generation that the device last used"

@@ -105,7 +105,7 @@ def test_peer_without_a_gateway_is_named_in_the_refusal(pair, code):
     beta.write_config()
     pair.start_in_sync(primary=alpha)
     refusal = forwarding(alpha)["refusal"]
-    assert refusal["code"] == code and ("version 2" in refusal["why"]) == (code == "PEER_TOO_OLD")
+    assert refusal["code"] == code and "beta" in refusal["why"]
     assert "FORWARDING_REFUSED" in events(alpha)
     handle = connected(alpha.uri())
     handle.pwrite(b"x" * 512, 0)
