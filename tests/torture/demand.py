@@ -53,7 +53,8 @@ def demand_service(scene: Scene, plan: RoundPlan, sick: Node | None) -> float | 
     volumes = _volumes(scene)
     if sick is not None and any(strike.kind not in HARMLESS for strike in plan.strikes[1:]):
         fit = volumes.get(scene.pair.other(sick).name)
-        if fit is not None and _must_wait(scene, fit):
+        if fit is not None and _must_wait(scene, fit, volumes.get(sick.name)):
+            print(f"no service is due: {brief(volumes)}", flush=True)
             return None
     raise TortureFailed(f"no node served a new client within {deadline_s:g} s: {brief(volumes)}")
 
@@ -106,13 +107,15 @@ def _is_unfit(volume: Json) -> bool:
     return not (volume.get("fitness") or {}).get("fit", True)
 
 
-def _must_wait(scene: Scene, volume: Json) -> bool:
+def _must_wait(scene: Scene, volume: Json, sick: Json | None) -> bool:
     """Return whether a fit node's status says that it cannot serve without its peer."""
     if volume["role"] == "primary":
         return False
-    if volume["disk_state"] != "up-to-date":
+    if volume["disk_state"] in ("outdated", "inconsistent"):
         return True
     if scene.voters is None:
-        return False
+        # A sick primary can always hand over. A promotion needs a consent that the peer must store.
+        is_connected = volume["peers"][0]["connection_state"] == "connected"
+        return not (is_connected or (sick is not None and sick["role"] == "primary"))
     blockers = (volume.get("failover") or {}).get("blockers", ())
     return any(blocker["code"] in EXCUSES for blocker in blockers)
