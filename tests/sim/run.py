@@ -24,7 +24,6 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-import repl
 from tests.sim.aiming import Hunter
 from tests.sim.cells import named
 from tests.sim.scenario import Outcome, plan_of, run_plan
@@ -173,12 +172,10 @@ def _as_json(totals: Totals) -> dict[str, object]:
         {"seed": outcome.seed, "rule": outcome.rule, "failure": outcome.failure}
         for outcome in totals.failures
     ]
-    product = repl.__file__ or ""
     return {
         "seeds": totals.seeds,
         "turns": totals.turns,
         "failures": failures,
-        "product": product,
     }
 
 

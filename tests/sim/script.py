@@ -63,7 +63,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-import repl
 from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
@@ -531,7 +530,7 @@ def main(argv: list[str] | None = None) -> int:
                 rule = cause.rule.value if isinstance(cause, Violation) else type(error).__name__
                 failures.append({"rule": rule, "failure": str(error)})
     if arguments.json:
-        print(json.dumps({"seeds": 0, "failures": failures, "product": repl.__file__}))
+        print(json.dumps({"seeds": 0, "failures": failures}))
     for failure in () if arguments.json else failures:
         print(failure["failure"])
     return 1 if failures else 0

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.sim.mutants.mutated import PACKAGES
 from tests.sim.violation import Rule
 
 #: Seeds within which a mutant must be found.
 SEEDS_MAX = 150
-PACKAGES = ("repl", "nbdserver")
 
 
 @dataclass(frozen=True, slots=True)
