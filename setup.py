@@ -30,7 +30,6 @@ COMPILED_FILES = (
     "nbdserver/disk/queue.py",
     "nbdserver/disk/ring.py",
     "nbdserver/disk/staging.py",
-    "nbdserver/files/range_lock.py",
     "nbdserver/latency.py",
     "nbdserver/protocol.py",
     "nbdserver/requests.py",

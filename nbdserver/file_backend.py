@@ -1,16 +1,15 @@
 """A backend that serves a plain file or a block device.
 
 Small reads and writes of the page cache run on the event loop thread, because a system call of two
-microseconds costs less than passing the work to a thread. Operations that may block go to
-`FileThreads`. Adjacent writes of one turn are merged into one pwritev.
+microseconds costs less than passing the work to a thread. Operations that may block go through a
+`DiskQueue`. Adjacent writes of one turn are merged.
 
 Ordering rules:
 
 - A WRITE is acknowledged after its data is in the page cache. Every later READ therefore sees it
   and every later fdatasync covers it, on any connection.
-- Requests that are in flight together are unordered, as the protocol allows. The exception is a
-  zeroing (TRIM or WRITE_ZEROES): requests that overlap its range wait for it, and then run in the
-  order of their arrival.
+- Overlapping requests take effect in the order of their arrival. A long zeroing (TRIM or
+  WRITE_ZEROES) delays only those that overlap its unfinished part, and never a sync.
 - Only one fdatasync runs at a time. Requests that need a sync meanwhile share the next one, which
   starts after they arrived.
 - After a failed fdatasync, every FLUSH, FUA request and write fails.
@@ -20,31 +19,39 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
-import stat
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.files.allocation import cut
-from nbdserver.files.blocking_io import FileThreads, FileWork, Outcome
-from nbdserver.files.range_lock import RangeLock
-from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
+from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io, Withdrawn, WriteMerger
+from nbdserver.disk.ring import Ring
+from nbdserver.disk.threads import IoThreads
+from nbdserver.files.allocation import EXTENTS_MAX, reply_read, zeroes_in
+from nbdserver.files.blocking_io import OpenFile
+from nbdserver.linux.transfers import TransferFailed
+from nbdserver.linux.zeroing import ZeroMode
+from nbdserver.logs import log
+from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData
 from nbdserver.protocol import (
-    NBD_CMD_BLOCK_STATUS,
     NBD_CMD_CACHE,
+    NBD_CMD_FLAG_FAST_ZERO,
     NBD_CMD_FLAG_FUA,
+    NBD_CMD_FLAG_NO_HOLE,
+    NBD_CMD_FLAG_REQ_ONE,
     NBD_CMD_FLUSH,
     NBD_CMD_READ,
     NBD_CMD_TRIM,
     NBD_CMD_WRITE,
     NBD_CMD_WRITE_ZEROES,
+    NBD_EIO,
+    NBD_ENOSPC,
+    NBD_ENOTSUP,
 )
-from nbdserver.requests import Request, Responder, StatusRequest
+from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
-from nbdserver.wire.replies import IOVECS_MAX
 
 INLINE_REQUEST_BYTES_MAX: Final = 1 << 20
 INLINE_TURN_BYTES_MAX: Final = 4 << 20
@@ -52,9 +59,12 @@ INLINE_TURN_BYTES_MAX: Final = 4 << 20
 POOLED_READ_BYTES_MIN: Final = 64 << 10
 POOLED_READ_BYTES_MAX: Final = 256 << 20
 SPARE_READ_BYTES_MAX: Final = 16 << 20
+#: With this many operations in the queue, further turns wait. Ordering operations that all overlap
+#: costs the square of their number.
+QUEUED_MAX: Final = 1024
+TRANSFER_THREADS: Final = 4
 
-_ZEROING: Final = frozenset((NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES))
-_WRITING: Final = _ZEROING | {NBD_CMD_WRITE}
+_NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 
 
 class FileBackend:
@@ -66,6 +76,7 @@ class FileBackend:
     """
 
     contexts: Final = (BASE_ALLOCATION,)
+    _ZEROING_THREADS = 1
 
     def __init__(
         self,
@@ -75,106 +86,82 @@ class FileBackend:
         read_only: bool = False,
         block_bytes: int = 1,
     ) -> None:
-        access = os.O_RDONLY if read_only else os.O_RDWR
-        self._descriptor = os.open(path, access | os.O_CLOEXEC)
-        device = stat.S_ISBLK(os.fstat(self._descriptor).st_mode)
-        found_bytes = os.lseek(self._descriptor, 0, os.SEEK_END)
-        self.size_bytes = found_bytes - found_bytes % block_bytes
-        #: None if Python was built against a C library without preadv2.
-        self._read_flags: int | None = getattr(os, "RWF_NOWAIT", None)
-        self._page_cache = PageCache(self._descriptor, self.size_bytes)
-        self._work = FileWork(self._descriptor, path, self.size_bytes, block_bytes, device=device)
-        self._threads = FileThreads(loop, self._deliver)
-        self._range_lock = RangeLock()
-        #: The requests that wait in `_range_lock` for a zeroing.
-        self._held: set[Request] = set()
-        #: The connections with queued READ replies that were copied from the page cache and not yet
-        #: checked for writeback errors.
-        self._from_cache: set[Responder] = set()
-        self._sync_waiting: list[Request] = []
-        self._syncing: list[Request] = []
+        file = self._file = OpenFile(path, read_only=read_only, block_bytes=block_bytes)
+        self.size_bytes = file.size_bytes
+        ring = self._open_ring()
+        sector_bytes = 1 if file.direct is None else file.direct.sector_bytes
+        self._threads = IoThreads(loop, "nbdserver-file", TRANSFER_THREADS, on_demand=True)
+        #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
+        self._background = IoThreads(loop, "nbdserver-zero", self._ZEROING_THREADS, on_demand=True)
+        #: The context of each operation is the sequence of its requests.
+        self._disk = DiskQueue(loop, file, sector_bytes, ring, self._threads, self._in_turn)
+        self._merger = WriteMerger()
         self._read_pool = ChunkPool(
             ByteBudget(POOLED_READ_BYTES_MAX), POOLED_READ_BYTES_MAX, SPARE_READ_BYTES_MAX
         )
+        #: The turns that wait because of `QUEUED_MAX`.
+        self._backlog: deque[tuple[Responder, Sequence[Request]]] = deque()
+        self._zeroings = 0
+        self._sync_waiting: list[Request] = []
+        self._is_syncing = False
+        #: The connections whose replies are sent at the end of this turn.
+        self._answered: set[Responder] = set()
+        #: Those of them with READ replies that were copied from the page cache and not yet checked
+        #: for writeback errors.
+        self._from_cache: set[Responder] = set()
+        self._errors_logged: set[tuple[str, int]] = set()
+        self._closed = False
+
+    def _open_ring(self) -> Ring | None:
+        """Prepare the file for the queue, and return the ring that it uses in place of threads."""
+        return None
 
     def close(self) -> None:
-        """Wait for the threads and close the file. No connection may still be using the backend."""
+        """Wait for the disk and close the file. No connection may still be using the backend."""
+        self._closed = True
+        self._disk.close()
         self._threads.close()
-        self._work.close()
-        self._page_cache.close()
-        os.close(self._descriptor)
+        self._background.close()
+        self._file.close()
 
     def submit(self, connection: Responder, requests: Sequence[Request]) -> None:
         """Execute the requests of one turn; see `Backend`."""
-        self._execute(requests)
-        connection.send_replies()
+        self._backlog.append((connection, requests))
+        self._end_turn()
 
     def disconnected(self, connection: Responder) -> None:
-        """Cancel the requests of `connection` that are still waiting for a zeroing.
+        """Cancel the requests of `connection` that may be waiting for a zeroing.
 
         This is safe because they were never acknowledged. It is needed because new clients wait
         until this connection has no request in flight. Requests that have started complete on their
         own.
         """
-        for request in [each for each in self._held if each.connection is connection]:
-            self._held.remove(request)
-            connection.reply(request)
+        if not self._zeroings:
+            return
+        turns = [turn for owner, turn in self._backlog if owner is connection]
+        self._backlog = deque(each for each in self._backlog if each[0] is not connection)
+        self._disk.withdraw(lambda io: _requests_of(io)[0].connection is connection)
+        self._disk.submit()
+        for turn in turns:
+            self._fail(turn, "", Withdrawn())
 
-    # These methods run on the event loop thread.
+    # Turns.
 
-    def _execute(self, requests: Sequence[Request], *, held: bool = False) -> None:
-        """Execute or start `requests`.
+    def _in_turn(self, deliver: Callable[[], None]) -> None:
+        deliver()
+        self._end_turn()
 
-        `held` means that they have already waited for everything that they overlap.
-        """
-        run: list[Request] = []
-        run_end = -1
-        inline_bytes_left = INLINE_TURN_BYTES_MAX
-        range_lock = self._range_lock
-        for request in requests:
-            if not held and range_lock.busy and range_lock.must_wait(request):
-                self._held.add(request)
-                continue
-            command, length, connection = request.command, request.length, request.connection
-            try:
-                if command == NBD_CMD_WRITE:
-                    if (
-                        length > INLINE_REQUEST_BYTES_MAX
-                        or length > inline_bytes_left
-                        or self._work.sync_failed
-                    ):
-                        self._threads.run(request, partial(self._work.write, request))
-                        continue
-                    inline_bytes_left -= length
-                    if request.offset != run_end or len(run) == IOVECS_MAX:
-                        if run:
-                            self._write_run(run)
-                        run = []
-                    run.append(request)
-                    run_end = request.offset + length
-                elif command == NBD_CMD_READ:
-                    inline = length <= INLINE_REQUEST_BYTES_MAX and length <= inline_bytes_left
-                    inline_bytes_left -= length if inline else 0
-                    if run and request.offset < run_end and run[0].offset < request.offset + length:
-                        self._write_run(run)
-                        run, run_end = [], -1
-                    self._read(request, inline)
-                elif command == NBD_CMD_FLUSH:
-                    self._sync_waiting.append(request)
-                else:
-                    # A zeroing must not overtake an earlier write.
-                    if run:
-                        self._write_run(run)
-                    run, run_end = [], -1
-                    self._begin_other(request)
-            except Exception as bug:  # a server bug: close only this client
-                _fail(connection, request, bug)
-        if run:
-            self._write_run(run)
+    def _end_turn(self) -> None:
+        while self._backlog and self._disk.pending < QUEUED_MAX:
+            self._execute(*self._backlog.popleft())
+        if self._sync_waiting and not self._is_syncing:
+            waiting, self._sync_waiting, self._is_syncing = self._sync_waiting, [], True
+            self._disk.sync(self._on_synced, waiting)
+        self._disk.submit()
         if self._from_cache:
             self._check_cached_reads()
-        if self._sync_waiting and not self._syncing:
-            self._start_sync()
+        while self._answered:
+            self._answered.pop().send_replies()
 
     def _check_cached_reads(self) -> None:
         """Close the connections in `_from_cache` without replying if a writeback has failed.
@@ -183,202 +170,253 @@ class FileBackend:
         loaded that into the page cache. A client that reconnects gets an error reply to its READ.
         """
         readers, self._from_cache = self._from_cache, set()
-        if self._work.lost.look():
+        if self._file.lost.look():
             for connection in readers:
                 connection.abandon("the file had a writeback error")
 
-    def _begin_other(self, request: Request) -> None:
-        command = request.command
-        if command in _ZEROING:
-            self._range_lock.begin(request)
-            self._work.allocation.forget()
-            zeroing, step = self._work.zeroing(request)
-            self._threads.run_steps(
-                request, step, lambda: self._on_zeroing_step(request, zeroing.position)
-            )
-        elif command == NBD_CMD_CACHE:
-            self._threads.run(request, partial(self._work.cache, request))
-        else:
-            assert command == NBD_CMD_BLOCK_STATUS and isinstance(request, StatusRequest)
-            if self._work.allocation.is_known_data(request.offset, request.length):
-                data = ((request.length, 0),)
-                statuses = dict.fromkeys(request.contexts, data)
-                request.connection.reply_status(request, statuses)  # type: ignore[union-attr]
-            else:
-                self._threads.run(request, partial(self._work.status, request))
+    def _execute(self, connection: Responder, requests: Sequence[Request]) -> None:
+        index, count, disk, merger = 0, len(requests), self._disk, self._merger
+        is_writeback, inline_bytes_left = self._file.direct is None, INLINE_TURN_BYTES_MAX
+        while index < count:
+            first, request = index, requests[index]
+            command, offset, length = request.command, request.offset, request.length
+            index += 1
+            try:
+                if command == NBD_CMD_FLUSH:
+                    self._sync_waiting.append(request)
+                    continue
+                is_write = command == NBD_CMD_WRITE
+                if not is_write and command != NBD_CMD_READ:
+                    self._begin_other(connection, request)
+                    continue
+                if is_write and index < count:
+                    merger.begin(offset, length)
+                    while index < count and (later := requests[index]).command == NBD_CMD_WRITE:
+                        if not merger.takes(later.offset, later.length):
+                            break
+                        index += 1
+                    length = merger.length
+                is_cached = is_writeback and (
+                    not disk.pending or disk.order.is_clear(offset, offset + length, is_write)
+                )
+                inline = (
+                    is_cached and length <= INLINE_REQUEST_BYTES_MAX and length <= inline_bytes_left
+                )
+                inline_bytes_left -= length if inline else 0
+                if is_write:
+                    self._write(connection, requests[first:index], offset, length, inline)
+                elif is_cached:
+                    self._read_through_cache(connection, request, inline)
+                else:
+                    self._read_later(request)
+            except Exception as bug:  # a server bug: close only this client
+                connection.fail(bug, [each for each in requests[first:index] if each.connection])
+        self._answered.add(connection)
 
-    def _write_run(self, run: list[Request]) -> None:
-        """Write a run of contiguous WRITEs and reply to them. Those with FUA wait for a sync."""
-        failure = None
-        offset = run[0].offset
-        self._work.lost.look_before_write(offset, run[-1].offset + run[-1].length - offset)
+    # Changes and syncs.
+
+    def _write(
+        self, connection: Responder, run: Sequence[Request], offset: int, length: int, inline: bool
+    ) -> None:
+        payloads: list[Any] = [run[0].payload] if len(run) == 1 else [each.payload for each in run]
+        if not inline:
+            io = self._disk.write(offset, length, payloads, self._on_written, run)
+            # A sync need not cover a write that has no reply yet, and must not wait for a zeroing.
+            io.holds_sync = not (io.waits and self._zeroings)
+            return
         try:
-            if len(run) == 1:
-                payload = run[0].payload
-                assert payload is not None
-                written = os.pwrite(self._descriptor, payload, run[0].offset)
-                if written != len(payload):
-                    _write_all(self._descriptor, payload[written:], run[0].offset + written)
-            else:
-                self._write_many(run)
+            self._file.write_cached(payloads, offset, length)
         except OSError as error:
-            failure = self._work.failed("write", error)
-        for request in run:
-            connection = request.connection
-            assert connection is not None
-            if failure is not None:
-                connection.reply(request, failure.error, text=failure.text)
-            elif request.flags & NBD_CMD_FLAG_FUA:
+            self._fail(run, "write", error)
+        else:
+            self._acknowledge(connection, run)
+
+    def _on_written(self, io: Io) -> None:
+        run = _requests_of(io)
+        if io.error is None:
+            self._acknowledge(self._replying_to(run[0]), run)
+        else:
+            self._fail(run, "write", io.error)
+
+    def _acknowledge(self, connection: Responder, changes: Sequence[Request]) -> None:
+        """Reply to completed changes. Those with FUA wait for a sync."""
+        for request in changes:
+            if request.flags & NBD_CMD_FLAG_FUA:
                 self._sync_waiting.append(request)
             else:
                 connection.reply(request)
 
-    def _write_many(self, run: list[Request]) -> None:
-        payloads = [request.payload for request in run if request.payload is not None]
-        offset = run[0].offset
-        written = os.pwritev(self._descriptor, payloads, offset)
-        for payload in payloads:
-            # If the pwritev was short, write the remainder.
-            if written < len(payload):
-                _write_all(self._descriptor, payload[written:], offset + written)
-            written = max(0, written - len(payload))
-            offset += len(payload)
+    def _zero(self, connection: Responder, request: Request) -> None:
+        offset, length, flags = request.offset, request.length, request.flags
+        mode = ZeroMode.FAST_ZEROES if flags & NBD_CMD_FLAG_FAST_ZERO else ZeroMode.ZEROES
+        if request.command == NBD_CMD_TRIM:
+            mode = ZeroMode.TRIM
+        steps = self._file.zeroing(offset, length, mode, not flags & NBD_CMD_FLAG_NO_HOLE)
 
-    def _read(self, request: Request, inline: bool) -> None:
-        connection, offset, length = request.connection, request.offset, request.length
-        assert connection is not None
-        parts = None
+        def step() -> int | None:
+            # The client will never get a reply, and other clients wait for its requests to end.
+            return None if connection.closed else next(steps, None)
+
+        self._file.allocation_now.forget()
+        self._zeroings += 1
+        self._disk.change_in_steps(
+            offset, length, step, self._on_zeroed, [request], self._background
+        )
+
+    def _on_zeroed(self, io: Io) -> None:
+        self._zeroings -= 1
+        self._file.allocation_now.forget()
+        (request,), error = _requests_of(io), io.error
+        is_fast = request.flags & NBD_CMD_FLAG_FAST_ZERO
+        if error is None:
+            self._acknowledge(self._replying_to(request), [request])
+        elif is_fast and isinstance(error, OSError) and error.errno == errno.ENOTSUP:
+            self._replying_to(request).reply(request, NBD_ENOTSUP, text=str(error.strerror))
+        else:
+            self._fail([request], "trim" if request.command == NBD_CMD_TRIM else "zero", error)
+
+    def _on_synced(self, io: Io) -> None:
+        self._is_syncing = False
+        if io.error is not None:
+            self._fail(_requests_of(io), "fdatasync", io.error)
+            return
+        for request in _requests_of(io):
+            self._replying_to(request).reply(request)
+
+    # Reads.
+
+    def _read_through_cache(self, connection: Responder, request: Request, inline: bool) -> None:
+        file, offset, length = self._file, request.offset, request.length
+        holes = None
         if connection.tells_holes:
-            parts = self._work.allocation.holes_now(offset, length, self._page_cache.hidden)
-            if parts is not None and len(parts) == 1:
+            holes = file.allocation_now.holes_now(offset, length, file.page_cache.hidden)
+            if holes is not None and len(holes) == 1:
                 connection.reply_sparse(request, [length])
                 return
         if (
             inline
-            and parts is None
+            and holes is None
             and length >= FILE_DATA_BYTES_MIN
             and connection.sends_at_once(length)
-            and self._page_cache.holds(offset, length)
-            and not self._work.lost.look()
+            and file.page_cache.holds(offset, length)
+            and not file.lost.look()
         ):
-            found = FileData(self._descriptor, offset, length, self._work.lost.look)
-            connection.reply_file(request, found)
+            connection.reply_file(
+                request, FileData(file.descriptor, offset, length, file.lost.look)
+            )
             return
-        inline = inline and not self._work.lost.found
-        hold: Chunk | None = None
-        if length >= POOLED_READ_BYTES_MIN and (hold := self._read_pool.take(length)):
-            data = hold.view[:length]
-        else:
-            data = memoryview(bytearray(length))
-        if inline and self._read_cached(data, offset):
+        hold = self._read_pool.take(length) if length >= POOLED_READ_BYTES_MIN else None
+        data = memoryview(bytearray(length)) if hold is None else hold.view[:length]
+        if inline and file.read_cached(data, offset):
             self._from_cache.add(connection)
-            if parts is None:
-                connection.reply(request, 0, data, hold)
-            else:
-                connection.reply_sparse(request, cut(data, parts), hold)
-        elif parts is None:
-            self._threads.run(request, partial(self._work.read, request, data, hold))
+            reply_read(request, data, holes, hold)
+            return
+        done = partial(self._on_read, hold, lambda _data: holes)
+        if holes is None:
+            self._disk.read(offset, length, data, done, [request])
         else:
-            work = partial(self._work.read_parts, request, parts, data, hold)
-            self._threads.run(request, work)
+            work = partial(file.read_extents, data, offset, holes)
+            self._disk.call(offset, length, work, done, [request], changes=False)
 
-    def _read_cached(self, data: memoryview, offset: int) -> bool:
-        """Try to fill `data` without waiting for the disk. Return whether all of it was read."""
-        flags = self._read_flags
-        if flags is None and not self._page_cache.holds(offset, len(data)):
-            return False
-        try:
-            if os.preadv(self._descriptor, (data,), offset, flags or 0) == len(data):
-                return True  # `_check_cached_reads` checks it before the reply is sent
-        except BlockingIOError:
-            pass
-        except OSError as error:
-            if error.errno == errno.EOPNOTSUPP and self._read_flags:
-                # This file system lacks RWF_NOWAIT. tmpfs, for example, does not need it.
-                self._read_flags = 0
-                return self._read_cached(data, offset)
-            # For any other error, the worker thread will hit it again and report it.
-        # The attempt may have started readahead from the disk. Check for writeback errors now,
-        # before another READ finds stale data in the page cache.
-        self._work.lost.look()
-        return False
+    def _read_later(self, request: Request) -> None:
+        """Queue a READ whose holes the file system cannot tell now, and find them in its data."""
+        length = request.length
+        hold = self._read_pool.take(length) if length > IN_PLACE_BYTES_MIN else None
+        into = None if hold is None else hold.view[:length]
+        done = partial(self._on_read, hold, zeroes_in)
+        self._disk.read(request.offset, length, into, done, [request])
 
-    def _start_sync(self) -> None:
-        self._syncing, self._sync_waiting = self._sync_waiting, []
-        self._threads.sync(self._work.sync, self._on_synced)
+    def _on_read(
+        self, hold: Chunk | None, find_holes: Callable[[Buffer], Extents | None], io: Io
+    ) -> None:
+        (request,), data = _requests_of(io), cast(Buffer, io.result)
+        if io.error is None:
+            holes = find_holes(data) if self._replying_to(request).tells_holes else None
+            reply_read(request, data, holes, hold)
+            return
+        if hold is not None:
+            hold.release()
+        self._fail([request], "read", io.error)
 
-    def _on_synced(self, outcome: Outcome) -> None:
-        synced, self._syncing = self._syncing, []
-        self._reply_all([(request, outcome) for request in synced])
-        if self._sync_waiting:
-            self._start_sync()
+    # The other requests.
 
-    def _on_zeroing_step(self, request: Request, position: int) -> None:
-        """Release the requests that waited only for the part of a zeroing before `position`."""
-        self._release(self._range_lock.advance(request, position))
-
-    def _deliver(self, batch: Sequence[tuple[Request, Outcome]]) -> None:
-        """Reply to requests that the threads completed, and release those that waited for them."""
-        outcomes = []
-        released: list[Request] = []
-        for request, outcome in batch:
-            if request.command in _ZEROING:
-                self._work.allocation.forget()
-                released += self._range_lock.end(request)
-            done = outcome.error or outcome.bug is not None
-            if not done and request.flags & NBD_CMD_FLAG_FUA and request.command in _WRITING:
-                self._sync_waiting.append(request)
+    def _begin_other(self, connection: Responder, request: Request) -> None:
+        file, offset, length = self._file, request.offset, request.length
+        if request.command in (NBD_CMD_TRIM, NBD_CMD_WRITE_ZEROES):
+            self._zero(connection, request)
+        elif request.command == NBD_CMD_CACHE:
+            if file.direct is None:
+                self._query(request, partial(file.prefetch, offset, length))
             else:
-                outcomes.append((request, outcome))
-        self._reply_all(outcomes)
-        self._release(released)
+                connection.reply(request)  # a hint for a cache that is not used
+        elif file.allocation_now.is_known_data(offset, length):
+            self._on_queried(request, [(length, 0)], None)
+        else:
+            count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
+            self._query(request, partial(file.allocation.extents, offset, length, count_max))
 
-    def _release(self, requests: Sequence[Request]) -> None:
-        """Execute requests that waited for a zeroing, and start a sync if one is needed."""
-        released = list(requests)
-        for request in released:
-            if request.connection is None and request.command in _ZEROING:
-                # This zeroing was cancelled by a disconnect. Release the requests behind it too.
-                released += self._range_lock.end(request)
-        self._held.difference_update(released)
-        wanted = [request for request in released if request.connection is not None]
-        connections = {request.connection for request in wanted}
-        self._execute(wanted, held=True)
-        for connection in connections:
-            assert connection is not None
-            connection.send_replies()
+    def _query(self, request: Request, work: Callable[[], object]) -> None:
+        """Run a CACHE or a BLOCK_STATUS. Its range may be huge, so it delays no later write."""
 
-    def _reply_all(self, outcomes: Sequence[tuple[Request, Outcome]]) -> None:
-        """Queue and send the replies for `outcomes`, which may belong to several connections."""
-        connections = set()
-        for request, outcome in outcomes:
-            connection = request.connection
-            assert connection is not None
-            connections.add(connection)
-            if outcome.bug is not None:
-                connection.fail(outcome.bug, [request])
-            elif outcome.error:
-                hold, text, at = outcome.hold, outcome.text, outcome.at
-                connection.reply(request, outcome.error, hold=hold, text=text, at=at)
-            elif outcome.parts is not None:
-                connection.reply_sparse(request, outcome.parts, outcome.hold)
-            elif outcome.statuses is not None:
-                connection.reply_status(request, outcome.statuses)
+        def on_done(result: object, error: Exception | None) -> None:
+            if not self._closed:
+                self._in_turn(partial(self._on_queried, request, result, error))
+
+        def on_clear(io: Io) -> None:
+            if io.error is None:
+                self._threads.run(work, done=on_done)
             else:
-                connection.reply(request, 0, outcome.data, outcome.hold)
-        for connection in connections:
-            connection.send_replies()
+                self._fail([request], "", io.error)
+
+        offset, length = request.offset, request.length
+        if self._disk.order.is_clear(offset, offset + length, False):
+            self._threads.run(work, done=on_done)
+        else:
+            self._disk.call(offset, length, lambda: None, on_clear, [request], changes=False)
+
+    def _on_queried(self, request: Request, result: object, error: Exception | None) -> None:
+        if error is not None:
+            self._fail([request], "hole lookup", error)
+        elif isinstance(request, StatusRequest):
+            statuses = dict.fromkeys(request.contexts, cast(Extents, result))
+            self._replying_to(request).reply_status(request, statuses)
+        else:
+            self._replying_to(request).reply(request)
+
+    # Replies.
+
+    def _replying_to(self, request: Request) -> Responder:
+        """Return the request's connection, whose replies are sent at the end of this turn."""
+        assert request.connection is not None
+        self._answered.add(request.connection)
+        return request.connection
+
+    def _fail(self, requests: Sequence[Request], operation: str, error: Exception) -> None:
+        """Reply with a disk error, and log it if it is the first of its kind.
+
+        A withdrawn request has lost its client. Any other exception is a server bug, and closes the
+        requests' connections.
+        """
+        if not isinstance(error, OSError):
+            for request in requests:
+                if isinstance(error, Withdrawn):
+                    self._replying_to(request).reply(request)
+                else:
+                    self._replying_to(request).fail(error, [request])
+            return
+        number = error.errno or errno.EIO
+        if (operation, number) not in self._errors_logged:
+            self._errors_logged.add((operation, number))
+            log.error("%s: %s failed: %s", self._file.path, operation, error.strerror)
+        code, text = (
+            NBD_ENOSPC if number in _NO_SPACE else NBD_EIO,
+            f"{operation}: {error.strerror}",
+        )
+        # The offset in the error of merged writes may lie outside a request.
+        at = error.at if isinstance(error, TransferFailed) and len(requests) == 1 else None
+        for request in requests:
+            self._replying_to(request).reply(request, code, text=text, at=at)
 
 
-def _fail(connection: Responder | None, request: Request, bug: Exception) -> None:
-    """Close the connection whose request hit a server bug."""
-    assert connection is not None
-    connection.fail(bug, [request] if request.connection is connection else ())
-
-
-def _write_all(descriptor: int, data: memoryview, offset: int) -> None:
-    """Write all of `data`, continuing after short writes. Raises OSError."""
-    while data:
-        written = os.pwrite(descriptor, data, offset)
-        data = data[written:]
-        offset += written
+def _requests_of(io: Io) -> Sequence[Request]:
+    return cast("Sequence[Request]", io.context)

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDERS = ("repl/store", "repl/node")
+SOURCES = ("repl/store/**/*.py", "repl/node/**/*.py", "nbdserver/linux/zeroing.py")
 #: The system calls, and what stands for them: methods of both files, a folder's and a range's sync.
 NAMES = frozenset({"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "write_range_out"})
 #: Fields of that name: the number of a sync that the core asks for, and a histogram.
@@ -51,7 +51,7 @@ PROOFS = {
         "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),
     "repl/store/backing.py::Backing.sync": RECORDED,
-    "repl/store/backing.py::Backing._keep_what_is_there": (
+    "nbdserver/linux/zeroing.py::Zeroer._fallocate": (
         "store/test_backing.py::test_what_was_written_is_on_the_disk_before_it_is_zeroed"
     ),
     "repl/store/backing.py::Backing.set_size": _OPENS,
@@ -146,8 +146,8 @@ class Place:
 def places() -> tuple[Place, ...]:
     """Return all places in the sources."""
     found: list[Place] = []
-    for folder in FOLDERS:
-        for file in sorted((ROOT / folder).glob("**/*.py")):
+    for pattern in SOURCES:
+        for file in sorted(ROOT.glob(pattern)):
             path = str(file.relative_to(ROOT))
             if path == MEASURES:
                 continue

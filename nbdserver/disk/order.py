@@ -12,6 +12,7 @@ Operations are kept in buckets by offset, so that each is compared only with its
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 _BUCKET_SHIFT: Final = 18
@@ -86,7 +87,7 @@ class Order:
 
     def remove(self, claim: Claim) -> list[Claim] | None:
         """Record that an operation has ended. Return those that may begin now, oldest first."""
-        assert not claim.waits, "an operation ended before it could begin"
+        assert claim.waits <= 0, "an operation ended before it could begin"
         key = _key(claim.start, claim.end)
         bucket = self._buckets[key]
         if len(bucket) == 1:
@@ -101,6 +102,26 @@ class Order:
         for follower in claim.followers:
             follower.waits -= 1
         return [follower for follower in claim.followers if not follower.waits]
+
+    def advance(self, claim: Claim, start: int) -> list[Claim]:
+        """Record that a running operation is done with the bytes before `start`; see `remove`."""
+        assert claim.start <= start < claim.end and not claim.holds_sync
+        followers = claim.followers or []
+        staying = [follower for follower in followers if follower.end > start]
+        claim.followers = [follower for follower in followers if follower.end <= start]
+        released = self.remove(claim)
+        claim.start, claim.followers = start, staying
+        self._buckets.setdefault(_key(start, claim.end), []).append(claim)
+        if claim.changes:
+            self.changing += 1
+        return released or []
+
+    def withdraw(self, claims: Sequence[Claim]) -> list[Claim]:
+        """Remove operations that have not begun. Return those that waited only for them."""
+        for claim in claims:
+            assert claim.waits > 0
+            claim.waits = -1  # It stays among the followers of others, and never reaches 0.
+        return [released for claim in claims for released in self.remove(claim) or []]
 
     def _conflicts(self, start: int, end: int, changes: bool) -> list[Claim]:
         found: list[Claim] = []

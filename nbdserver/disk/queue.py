@@ -51,6 +51,10 @@ _TRY_BLOCKING: Final = frozenset(
 )
 
 
+class Withdrawn(Exception):
+    """The operation was taken out of the queue before it began."""
+
+
 class DiskFile(Protocol):
     """A file as the queue uses it. The first three methods block. Errors are OSErrors."""
 
@@ -74,6 +78,32 @@ class DiskFile(Protocol):
 
     def end_reads(self) -> None:
         """Raise if the data that was just read must not be used. Any thread may call it."""
+
+
+class WriteMerger:
+    """The range of adjacent writes that are carried out as one. One merger serves run after run."""
+
+    def __init__(self) -> None:
+        self.length = 0
+        self._end = 0
+        self._count = 0
+
+    def begin(self, offset: int, length: int) -> None:
+        """Begin a run with this write."""
+        self.length = length
+        self._end = offset + length
+        self._count = 1
+
+    def takes(self, offset: int, length: int) -> bool:
+        """Add a write if it continues the run and the run has room. Return whether it did."""
+        if offset != self._end or self._count == RUN_BUFFERS_MAX:
+            return False
+        if self.length + length > RUN_BYTES_MAX:
+            return False
+        self.length += length
+        self._end += length
+        self._count += 1
+        return True
 
 
 class Io(Claim):
@@ -221,6 +251,37 @@ class DiskQueue:
         self._add(io)
         return io
 
+    def change_in_steps(
+        self,
+        offset: int,
+        length: int,
+        step: Callable[[], int | None],
+        done: Callable[[Io], None],
+        context: object,
+        background: IoThreads,
+    ) -> Io:
+        """Queue a long change that takes turns with the others in its pool. No sync waits for it.
+
+        `step` returns the offset up to which the range is finished, or None after the last step.
+        Operations on the finished part need not wait for the rest.
+        """
+        io = Io(_CALL, offset, length, self._sector_bytes, done, context)
+        io.changes = True
+        io.blocking = partial(self._run_step, background, io, step)
+        self._add(io)
+        return io
+
+    def withdraw(self, is_unwanted: Callable[[Io], bool]) -> None:
+        """End the unwanted operations that wait for others, with `Withdrawn` as their error."""
+        claims = self.order.claims()
+        dropped = [io for io in claims if isinstance(io, Io) and io.waits and is_unwanted(io)]
+        self.pending -= len(dropped)
+        self._begin_all(self.order.withdraw(dropped))
+        for io in dropped:
+            io.buffers = io.blocking = None
+            io.ended, io.error = True, Withdrawn()
+            io.done(io)
+
     def sync(self, done: Callable[[Io], None], context: object) -> None:
         """Queue a sync. It begins when the changes queued before it have been reported."""
         io = Io(SYNC, 0, 0, 1, done, context)
@@ -272,6 +333,11 @@ class DiskQueue:
         if self.order.add(io):
             self._begin(io)
 
+    def _begin_all(self, released: list[Claim]) -> None:
+        for claim in released:
+            assert isinstance(claim, Io)
+            self._begin(claim)
+
     def _begin(self, io: Io) -> None:
         if io.blocking is not None:
             blocking, io.blocking = io.blocking, None
@@ -307,6 +373,9 @@ class DiskQueue:
 
     def _run(self, threads: IoThreads, io: Io, work: Callable[[], object]) -> None:
         threads.run(work, done=partial(self._on_thread_done, io))
+
+    def _run_step(self, threads: IoThreads, io: Io, step: Callable[[], int | None]) -> None:
+        threads.run(step, done=partial(self._on_step_done, threads, io, step))
 
     def _push(self, ring: Ring, io: Io) -> bool:
         """Put the next step of an operation into the ring. Return False if no slot is free."""
@@ -447,6 +516,21 @@ class DiskQueue:
             io.result, io.error = result, error
             self._in_turn(partial(self._end, io))
 
+    def _on_step_done(
+        self,
+        threads: IoThreads,
+        io: Io,
+        step: Callable[[], int | None],
+        position: int | None,
+        error: Exception | None,
+    ) -> None:
+        if position is None or self._closed:
+            self._on_thread_done(io, None, error)
+            return
+        self._run_step(threads, io, step)
+        released = self.order.advance(io, position - position % self._sector_bytes)
+        self._in_turn(partial(self._begin_all, released))
+
     def _end(self, io: Io) -> None:
         io.ended = True
         io.buffers = None
@@ -455,9 +539,7 @@ class DiskQueue:
         released = None if io.kind == SYNC else self.order.remove(io)
         io.done(io)
         if released is not None:
-            for claim in released:
-                assert isinstance(claim, Io)
-                self._begin(claim)
+            self._begin_all(released)
 
 
 def _copy_in(io: Io, view: memoryview, length: int) -> None:

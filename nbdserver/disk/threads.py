@@ -24,9 +24,14 @@ _Call = tuple[Callable[..., Any], tuple[Any, ...], Done[Any]]
 
 
 class IoThreads:
-    """A pool of `threads` threads, started immediately and named `use`-0, `use`-1 and so on."""
+    """A pool of `threads` threads, named `use`-0, `use`-1 and so on.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, use: str, threads: int) -> None:
+    They start immediately, or with `on_demand` when a call finds all others busy.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, use: str, threads: int, *, on_demand: bool = False
+    ) -> None:
         assert threads > 0
         #: The number of submitted calls whose `done` has not been called yet.
         self.pending = 0
@@ -36,12 +41,18 @@ class IoThreads:
         self._wake_lock = threading.Lock()
         self._wake_sent = False
         self._closed = False
-        self._threads = [
-            threading.Thread(target=self._work, name=f"{use}-{number}", daemon=True)
-            for number in range(threads)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._use = use
+        self._threads: list[threading.Thread] = []
+        self._unstarted = threads
+        while self._unstarted and not on_demand:
+            self._start_thread()
+
+    def _start_thread(self) -> None:
+        name = f"{self._use}-{len(self._threads)}"
+        thread = threading.Thread(target=self._work, name=name, daemon=True)
+        thread.start()
+        self._threads.append(thread)
+        self._unstarted -= 1
 
     def run(self, call: Callable[..., Result], *args: Any, done: Done[Result]) -> None:
         """Call `call(*args)` in a thread, then `done(result, error)` on the loop.
@@ -50,6 +61,8 @@ class IoThreads:
         this on the loop's thread.
         """
         assert not self._closed, "the pool is closed"
+        if self._unstarted and self.pending >= len(self._threads):
+            self._start_thread()
         self.pending += 1
         self._calls.put((call, args, done))
 

@@ -9,18 +9,14 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from nbdserver.disk.direct import DirectIo
-from nbdserver.linux.fallocate import (
-    FALLOC_FL_KEEP_SIZE,
-    FALLOC_FL_PUNCH_HOLE,
-    FALLOC_FL_ZERO_RANGE,
-    fallocate,
-)
+from nbdserver.linux import fallocate
 from nbdserver.linux.holes import file_system_magic
+from nbdserver.linux.transfers import Buffer
 from nbdserver.linux.writeback import write_range_out
 
 # The alignment for zeroing a block device without writing. Every sector size divides it.
@@ -33,13 +29,15 @@ FUSE_MAGIC: Final = 0x65735546
 
 _ZEROES: Final = bytes(1 << 20)
 _NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
-_UNSUPPORTED: Final = frozenset(
-    (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV, errno.EPERM)
-)
+#: fallocate(2) refuses this call, though it may accept another.
+_REFUSED: Final = frozenset((errno.EINVAL, errno.EPERM))
+
+#: Writes the buffers at an offset, completely.
+Write = Callable[[Sequence[Buffer], int], None]
 
 
 class ZeroMode(Enum):
-    """The result that a `Zeroing` must achieve."""
+    """The result that a zeroing must achieve."""
 
     ZEROES = auto()  # zero the range, by writing if necessary
     FAST_ZEROES = auto()  # zero the range, or change nothing if that is as slow as writing
@@ -82,122 +80,108 @@ def _device_punches_zeroes(device: Path) -> bool:
         return False  # The file is deleted or out of reach, so its filesystem is unknown.
 
 
-class Zeroing:
-    """One operation that zeroes or trims `length` bytes at `offset`.
+class Zeroer:
+    """The zeroing of one open file. It remembers which methods the file does not support.
 
-    Without `may_punch` the range stays allocated.
-
-    On a block device and with `direct`, fallocate is used only for whole multiples of
-    `DEVICE_GRANULARITY_BYTES`. The unaligned edges are written, or left alone for a trim.
-
-    `ZeroMode.FAST_ZEROES` always fails on a block device, because even trying is unsafe. Linux
-    drops the range's dirty pages before it finds out that the device has no fast method.
+    fallocate is used only for whole multiples of `unit_bytes`. The edges go to `write`, or are left
+    alone for a trim.
     """
 
-    def __init__(
-        self,
-        descriptor: int,
-        offset: int,
-        length: int,
-        zero_mode: ZeroMode,
-        *,
-        may_punch: bool,
-        device: bool,
-        direct: DirectIo | None = None,
-    ) -> None:
-        unit = DEVICE_GRANULARITY_BYTES if device or direct else 1
-        self._direct = direct
-        end = offset + length
+    def __init__(self, descriptor: int, write: Write, *, device: bool, unit_bytes: int) -> None:
         self._descriptor = descriptor
+        self._write = write
         self._device = device
-        self._zero_mode = zero_mode
-        #: After each step, the range is finished up to this offset.
-        self.position = -(-offset // unit) * unit
-        self._end = end // unit * unit
-        self._edges = [(offset, self.position), (self._end, end)]
-        if self.position >= self._end:
-            self.position = self._end = offset
-            self._edges = [(offset, end)]
-        self._changed = False
-        self._modes = [FALLOC_FL_PUNCH_HOLE] if may_punch else []
-        if (
-            zero_mode is not ZeroMode.TRIM
-        ):  # ZERO_RANGE frees no space, so a trim gains nothing from it
-            self._modes.append(FALLOC_FL_ZERO_RANGE)
-        if device and zero_mode is ZeroMode.FAST_ZEROES:
-            self._modes = []
+        self.unit_bytes = unit_bytes
+        self.can_punch = True
+        self._can_zero_range = True
 
-    def step(self) -> bool:
-        """Process the next part of the range. Return True when the whole range is finished.
+    def zero(self, offset: int, length: int, *, may_punch: bool) -> None:
+        """Zero the range with all of its `steps`."""
+        for _position in self.steps(offset, length, ZeroMode.ZEROES, may_punch=may_punch):
+            pass
+
+    def steps(self, offset: int, length: int, mode: ZeroMode, *, may_punch: bool) -> Iterator[int]:
+        """Zero or trim a range. Between two steps, yield the offset up to which it is finished.
+
+        Without `may_punch` the range stays allocated.
 
         Raises OSError, after which any part of the range may have been zeroed. The exception is
         ENOTSUP for `ZeroMode.FAST_ZEROES`, which means that nothing was changed.
         """
-        if self._zero_mode is ZeroMode.ZEROES:
-            self._write_edges()
-        if self.position < self._end:
-            self._next_part()
-        elif self._zero_mode is ZeroMode.FAST_ZEROES:
-            raise OSError(
-                errno.ENOTSUP, "no part of the range can be zeroed faster than by writing"
-            )
-        if self._zero_mode is ZeroMode.FAST_ZEROES:
-            # Write the edges only after the fast method has worked: ENOTSUP must change nothing.
-            self._write_edges()
-        return self.position >= self._end
+        unit = self.unit_bytes
+        start, end = -(-offset // unit) * unit, (offset + length) // unit * unit
+        if start >= end:
+            if mode is ZeroMode.FAST_ZEROES:
+                text = "no part of the range can be zeroed faster than by writing"
+                raise OSError(errno.ENOTSUP, text)
+            if mode is ZeroMode.ZEROES:
+                write_zeroes(self._write, offset, length)
+            return
+        position, must_write = start, False
+        while True:
+            count = min(end - position, FALLOCATE_STEP_BYTES)
+            must_write = must_write or not self._fallocate(position, count, mode, may_punch)
+            if must_write:
+                if mode is ZeroMode.TRIM:
+                    return
+                count = min(count, WRITE_STEP_BYTES)
+                write_zeroes(self._write, position, count)
+            if position == start and mode is not ZeroMode.TRIM:
+                # The range has changed, so it is too late to refuse a fast zeroing.
+                mode = ZeroMode.ZEROES
+                write_zeroes(self._write, offset, start - offset)
+                write_zeroes(self._write, end, offset + length - end)
+            position += count
+            if position == end:
+                return
+            yield position
 
-    def _write_edges(self) -> None:
-        edges, self._edges = self._edges, []
-        for start, end in edges:
-            self._write(start, end - start)
-
-    def _next_part(self) -> None:
-        while self._modes:
-            length = min(self._end - self.position, FALLOCATE_STEP_BYTES)
-            mode = self._modes[0] | FALLOC_FL_KEEP_SIZE
+    def _fallocate(self, offset: int, length: int, mode: ZeroMode, may_punch: bool) -> bool:
+        """Zero whole units with fallocate. Return False if they are left to the caller."""
+        is_fast = mode is ZeroMode.FAST_ZEROES
+        punches = may_punch and self.can_punch
+        # ZERO_RANGE frees no space, so a trim gains nothing from it.
+        zeroes = mode is not ZeroMode.TRIM and self._can_zero_range
+        # On a device, even an attempt at a fast zeroing is unsafe. Linux drops the range's dirty
+        # pages before it finds out that the device has no fast method.
+        if (punches or zeroes) and not (is_fast and self._device):
             # fallocate first drops the range's cached pages, so write them back beforehand.
             # Otherwise an error would expose the disk's old data. So would a power loss, even after
             # a concurrent sync that succeeded because it found no dirty pages.
-            write_range_out(self._descriptor, self.position, length)
-            allocated = False
+            write_range_out(self._descriptor, offset, length)
+            if punches and self._punch(offset, length):
+                return True
+            is_reserved = False
             try:
-                if not self._device and self._modes[0] == FALLOC_FL_ZERO_RANGE:
+                if zeroes and not self._device:
                     # Allocate first, so that a lack of space shows before any data is changed.
-                    fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, self.position, length)
-                    allocated = True
-                fallocate(self._descriptor, mode, self.position, length)
+                    is_reserved = fallocate.reserve(self._descriptor, offset, length)
+                if zeroes and (is_reserved or not is_fast):
+                    if fallocate.zero_range(self._descriptor, offset, length):
+                        return True
+                    self._can_zero_range = False
             except OSError as error:
-                if allocated and error.errno in _NO_SPACE:
-                    # Only the metadata lacked space. The data blocks are allocated, so fall back to
-                    # writing zeroes into them.
-                    self._changed = True
-                elif error.errno not in _UNSUPPORTED:
+                if is_reserved and error.errno in _NO_SPACE:
+                    return False  # Only the metadata lacked space. Writing needs none.
+                if error.errno not in _REFUSED:
                     raise
-                del self._modes[0]
-            else:
-                self.position += length
-                self._changed = True
-                return
-        if self._zero_mode is ZeroMode.FAST_ZEROES and not self._changed:
+        if is_fast:
             raise OSError(errno.ENOTSUP, "fast zeroing is not supported for this file")
-        if self._zero_mode is ZeroMode.TRIM:
-            self.position = self._end
-            return
-        length = min(self._end - self.position, WRITE_STEP_BYTES)
-        self._write(self.position, length)
-        self.position += length
+        return False
 
-    def _write(self, offset: int, length: int) -> None:
-        if self._direct is None:
-            write_zeroes(self._descriptor, offset, length)
-        else:
-            self._direct.write([bytes(length)], offset)
+    def _punch(self, offset: int, length: int) -> bool:
+        try:
+            if fallocate.punch_hole(self._descriptor, offset, length):
+                return True
+            self.can_punch = False
+        except OSError as error:
+            if error.errno not in _REFUSED:
+                raise
+        return False
 
 
-def write_zeroes(descriptor: int, offset: int, length: int) -> None:
+def write_zeroes(write: Write, offset: int, length: int) -> None:
     """Write `length` zeroes at `offset`, a mebibyte at a time. Raises OSError."""
-    while length > 0:
-        piece = _ZEROES if length >= len(_ZEROES) else memoryview(_ZEROES)[:length]
-        written = os.pwrite(descriptor, piece, offset)
-        offset += written
-        length -= written
+    end = offset + length
+    for position in range(offset, end, len(_ZEROES)):
+        write([memoryview(_ZEROES)[: end - position]], position)

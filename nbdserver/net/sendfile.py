@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from nbdserver.linux.holes import may_hide_data
+from nbdserver.linux.transfers import read_all
 from nbdserver.protocol import PAYLOAD_BYTES_MAX
 
 #: The smallest READ for which the saved copy outweighs the extra checks. Zero-copy takes less than
@@ -164,15 +165,10 @@ class FileData:
     def copied(self) -> memoryview:
         """Read the remaining bytes into a new buffer and return it. Raises FileFailed."""
         data = memoryview(bytearray(self._length))
-        position = 0
-        while position < self._length:
-            try:
-                count = os.preadv(self._descriptor, (data[position:],), self._offset + position)
-            except OSError as error:
-                raise FileFailed(error.errno, error.strerror) from error
-            if not count:
-                raise FileFailed(errno.EIO, "the file is shorter than when it was opened")
-            position += count
+        try:
+            read_all(self._descriptor, data, self._offset)
+        except OSError as error:
+            raise FileFailed(error.errno, error.strerror) from error
         self._check_writeback()
         return data
 

@@ -22,13 +22,15 @@ import stat
 import time
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn, Protocol
 
 from nbdserver.disk.direct import DirectIo, device_sector_bytes, known_size_bytes
 from nbdserver.linux import fallocate
 from nbdserver.linux.holes import FindData, next_data, next_data_now
-from nbdserver.linux.writeback import LostWrites, write_range_out
-from nbdserver.linux.zeroing import punching_zeroes
+from nbdserver.linux.transfers import Buffer, write_all
+from nbdserver.linux.writeback import LostWrites
+from nbdserver.linux.zeroing import Zeroer, punching_zeroes
 from repl.store import other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.errors import in_use, not_a_backing, open_failure
@@ -44,8 +46,8 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 #: Errors for an unreadable sector. A direct read of a device reports a medium error as ENODATA, and
 #: a failed integrity check as EILSEQ.
 BAD_SECTOR = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ})
-#: If fallocate(2) cannot zero a range, zeroes are written in chunks of this size.
-ZERO_BYTES = 1 << 20
+#: A range is read back from the disk in pieces of this size.
+PIECE_BYTES = 1 << 20
 #: The most buffers that one system call accepts (IOV_MAX on Linux).
 BUFFERS_MAX = 1024
 #: How long `open` waits for flock(2). udev holds it while it probes a disk, which it does each
@@ -56,10 +58,6 @@ USER_WAIT_S = 0.5
 RETRY_PAUSE_S = 0.02
 #: How many recent write offsets are kept for `Sampler`.
 WRITTEN_OFFSETS_MAX = 32
-
-_ZEROES = bytes(ZERO_BYTES)
-
-Buffer = bytes | bytearray | memoryview
 
 
 class DataGone(OSError):
@@ -102,14 +100,17 @@ class Backing:
         self.size_bytes = (
             os.lseek(fd, 0, os.SEEK_END) if self.kind is BackingKind.BLOCK else status.st_size
         )
-        #: The alignment of ranges passed to fallocate(2). A file needs none. A device needs whole
-        #: sectors, and we round up to whole pages: older kernels do not lock out a concurrent write
-        #: to the rest of a page, and that write would restore the data that was just zeroed.
-        self.alignment_bytes = 1
-        self._device_takes_space = False
-        if self.kind is BackingKind.BLOCK:
-            self.alignment_bytes = max(device_sector_bytes(fd), mmap.PAGESIZE)
-            self._device_takes_space = takes_space_back(status.st_rdev)
+        is_device = self.kind is BackingKind.BLOCK
+        # fallocate(2) takes any range of a file. A device needs whole sectors, and we round up to
+        # whole pages: older kernels do not lock out a concurrent write to the rest of a page, and
+        # that write would restore the data that was just zeroed.
+        unit_bytes = max(device_sector_bytes(fd), mmap.PAGESIZE) if is_device else 1
+        self._zeroer = Zeroer(fd, self._write_unsaved, device=is_device, unit_bytes=unit_bytes)
+        # Never try to punch a device that does not support it. Linux drops the range's dirty pages
+        # before it finds out that the call is unsupported.
+        can_punch = not is_device or takes_space_back(status.st_rdev)
+        # A hole must read as zeroes on both replicas; FUSE may turn it into a TRIM that is ignored.
+        self._zeroer.can_punch = can_punch and punching_zeroes(fd)
         self._fd = fd
         #: None unless the descriptor is in direct mode.
         self.direct: DirectIo | None = None
@@ -117,13 +118,7 @@ class Backing:
         self.lost = LostWrites.of(path)
         #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
         self.keeps_space = False
-        #: Never try to punch a device that does not support it. Linux drops the range's dirty pages
-        #: before it finds out that the call is unsupported.
-        self._can_punch = self.kind is BackingKind.FILE or self._device_takes_space
-        # A hole must read as zeroes on both replicas; FUSE may turn it into a TRIM that is ignored.
-        self._can_punch = self._can_punch and punching_zeroes(fd)
         self._has_punched = False
-        self._can_zero = True
         self._sync_failed = False
         self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)
         #: The start offsets of recent writes, oldest first. `Sampler` consumes them.
@@ -207,7 +202,7 @@ class Backing:
         """
         self.direct = DirectIo(self._fd, self.size_bytes)
         # A file system zeroes a part of a block through the page cache.
-        self.alignment_bytes = max(self.alignment_bytes, mmap.PAGESIZE)
+        self._zeroer.unit_bytes = max(self._zeroer.unit_bytes, mmap.PAGESIZE)
 
     def fileno(self) -> int:
         """Return the descriptor, for system calls that query the file."""
@@ -354,8 +349,11 @@ class Backing:
 
     def rewrite(self, buffer: Buffer, offset: int) -> None:
         """Write the data that an unreadable range should hold. The next sync reads it back."""
-        self._write([buffer], offset, len(buffer))
+        self._write_unsaved([buffer], offset)
         self.read_back_at_sync(offset, len(buffer))
+
+    def _write_unsaved(self, buffers: Sequence[Buffer], offset: int) -> None:
+        self._write(buffers, offset, sum(map(len, buffers)))
 
     def _write(self, buffers: Sequence[Buffer], offset: int, length: int) -> None:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
@@ -439,9 +437,9 @@ class Backing:
             fd = os.dup(self._fd)
             os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
         try:
-            with mmap.mmap(-1, ZERO_BYTES) as aligned, memoryview(aligned) as view:
-                for at in range(start, end, ZERO_BYTES):
-                    pages = -(-min(ZERO_BYTES, end - at) // mmap.PAGESIZE)
+            with mmap.mmap(-1, PIECE_BYTES) as aligned, memoryview(aligned) as view:
+                for at in range(start, end, PIECE_BYTES):
+                    pages = -(-min(PIECE_BYTES, end - at) // mmap.PAGESIZE)
                     with view[: pages * mmap.PAGESIZE] as part:
                         os.preadv(fd, [part], at)
         except OSError as error:
@@ -464,72 +462,40 @@ class Backing:
 
         If `keeps_space` is set, nothing is deallocated, so a later write there needs no free space.
         """
-        assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
-        start, end = self._aligned(offset, length)
-        if start < end and self._can_punch and not self.keeps_space:
-            self._save_before_zeroing(offset, length)
-            self._refuse_to_fill_up(offset, length)
-            self._keep_what_is_there(start, end)
-            self._can_punch = fallocate.punch_hole(self._fd, start, end - start)
-            if self._can_punch:
-                self._write_zeroes(offset, start)
-                self._write_zeroes(end, offset + length)
-                return
-        self.zero(offset, length)
+        self._zero(offset, length, may_punch=not self.keeps_space)
 
     def zero(self, offset: int, length: int) -> None:
         """Zero exactly this range, and keep it allocated."""
-        assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
-        self._save_before_zeroing(offset, length)
-        self._refuse_to_fill_up(offset, length)
-        start, end = self._aligned(offset, length)
-        if start < end and self._can_zero:
-            self._keep_what_is_there(start, end)
-            if self._zero_range(start, end):
-                self._write_zeroes(offset, start)
-                self._write_zeroes(end, offset + length)
-                return
-        self._write_zeroes(offset, offset + length)
+        self._zero(offset, length, may_punch=False)
 
-    def _save_before_zeroing(self, offset: int, length: int) -> None:
+    def _zero(self, offset: int, length: int, *, may_punch: bool) -> None:
+        assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
         if (saver := self.saver) is not None:
             saver.save(offset, length, True)
+        self._refuse_to_fill_up(offset, length)
+        if length:
+            self.written_offsets.append(offset)
+            self._zeroer.zero(offset, length, may_punch=may_punch)
 
-    def _zero_range(self, start: int, end: int) -> bool:
-        """Zero a range with fallocate(2); return False if the caller must write the zeroes.
-
-        Raises OSError. A lack of free space is raised before any data has changed.
-        """
-        reserved = self.kind is BackingKind.FILE and fallocate.reserve(self._fd, start, end - start)
-        try:
-            self._can_zero = fallocate.zero_range(self._fd, start, end - start)
-        except OSError as error:
-            if reserved and error.errno in NO_SPACE:
-                return False  # the blocks are allocated; only filesystem metadata lacked space
-            raise
-        return self._can_zero
-
-    def _keep_what_is_there(self, start: int, end: int) -> None:
-        """Write out the range's dirty pages. Call it before fallocate(2) zeroes the range.
-
-        The kernel first drops the range from the page cache. An error or a power loss after that
-        would expose the data from before the latest writes, even though a concurrent sync found
-        nothing to write and succeeded.
-        """
-        self.written_offsets.append(start)
-        write_range_out(self._fd, start, end - start)
+    def zero_new_space(self, offset: int, length: int) -> None:
+        """Zero a range behind `size_bytes`, which the volume is about to grow into."""
+        assert offset >= self.size_bytes
+        write = partial(write_all, self._fd) if self.direct is None else self.direct.write
+        is_device, unit_bytes = self.kind is BackingKind.BLOCK, self._zeroer.unit_bytes
+        zeroer = Zeroer(self._fd, write, device=is_device, unit_bytes=unit_bytes)
+        zeroer.zero(offset, length, may_punch=self.takes_space_back())
 
     def zeroes_fast(self) -> bool:
         """Return whether `punch` is known to be faster than writing zeroes. Changes no data."""
-        if self.kind is BackingKind.BLOCK or self.keeps_space or not self._can_punch:
+        if self.kind is BackingKind.BLOCK or self.keeps_space or not self._zeroer.can_punch:
             return False
         if not self._has_punched:
             # Probe past the end of the file, where no data can be lost. A filesystem without holes
             # rejects the call there too.
             end = max(self.size_bytes, os.fstat(self._fd).st_size)
-            self._can_punch = fallocate.punch_hole(self._fd, end, ZERO_BYTES)
+            self._zeroer.can_punch = fallocate.punch_hole(self._fd, end, PIECE_BYTES)
             self._has_punched = True
-        return self._can_punch
+        return self._zeroer.can_punch
 
     def takes_space_back(self) -> bool:
         """Return whether `punch` frees space.
@@ -538,7 +504,7 @@ class Backing:
         fill up thinly provisioned storage.
         """
         if self.kind is BackingKind.BLOCK:
-            return self._device_takes_space and self._can_punch
+            return self._zeroer.can_punch
         try:
             return self.zeroes_fast()
         except OSError:
@@ -550,17 +516,6 @@ class Backing:
         if self.direct is None:
             with contextlib.suppress(OSError):
                 os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_WILLNEED)
-
-    def _aligned(self, offset: int, length: int) -> tuple[int, int]:
-        """Return the part of the range, possibly empty, that the device can be asked to zero."""
-        unit = self.alignment_bytes
-        return -(-offset // unit) * unit, (offset + length) // unit * unit
-
-    def _write_zeroes(self, start: int, end: int) -> None:
-        while start < end:
-            count = min(ZERO_BYTES, end - start)
-            self._write([_ZEROES if count == ZERO_BYTES else bytes(count)], start, count)
-            start += count
 
     def reserve(self, offset: int, length: int) -> bool:
         """Allocate the range's blocks without changing its content.

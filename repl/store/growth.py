@@ -17,7 +17,7 @@ from typing import Final
 
 from nbdserver.linux import fallocate
 from nbdserver.linux.holes import next_data
-from nbdserver.linux.zeroing import FALLOCATE_STEP_BYTES, Zeroing, ZeroMode
+from nbdserver.linux.zeroing import FALLOCATE_STEP_BYTES
 from repl.config import kinds
 from repl.config.backing_content import DRBD_KIND, name_content, read_content
 from repl.store.backing import Backing, is_bad_sector
@@ -236,23 +236,9 @@ def prepare(store: Store, size_bytes: int, progress: Progress, *, needs_zeroes: 
             _in_pieces(start, size_bytes, lambda at, n: fallocate.reserve(fd, at, n), progress)
         if needs_zeroes:
             end = min(old_end, size_bytes)
-            _in_pieces(start, end, lambda at, n: _zero(backing, at, n), progress)
+            _in_pieces(start, end, backing.zero_new_space, progress)
         backing.sync()
         undo.pop_all()
-
-
-def _zero(backing: Backing, offset: int, length: int) -> None:
-    zeroing = Zeroing(
-        backing.fileno(),
-        offset,
-        length,
-        ZeroMode.ZEROES,
-        may_punch=backing.takes_space_back(),
-        device=backing.kind is BackingKind.BLOCK,
-        direct=backing.direct,
-    )
-    while not zeroing.step():
-        pass
 
 
 def _in_pieces(

@@ -15,7 +15,7 @@ from nbdserver.connection import Connection, State
 from nbdserver.export import ExportInfo
 from nbdserver.file_backend import FileBackend
 from nbdserver.limits import Limits
-from nbdserver.linux import zeroing
+from nbdserver.linux import fallocate, zeroing
 from nbdserver.terms import Terms
 from tests.nbdserver.raw_client import LoopClient, eventually, read
 
@@ -105,15 +105,15 @@ class Steps:
         def unsupported(*_: int) -> None:
             raise OSError(errno.EOPNOTSUPP, "not here")
 
-        monkeypatch.setattr(zeroing, "fallocate", unsupported)
+        monkeypatch.setattr(fallocate, "fallocate", unsupported)
         monkeypatch.setattr(zeroing, "write_zeroes", self._write)
         monkeypatch.setattr(zeroing, "WRITE_STEP_BYTES", STEP_BYTES)
 
-    def _write(self, descriptor: int, offset: int, length: int) -> None:
+    def _write(self, write: Any, offset: int, length: int) -> None:
         if length:
             self.begun += 1
             assert self._allowed.acquire(timeout=20)
-        self._real(descriptor, offset, length)
+        self._real(write, offset, length)
 
     def allow(self, count: int) -> None:
         self._allowed.release(count)

@@ -16,7 +16,7 @@ from nbdserver import protocol as nbd
 from nbdserver.cli.main import open_backend
 from nbdserver.direct_backend import DirectFileBackend
 from nbdserver.file_backend import FileBackend
-from nbdserver.linux import zeroing
+from nbdserver.linux import fallocate, zeroing
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.raw_client import eventually, read, request, write
 from tests.nbdserver.served_file import Gate, ServedFile
@@ -30,15 +30,17 @@ def no_ring(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_backend, "open_ring", lambda *_: (None, "a test"))
 
 
+@pytest.mark.parametrize("backend", [DirectFileBackend, FileBackend])
 @pytest.mark.parametrize("has_fallocate", [True, False])
 def test_requests_in_flight_together_take_effect_in_their_order(
-    run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch, has_fallocate: bool
+    run: Run, disk: Path, monkeypatch: pytest.MonkeyPatch, has_fallocate: bool, backend: type
 ) -> None:
     def unsupported(*_: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "not here")
 
     if not has_fallocate:
-        monkeypatch.setattr(zeroing, "fallocate", unsupported)
+        monkeypatch.setattr(fallocate, "fallocate", unsupported)
+        monkeypatch.setattr(zeroing, "WRITE_STEP_BYTES", 64 << 10)
     choice, model = random.Random(1), bytearray(6 * MIB)
     batch, expected, end = [], {}, 0
     for cookie in range(120):
@@ -57,7 +59,7 @@ def test_requests_in_flight_together_take_effect_in_their_order(
             batch.append(read(offset, length, cookie))
 
     async def scenario() -> None:
-        served = ServedFile(disk, backend=DirectFileBackend)
+        served = ServedFile(disk, backend=backend)
         sending = asyncio.create_task(served.client.send(b"".join(batch)))
         for _ in batch:
             error, cookie = await served.client.reply()

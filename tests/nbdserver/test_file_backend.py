@@ -17,7 +17,7 @@ from nbdserver import protocol as nbd
 from nbdserver.connection import Connection
 from nbdserver.file_backend import FileBackend
 from nbdserver.limits import Limits
-from nbdserver.linux import zeroing
+from nbdserver.linux import fallocate
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.wire.replies import IOVECS_MAX
 from tests.nbdserver.conftest import DISK_BYTES, Run
@@ -367,8 +367,8 @@ def test_file_system_without_nowait_is_read_directly(
 def test_abandoned_connection_is_idle_only_after_its_thread_is_done(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
-    gate = Gate(zeroing.fallocate)
-    monkeypatch.setattr(zeroing, "fallocate", gate)
+    gate = Gate(fallocate.fallocate)
+    monkeypatch.setattr(fallocate, "fallocate", gate)
 
     async def scenario() -> None:
         served = ServedFile(disk)

@@ -13,10 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nbdserver.linux import fallocate
+from nbdserver.linux import fallocate, zeroing
 from nbdserver.linux.writeback import write_range_out
 from nbdserver.net.sendfile import PageCache
-from repl.store import backing as backing_module
 from repl.store.backing import BUFFERS_MAX, Backing, DataGone
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.stamp import BackingKind
@@ -131,9 +130,8 @@ def test_zeroing_is_exact_at_its_edges(
 ) -> None:
     if not supported:
         without_punch_and_zero(monkeypatch)
-    monkeypatch.setattr(backing_module, "_ZEROES", bytes(8192))
-    monkeypatch.setattr(backing_module, "ZERO_BYTES", 8192)
-    image.alignment_bytes = alignment_bytes
+    monkeypatch.setattr(zeroing, "_ZEROES", bytes(8192))
+    image._zeroer.unit_bytes = alignment_bytes
 
     @settings(max_examples=40, deadline=None)
     @given(offset=st.integers(0, 40000), length=st.integers(0, 40000))
@@ -271,7 +269,7 @@ def test_a_block_device_is_zeroed_exactly_and_locked(loop_device: str) -> None:
     backing = Backing.open(loop_device, "r0")
     try:
         assert (backing.kind, backing.size_bytes) == (BackingKind.BLOCK, SIZE_BYTES)
-        assert backing.alignment_bytes == mmap.PAGESIZE, "no page is shared with a write beside it"
+        assert backing._zeroer.unit_bytes == mmap.PAGESIZE, "a write beside it shares no page"
         with pytest.raises(Refused):
             Backing.open(loop_device, "r0")
         for method in (backing.punch, backing.zero):
@@ -412,7 +410,7 @@ def test_what_was_written_is_on_the_disk_before_it_is_zeroed(
 
         return noted
 
-    monkeypatch.setattr(backing_module, "write_range_out", note("written out"))
+    monkeypatch.setattr(zeroing, "write_range_out", note("written out"))
     monkeypatch.setattr(fallocate, way, note("zeroed"))
     zero = image.punch if way == "punch_hole" else image.zero
     zero(0, 8192)

@@ -12,6 +12,7 @@ from nbdserver.linux import fallocate
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import PeerRecord, block_shift_for
 from repl.store import growth
+from repl.store.backing import Backing
 from repl.store.metadata import format as disk_format
 from repl.store.metadata.record_json import to_json
 from tests.store.power_loss_folder import PowerLossFolder
@@ -82,7 +83,7 @@ def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch,
         folder.install(recording)
         # The folder records writes, but not holes.
         recording.setattr(
-            growth, "_zero", lambda file, at, n: os.pwrite(file.fileno(), bytes(n), at)
+            Backing, "zero_new_space", lambda file, at, n: os.pwrite(file.fileno(), bytes(n), at)
         )
         grow(store, GROWN_BYTES)
     site.close()

@@ -14,7 +14,7 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.connection import State
-from nbdserver.linux import zeroing
+from nbdserver.linux import fallocate, zeroing
 from nbdserver.terms import ReplyStyle, Terms
 from tests.nbdserver.conftest import DISK_BYTES, Run
 from tests.nbdserver.raw_client import Chunk, chunks, eventually, read, request, simple_reply, write
@@ -146,7 +146,7 @@ def test_status_is_told_in_whole_blocks(disk: Path) -> None:
         served = ChunkedFile(disk, block_bytes=64 * KIB)
         await served.client.send(write(64 * KIB, b"d" * 64 * KIB))
         await served.client.receive(16)
-        os.pwrite(served.backend._descriptor, b"x", 200 * KIB)
+        os.pwrite(served.backend._file.descriptor, b"x", 200 * KIB)
         assert await served.extents(0, 512 * KIB) == [
             (64 * KIB, 3),
             (64 * KIB, 0),
@@ -164,7 +164,7 @@ def test_fragmented_file_is_told_piece_by_piece(disk: Path) -> None:
     async def scenario() -> None:
         served = ChunkedFile(disk)
         for number in range(5000):
-            os.pwrite(served.backend._descriptor, b"x", number * 8192)
+            os.pwrite(served.backend._file.descriptor, b"x", number * 8192)
         found = await served.extents(0, 5000 * 8192)
         assert len(found) == 4096
         assert sum(length for length, _ in found) < 5000 * 8192
@@ -260,7 +260,7 @@ def test_fast_zero_is_done_where_possible_and_refused_without_a_trace_elsewhere(
         assert await served.ask(write(0, b"d" * 8192)) == 0
         assert await served.ask(request(ZEROES, 0, 4096, flags=fast)) == 0
         assert await served.read(0, 8192) == bytes(4096) + b"d" * 4096
-        monkeypatch.setattr(zeroing, "fallocate", unsupported)
+        monkeypatch.setattr(fallocate, "fallocate", unsupported)
         assert await served.ask(request(ZEROES, 4096, 4096, flags=fast)) == nbd.NBD_ENOTSUP
         assert await served.read(4096, 4096) == b"d" * 4096
         # Without the flag it is never refused for being slow; a trim just does nothing.
@@ -326,7 +326,7 @@ def test_requests_behind_the_front_of_a_zeroing_go_on(
         await served.client.send(write(10, b"early", cookie=2) + write(3 * MIB, b"late", cookie=3))
         steps.allow(1)
         assert await served.client.reply() == (0, 2)
-        assert os.pread(served.backend._descriptor, 4, 3 * MIB) == b"oooo"
+        assert os.pread(served.backend._file.descriptor, 4, 3 * MIB) == b"oooo"
         steps.allow(3)
         replies = {await served.client.reply() for _ in range(2)}
         assert replies == {(0, 1), (0, 3)}
@@ -341,10 +341,10 @@ def test_two_long_zeroings_take_turns(disk: Path, monkeypatch: pytest.MonkeyPatc
     order = []
     real = zeroing.write_zeroes
 
-    def recorded(descriptor: int, offset: int, length: int) -> None:
+    def recorded(write: Any, offset: int, length: int) -> None:
         if length:
             order.append(offset // (8 * MIB))
-        real(descriptor, offset, length)
+        real(write, offset, length)
 
     def unsupported(*_: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "not here")
@@ -358,7 +358,7 @@ def test_two_long_zeroings_take_turns(disk: Path, monkeypatch: pytest.MonkeyPatc
         assert await served.client.reply() == (0, 1)
         await served.close()
 
-    monkeypatch.setattr(zeroing, "fallocate", unsupported)
+    monkeypatch.setattr(fallocate, "fallocate", unsupported)
     monkeypatch.setattr(zeroing, "write_zeroes", recorded)
     monkeypatch.setattr(zeroing, "WRITE_STEP_BYTES", MIB)
     asyncio.run(scenario())

@@ -9,10 +9,13 @@ from typing import Any
 
 import pytest
 
+from nbdserver import file_backend
 from nbdserver import protocol as nbd
 from nbdserver.connection import Connection
-from nbdserver.files.blocking_io import FileThreads
-from nbdserver.linux import zeroing
+from nbdserver.direct_backend import DirectFileBackend
+from nbdserver.disk.queue import DiskQueue
+from nbdserver.file_backend import FileBackend
+from nbdserver.linux import fallocate
 from tests.nbdserver.conftest import Run
 from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write
 from tests.nbdserver.served_file import ServedFile, Steps
@@ -27,7 +30,7 @@ def test_every_zeroing_that_ends_in_a_batch_frees_its_range(
     monkeypatch: pytest.MonkeyPatch, disk: Path
 ) -> None:
     """The loop is busy while three zeroings end, the first of which somebody waits for."""
-    real = zeroing.fallocate
+    real = fallocate.fallocate
     begun = 0
     first, fourth = threading.Event(), threading.Event()
 
@@ -38,7 +41,7 @@ def test_every_zeroing_that_ends_in_a_batch_frees_its_range(
             assert (first if begun == 1 else fourth).wait(20)
         real(*arguments)
 
-    monkeypatch.setattr(zeroing, "fallocate", gated)
+    monkeypatch.setattr(fallocate, "fallocate", gated)
 
     async def scenario() -> None:
         served = ServedFile(disk)
@@ -152,13 +155,13 @@ def test_writes_of_a_turn_are_in_the_file_before_a_later_zeroing_begins(
     disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found_at_begin = []
-    real = FileThreads.run_steps
+    real = DiskQueue.change_in_steps
 
-    def noted(threads: FileThreads, *arguments: Any) -> None:
+    def noted(queue: DiskQueue, *arguments: Any) -> None:
         found_at_begin.append(disk.read_bytes()[:6])
-        real(threads, *arguments)
+        real(queue, *arguments)
 
-    monkeypatch.setattr(FileThreads, "run_steps", noted)
+    monkeypatch.setattr(DiskQueue, "change_in_steps", noted)
 
     async def scenario() -> None:
         served = ServedFile(disk)
@@ -187,6 +190,40 @@ def test_zeroing_without_holes_keeps_the_space_and_any_other_frees_it(disk: Path
         assert disk.stat().st_blocks >= full
         assert await served.ask(request(ZEROES, 0, MIB)) == 0
         assert disk.stat().st_blocks == empty < full
+        await served.close()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.covers("nbd/waiters-cancelled")
+@pytest.mark.parametrize("backend", [FileBackend, DirectFileBackend])
+def test_full_queue_holds_turns_back_and_gives_up_those_of_a_client_that_left(
+    disk: Path, monkeypatch: pytest.MonkeyPatch, backend: type[FileBackend]
+) -> None:
+    async def scenario() -> None:
+        steps = Steps(monkeypatch)
+        monkeypatch.setattr(file_backend, "QUEUED_MAX", 3)
+        served = ServedFile(disk, backend=backend)
+        other = served.another()
+        stays, gone = served.connections
+        await served.client.send(request(ZEROES, 0, MIB, cookie=1))
+        await eventually(lambda: steps.begun == 1, "it has begun")
+        await other.send(read(0, MIB) + request(nbd.NBD_CMD_CACHE, 0, MIB) + write(0, b"gone"))
+        queued = 3 if backend is FileBackend else 2  # direct mode has no cache to fill
+        await eventually(lambda: gone.requests_in_flight == queued, "they wait in the queue")
+        await other.send(write(2 * MIB, b"gone"))
+        await served.client.send(write(2, b"last", cookie=2))
+        await eventually(
+            lambda: (gone.requests_in_flight, stays.requests_in_flight) == (queued + 1, 2),
+            "all wait",
+        )
+        assert served.backend._disk.pending == queued + 1
+        gone.abandon()
+        assert gone.requests_in_flight == served.backend._read_pool.out_bytes == 0
+        steps.allow(1)
+        assert [await served.client.reply() for _ in range(2)] == [(0, 1), (0, 2)]
+        assert await served.read(0, 6) == bytes(2) + b"last"
+        assert await served.read(2 * MIB, 4) == bytes(4)
         await served.close()
 
     asyncio.run(scenario())

@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from nbdserver.linux import zeroing
-from nbdserver.linux.zeroing import Zeroing, ZeroMode
+from nbdserver.linux import fallocate, zeroing
+from nbdserver.linux.transfers import write_all
+from nbdserver.linux.zeroing import Zeroer, ZeroMode
 from tests.support.small_disk import full_ext4_with, needs_loop
 
 SIZE = 5 << 20
@@ -45,11 +47,12 @@ def zero(
     device: bool = False,
 ) -> int:
     """Zero the range; how many steps that took."""
-    zeroing = Zeroing(descriptor, offset, length, aim, may_punch=may_punch, device=device)
-    steps = 1
-    while not zeroing.step():
-        steps += 1
-    return steps
+    return 1 + len(list(zeroer(descriptor, device).steps(offset, length, aim, may_punch=may_punch)))
+
+
+def zeroer(descriptor: int, device: bool = False) -> Zeroer:
+    write = partial(write_all, descriptor)
+    return Zeroer(descriptor, write, device=device, unit_bytes=4096 if device else 1)
 
 
 def expected(offset: int, length: int) -> bytes:
@@ -76,7 +79,7 @@ def modes_asked(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         modes.append(mode)
         raise OSError(errno.EOPNOTSUPP, "not here")
 
-    monkeypatch.setattr(zeroing, "fallocate", unsupported)
+    monkeypatch.setattr(fallocate, "fallocate", unsupported)
     return modes
 
 
@@ -87,7 +90,29 @@ def test_writing_takes_over_where_fallocate_is_not_possible(
 ) -> None:
     zero(descriptor, offset, length, device=device)
     assert os.pread(descriptor, SIZE + 1, 0) == expected(offset, length)
-    assert modes_asked in ([], [0x03, 0x11 if device else 0x01])
+    assert modes_asked in ([], [0x03, 0x11] if device else [0x03, 0x01, 0x11])
+
+
+def test_unsupported_method_is_tried_once(modes_asked: list[int], descriptor: int) -> None:
+    same = zeroer(descriptor)
+    for offset in (0, 8192):
+        same.zero(offset, 8192, may_punch=True)
+    assert modes_asked == [0x03, 0x01, 0x11]
+    assert os.pread(descriptor, SIZE, 0) == expected(0, 16384)
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.EPERM])
+def test_refused_call_is_replaced_by_writing_and_tried_again(
+    monkeypatch: pytest.MonkeyPatch, descriptor: int, number: int
+) -> None:
+    def refused(*_: int) -> None:
+        raise OSError(number, "not this one")
+
+    monkeypatch.setattr(fallocate, "fallocate", refused)
+    same = zeroer(descriptor)
+    same.zero(0, 8192, may_punch=True)
+    assert same.can_punch
+    assert os.pread(descriptor, SIZE, 0) == expected(0, 8192)
 
 
 def test_device_is_asked_for_whole_units_only(
@@ -95,7 +120,7 @@ def test_device_is_asked_for_whole_units_only(
 ) -> None:
     asked = []
     monkeypatch.setattr(
-        zeroing, "fallocate", lambda _, mode, start, count: asked.append((start, count))
+        fallocate, "fallocate", lambda _, mode, start, count: asked.append((start, count))
     )
     zero(descriptor, 1000, 10_000, device=True)
     assert asked == [(4096, 4096)]
@@ -105,11 +130,9 @@ def test_long_work_goes_step_by_step_in_either_way(
     monkeypatch: pytest.MonkeyPatch, modes_asked: list[int], descriptor: int
 ) -> None:
     monkeypatch.setattr(zeroing, "WRITE_STEP_BYTES", 1 << 20)
-    zeroing_ = Zeroing(descriptor, 5, SIZE - 5, ZeroMode.ZEROES, may_punch=True, device=False)
     positions = []
-    while not zeroing_.step():
-        positions.append(zeroing_.position)
-        done = zeroing_.position
+    for done in zeroer(descriptor).steps(5, SIZE - 5, ZeroMode.ZEROES, may_punch=True):
+        positions.append(done)
         assert os.pread(descriptor, done, 0) == b"\xaa" * 5 + bytes(done - 5)
         assert os.pread(descriptor, 1, done) == b"\xaa"
     assert positions == [5 + (i << 20) for i in range(1, 5)]
@@ -177,7 +200,7 @@ def test_fast_zeroing_is_exact_where_it_is_possible(descriptor: int) -> None:
 def test_fast_zeroing_that_began_is_finished_by_writing(
     monkeypatch: pytest.MonkeyPatch, descriptor: int
 ) -> None:
-    real = zeroing.fallocate
+    real = fallocate.fallocate
     calls = []
 
     def only_once(fd: int, mode: int, start: int, count: int) -> None:
@@ -186,7 +209,7 @@ def test_fast_zeroing_that_began_is_finished_by_writing(
             raise OSError(errno.EOPNOTSUPP, "not here")
         real(fd, mode, start, count)
 
-    monkeypatch.setattr(zeroing, "fallocate", only_once)
+    monkeypatch.setattr(fallocate, "fallocate", only_once)
     monkeypatch.setattr(zeroing, "FALLOCATE_STEP_BYTES", 1 << 20)
     zero(descriptor, 100, SIZE - 200, ZeroMode.FAST_ZEROES)
     assert os.pread(descriptor, SIZE, 0) == expected(100, SIZE - 200)
@@ -198,14 +221,14 @@ def test_error_of_the_medium_is_not_hidden_by_the_fallback(
     def failing(*_: int) -> None:
         raise OSError(errno.EIO, "the disk")
 
-    monkeypatch.setattr(zeroing, "fallocate", failing)
+    monkeypatch.setattr(fallocate, "fallocate", failing)
     with pytest.raises(OSError, match="the disk"):
         zero(descriptor, 0, 4096)
 
 
 def test_fallocate_reports_the_kernel_error() -> None:
     with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
-        zeroing.fallocate(-1, 0, 0, 1)
+        fallocate.fallocate(-1, 0, 0, 1)
 
 
 @pytest.mark.parametrize("device", [True, False])
@@ -221,7 +244,7 @@ def test_what_was_written_is_on_the_disk_before_it_is_zeroed(
         lambda _, start, count: done.append(("written out", start, count)),
     )
     monkeypatch.setattr(
-        zeroing, "fallocate", lambda _, __, start, count: done.append(("zeroed", start, count))
+        fallocate, "fallocate", lambda _, __, start, count: done.append(("zeroed", start, count))
     )
     zero(descriptor, 0, 8192, device=device)
     assert done == [("written out", 0, 8192), ("zeroed", 0, 8192)]

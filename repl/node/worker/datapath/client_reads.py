@@ -14,7 +14,8 @@ from typing import Final, cast
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
-from nbdserver.files.allocation import cut, zeroes_in
+from nbdserver.files.allocation import reply_read, zeroes_in
+from nbdserver.files.blocking_io import CACHE_BYTES_MAX
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
@@ -24,8 +25,6 @@ from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
 from repl.store.backing import Backing, is_bad_sector
 
-#: The most bytes that one NBD_CMD_CACHE request reads ahead.
-CACHE_BYTES_MAX: Final = 64 << 20
 #: Reads of at least this size use a pooled buffer. For smaller ones a new bytearray is cheaper.
 POOLED_READ_BYTES_MIN: Final = 64 << 10
 #: The total size of the pooled buffers. When they are all in use, reads allocate new ones.
@@ -176,7 +175,7 @@ class Reader:
             self._could_not(request, error)
             return
         if cached:
-            _reply_data(request, buffer, holes, hold)
+            reply_read(request, buffer, holes, hold)
             answered.add(connection)
             return
         self._disk.read(request.offset, length, buffer, self._on_ended, (request, holes, hold))
@@ -217,7 +216,7 @@ class Reader:
                 if is_direct and connection.tells_holes:
                     # Asking the file system for holes could make the loop wait for the disk.
                     holes = zeroes_in(data)
-                _reply_data(request, data, holes, hold)
+                reply_read(request, data, holes, hold)
                 answered.add(connection)
         for connection in answered:
             connection.send_replies()
@@ -244,16 +243,6 @@ class Reader:
         if not (is_mendable and self._volume.mend_read(request, request.offset, request.length)):
             self._failed(f"read: {error}")
             self._volume.forget(request)
-
-
-def _reply_data(request: Request, buffer: Buffer, holes: _Holes | None, hold: Chunk | None) -> None:
-    """Queue a read reply. The buffer returns to its pool once it is sent or discarded."""
-    connection = request.connection
-    assert connection is not None
-    if holes is None:
-        connection.reply(request, 0, buffer, hold)
-    else:
-        connection.reply_sparse(request, cut(memoryview(buffer), holes), hold)
 
 
 def _release(hold: Chunk | None) -> None:

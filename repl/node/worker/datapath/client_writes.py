@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
-from nbdserver.disk.queue import RUN_BUFFERS_MAX, RUN_BYTES_MAX, Buffer, DiskQueue, Io
+from nbdserver.disk.queue import Buffer, DiskQueue, Io, WriteMerger
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.store.backing import Backing, is_no_space
@@ -59,6 +59,7 @@ class Writer:
         self._cached = cached
         self._background = background
         self._failed = failed
+        self._merger = WriteMerger()
         #: Writes that are waiting for free space, oldest first.
         self._starved: deque[DiskJob] = deque()
         #: The job from `_starved` that is being tried again.
@@ -67,7 +68,7 @@ class Writer:
 
     def write(self, jobs: list[DiskJob]) -> None:
         """Start a turn's jobs. They must not overlap each other or any job in flight."""
-        index, count, cached = 0, len(jobs), self._cached
+        index, count, cached, merger = 0, len(jobs), self._cached, self._merger
         while index < count:
             first = index
             _, kind, start, length = jobs[first]
@@ -75,14 +76,14 @@ class Writer:
             if kind is not _WRITE:
                 self._start(jobs[first])
                 continue
-            while index < count and index - first < RUN_BUFFERS_MAX:
-                _, next_kind, next_start, next_length = jobs[index]
-                if next_start != start + length or next_kind is not _WRITE:
-                    break
-                if length + next_length > RUN_BYTES_MAX:
-                    break
-                length += next_length
-                index += 1
+            if index < count:
+                merger.begin(start, length)
+                while index < count:
+                    _, kind, next_start, next_length = jobs[index]
+                    if kind is not _WRITE or not merger.takes(next_start, next_length):
+                        break
+                    index += 1
+                length = merger.length
             if cached is None or not cached.begin(start, length):
                 self._queue(jobs[first:index], start, length)
                 continue

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
-from nbdserver.disk.queue import RUN_BUFFERS_MAX, RUN_BYTES_MAX, Buffer, DiskQueue, Io
+from nbdserver.disk.queue import Buffer, DiskQueue, Io, WriteMerger
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps
@@ -69,6 +69,7 @@ class Applier:
         self._disk = disk
         self._cached = cached
         self._failed = failed
+        self._merger = WriteMerger()
         self._waiting: deque[ApplyJob] = deque()
         self._waiting_bytes = 0
         #: The operations that are started and not reported, in the order of their frames. The
@@ -183,15 +184,17 @@ class Applier:
         """Start a write together with the adjacent ones behind it."""
         run, offset, length = [first], first[3], first[4]
         buffers = [cast(Buffer, first[6])]
-        while self._waiting and len(run) < RUN_BUFFERS_MAX:
-            peer, kind, _, next_offset, next_length, _, payload = self._waiting[0]
-            if next_offset != offset + length or not (kind is _WRITE or kind is _RESYNC_WRITE):
-                break
-            if length + next_length > RUN_BYTES_MAX or peer != first[0]:
-                break
-            run.append(self._next())
-            buffers.append(cast(Buffer, payload))
-            length += next_length
+        if self._waiting:
+            merger = self._merger
+            merger.begin(offset, length)
+            while self._waiting:
+                peer, kind, _, next_offset, next_length, _, payload = self._waiting[0]
+                is_write = kind is _WRITE or kind is _RESYNC_WRITE
+                if not (is_write and peer == first[0] and merger.takes(next_offset, next_length)):
+                    break
+                run.append(self._next())
+                buffers.append(cast(Buffer, payload))
+            length = merger.length
         cached = self._cached
         if cached is None or self._started or not cached.begin(offset, length):
             self._note(self._disk.write(offset, length, buffers, self._ended, run))
