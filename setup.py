@@ -67,6 +67,7 @@ COMPILED_FILES = (
     "repl/core/volume.py",
     "repl/core/wire.py",
     "repl/link/connection.py",
+    "repl/link/framed_socket.py",
     "repl/link/send_window.py",
     "repl/node/clock.py",
     "repl/node/worker/datapath/busy_poll.py",

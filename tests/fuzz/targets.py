@@ -58,7 +58,11 @@ TARGETS: Final = {
     for target in (
         Target("nbd-handshake", "handshake", ("nbdserver",)),
         Target("nbd-transmission", "transmission", ("nbdserver",), 32 << 10),
-        Target("peer-stream", "peer_stream", ("repl.core.wire", "repl.link.connection")),
+        Target(
+            "peer-stream",
+            "peer_stream",
+            ("repl.core.wire", "repl.link.connection", "repl.link.framed_socket"),
+        ),
         Target(
             "peer-hello",
             "peer_hello",

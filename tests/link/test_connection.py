@@ -15,13 +15,8 @@ from hypothesis import strategies as st
 
 from nbdserver.disk.ring import address_of
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, Type, encode_header
-from repl.link.connection import (
-    RECEIVE_BUFFER_BYTES,
-    SO_RCVBUFFORCE,
-    SO_SNDBUFFORCE,
-    PeerConnection,
-    tune,
-)
+from repl.link.connection import RECEIVE_BUFFER_BYTES, PeerConnection
+from repl.link.framed_socket import SO_RCVBUFFORCE, SO_SNDBUFFORCE, tune
 
 DEADLINE_S = 10.0
 

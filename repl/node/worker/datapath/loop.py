@@ -48,7 +48,8 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame, PeerError, Type
-from repl.link.connection import Owner, PeerConnection, Piece
+from repl.link.connection import PeerConnection
+from repl.link.framed_socket import Owner, Piece
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
 from repl.node.worker.datapath.client_reads import Reader

@@ -15,7 +15,7 @@ from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import DiskQueue, Io
 from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
-from repl.link.connection import Owner
+from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.peer_writes import digests_of
 from repl.store.backing import Backing, is_bad_sector
 

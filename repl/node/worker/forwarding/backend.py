@@ -277,7 +277,7 @@ class ForwardingBackend:
             self._close_clients(effects.close)
         if effects.send:
             assert self.link is not None
-            self.link.send(effects.send)
+            self.link.send_messages(effects.send)
         if effects.answers:
             _answer(effects.answers)
         for request in effects.released:

@@ -10,7 +10,7 @@ import pytest
 
 from nbdserver.linux.writeback import LostWrites
 from repl.core.model.record import Bitmaps
-from repl.link.connection import Owner
+from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.backing import Backing
 from tests.support.held_disk import HeldThreads, held_queue

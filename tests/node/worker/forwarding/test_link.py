@@ -42,7 +42,7 @@ def test_buffers_are_held_until_the_socket_has_their_bytes(ends):
     messages = [write(1, chunk.view[:90_000], chunk), Reply(2, Result([b"ab", 7], chunk)), Heard(3)]
     link, loop, sock, _, _ = link_to([], random.Random(2))
     chunk.retain()  # the result's reference
-    link.send(messages)
+    link.send_messages(messages)
     assert chunk.holders == 3
     link.close() if ends == "closed" else loop.run(sock)
     assert chunk.holders == 1
