@@ -29,7 +29,7 @@ from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io, Withdrawn, WriteMerger
 from nbdserver.disk.ring import Ring
 from nbdserver.disk.threads import IoThreads
-from nbdserver.files.allocation import EXTENTS_MAX, reply_read, zeroes_in
+from nbdserver.files.allocation import EXTENTS_MAX, zeroes_in
 from nbdserver.files.blocking_io import OpenFile
 from nbdserver.linux.transfers import TransferFailed
 from nbdserver.linux.zeroing import ZeroMode
@@ -52,6 +52,7 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
+from nbdserver.wire.replies import reply_read
 
 INLINE_REQUEST_BYTES_MAX: Final = 1 << 20
 INLINE_TURN_BYTES_MAX: Final = 4 << 20
@@ -157,7 +158,8 @@ class FileBackend:
         if self._sync_waiting and not self._is_syncing:
             waiting, self._sync_waiting, self._is_syncing = self._sync_waiting, [], True
             self._disk.sync(self._on_synced, waiting)
-        self._disk.submit()
+        if self._disk.pending:
+            self._disk.submit()
         if self._from_cache:
             self._check_cached_reads()
         while self._answered:
@@ -225,7 +227,10 @@ class FileBackend:
             io.holds_sync = not (io.waits and self._zeroings)
             return
         try:
-            self._file.write_cached(payloads, offset, length)
+            if len(run) == 1:
+                self._file.pwrite(payloads[0], offset)
+            else:
+                self._file.pwritev(payloads, offset)
         except OSError as error:
             self._fail(run, "write", error)
         else:

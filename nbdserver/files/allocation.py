@@ -18,9 +18,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from nbdserver.buffers import Chunk
 from nbdserver.protocol import NBD_STATE_HOLE, NBD_STATE_ZERO
-from nbdserver.requests import Data, Extents, Part, Request
+from nbdserver.requests import Data, Part
 
 HOLE: Final = NBD_STATE_HOLE | NBD_STATE_ZERO
 #: A token bucket for lookups on the event loop thread: the fraction of the time that they may take,
@@ -165,16 +164,6 @@ def cut(data: memoryview, extents: Sequence[tuple[int, int]]) -> list[Part]:
         found.append(length if zero else data[position : position + length])
         position += length
     return found
-
-
-def reply_read(request: Request, data: Data, holes: Extents | None, hold: Chunk | None) -> None:
-    """Queue the reply to a READ. `hold` returns to its pool once the data is sent or discarded."""
-    connection = request.connection
-    assert connection is not None
-    if holes is None:
-        connection.reply(request, 0, data, hold)
-    else:
-        connection.reply_sparse(request, cut(memoryview(data), holes), hold)
 
 
 def _append(found: list[tuple[int, int]], length: int, status: int) -> None:

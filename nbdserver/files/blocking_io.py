@@ -142,21 +142,21 @@ class OpenFile:
     # Changing.
 
     def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
-        if self.direct is None:
-            self.write_cached(buffers, offset, sum(map(len, buffers)))
-        elif self._sync_failed:
-            raise _sync_failed_before()
-        else:
-            self.direct.write(buffers, offset)
-
-    def write_cached(self, buffers: Sequence[Buffer], offset: int, length: int) -> None:
-        """Write `length` bytes into the page cache."""
         if self._sync_failed:
             raise _sync_failed_before()
-        if offset % self.lost.block_bytes or length % self.lost.block_bytes:
-            # The kernel reads the rest of a partial block. An error found here fails later reads.
-            self.lost.look()
+        if self.direct is not None:
+            self.direct.write(buffers, offset)
+            return
+        # An error that is found here fails later reads.
+        self.lost.look_before_write(offset, sum(map(len, buffers)))
         write_all(self.descriptor, buffers, offset)
+
+    def pwrite(self, buffer: Buffer, offset: int) -> None:
+        """Like `pwritev`, with fewer calls for whole blocks. Not for direct mode."""
+        length, block_bytes = len(buffer), self.lost.block_bytes
+        needs_checks = self._sync_failed or offset % block_bytes or length % block_bytes
+        if needs_checks or os.pwrite(self.descriptor, buffer, offset) != length:
+            self.pwritev([buffer], offset)
 
     def begin_write(self, offset: int, length: int) -> bool:
         return not self._sync_failed

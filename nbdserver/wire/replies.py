@@ -25,6 +25,7 @@ from typing import Final, cast
 
 from nbdserver.buffers import Chunk
 from nbdserver.errors import LocalError
+from nbdserver.files.allocation import cut
 from nbdserver.net.sendfile import FileData, FileFailed
 from nbdserver.protocol import (
     ERROR,
@@ -470,3 +471,13 @@ class ExtendedReplies(StructuredReplies):
     def _data_header(self, request: Request, offset: int, length: int, flags: int) -> bytes:
         size = _OFFSET_BYTES + length
         return self._header(request, NBD_REPLY_TYPE_OFFSET_DATA, size, flags) + U64.pack(offset)
+
+
+def reply_read(request: Request, data: Data, holes: Extents | None, hold: Chunk | None) -> None:
+    """Queue the reply to a READ. `hold` returns to its pool once the data is sent or discarded."""
+    connection = request.connection
+    assert connection is not None
+    if holes is None:
+        connection.reply(request, 0, data, hold)
+    else:
+        connection.reply_sparse(request, cut(memoryview(data), holes), hold)
