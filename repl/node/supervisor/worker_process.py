@@ -435,9 +435,9 @@ class WorkerProcess:
                 assert self.serve_register is not None, "only a worker with an arbiter asks"
                 reply = partial(_send_result, run, "register", core)
                 self.serve_register(RegisterRequest(**request), reply)
-            case {"kind": "pacemaker", "core": int(core), "request": dict(request)}:
+            case {"kind": "cluster", "core": int(core), "request": dict(request)}:
                 assert self.serve_pacemaker is not None, "only a worker under Pacemaker asks"
-                reply = partial(_send_result, run, "pacemaker", core)
+                reply = partial(_send_result, run, "cluster", core)
                 self.serve_pacemaker(PacemakerRequest(**request), reply)
             case {"kind": "notice", "peer": str(peer), "text": str(text)}:
                 self.on_notice(peer, text)

@@ -57,7 +57,8 @@ class FailoverLink:
         elif isinstance(message, Notice):
             self._send({"kind": "notice", "peer": message.peer, "text": message.text})
         else:
-            kind = "register" if isinstance(message, RegisterRequest) else "pacemaker"
+            # Released supervisors know a request for Pacemaker by this name.
+            kind = "register" if isinstance(message, RegisterRequest) else "cluster"
             self._send({"kind": kind, "core": core, "request": message._asdict()})
 
     def on_result(self, data_path: DataPath | None, message: Message) -> None:

@@ -91,7 +91,7 @@ class Worker:
             volume.take_link(socket.socket(fileno=fds.pop(0)))
         elif kind == "peer":
             volume.take_peer(socket.socket(fileno=fds.pop(0)))
-        elif kind in ("register", "pacemaker"):
+        elif kind in ("register", "cluster"):
             volume.take_register_result(message)
         elif kind == "ailments":
             volume.take_ailments([Ailment(*each) for each in message["ailments"]])
