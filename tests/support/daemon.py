@@ -36,6 +36,8 @@ STOP_DEADLINE_S = 30.0
 #: For a state to come: reconnects, timeouts of seconds, resyncs of small volumes, a busy machine.
 STATE_DEADLINE_S = 60.0
 POLL_PAUSE_S = 0.03
+#: A long wait looks less often, down to this: each look costs both a daemon and its worker a turn.
+POLL_PAUSE_MAX_S = 0.25
 LOG_TAIL_LINES = 40
 
 _T = TypeVar("_T")
@@ -53,7 +55,8 @@ def wait_for(
 
     An AssertionError or a failed command inside `seen` counts as "not yet" and is shown at the end.
     """
-    deadline = time.monotonic() + deadline_s
+    began = time.monotonic()
+    deadline = began + deadline_s
     last: object = None
     while True:
         try:
@@ -65,7 +68,7 @@ def wait_for(
             last = error
         if time.monotonic() >= deadline:
             raise DeadlineMissed(f"not within {deadline_s:g} s: {what or seen}; last seen: {last}")
-        time.sleep(POLL_PAUSE_S)
+        time.sleep(min(POLL_PAUSE_MAX_S, max(POLL_PAUSE_S, (time.monotonic() - began) / 16)))
 
 
 class CommandFailed(AssertionError):
