@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support import libnbd
+from tests.support import libnbd, parts
 from tests.support.probes import PROBES
 
 # Container images often turn the bytecode cache off. Every daemon, worker and `replctl` that a test
@@ -107,8 +107,25 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(SkipPolice(), "skip-police")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--part", type=parts.parse, metavar="2/6", help="run only this share of the tests"
+    )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         folder = item.path.relative_to(TESTS).parts[0] if item.path.is_relative_to(TESTS) else ""
         if folder in MARKED_FOLDERS:
             item.add_marker(folder)
+    if (part := config.getoption("part", None)) is not None:
+        config.hook.pytest_deselected(items=[item for item in items if not parts.has(part, item)])
+        items[:] = [item for item in items if parts.has(part, item)]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    is_part = session.config.getoption("part", None) is not None
+    if is_part and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        session.exitstatus = pytest.ExitCode.OK  # this step's tests are all in other parts
