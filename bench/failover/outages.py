@@ -12,6 +12,7 @@ from bench.failover.cluster import serving_cluster
 from bench.processes import ContenderBroke
 from bench.scale.curves import Figures
 from repl.api.client import Client
+from repl.api.commands import Switch
 from tests.support.lab import Lab
 from tests.support.ledger_client import judge_over_nbd
 
@@ -38,8 +39,8 @@ def switch(_folder: Path, lease_s: float) -> Figures:
     """An operator moves the volume, with the request that `replctl switch` sends."""
     with serving_cluster(lease_s) as lab:
         control = Client(str(lab.alpha.control))
-        arguments = {"to": "beta", "drop_clients": True}
-        return {"s": _outage_s(lab, lambda: control.act("r0", "switch", arguments))}
+        command = Switch(to="beta", drop_clients=True)
+        return {"s": _outage_s(lab, lambda: control.run(command, "r0"))}
 
 
 def _outage_s(lab: Lab, move: Callable[[], object]) -> float:

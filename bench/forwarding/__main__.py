@@ -15,6 +15,7 @@ import click
 
 from bench import builds, fio
 from repl.api.client import Client
+from repl.api.commands import Switch
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
 from tests.support.pair import Pair
 
@@ -51,7 +52,7 @@ def stall_s(pair: Pair, to: Node) -> float:
     command = fio.arguments_for_each(workload, uris, SIZE_BYTES, SWITCH_RUN_S)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as load:
         time.sleep(1.5)
-        Client(str(to.control)).act("any", "switch", {"to": to.name})
+        Client(str(to.control)).run(Switch(to=to.name), "any")
         if load.poll() is not None:
             raise click.ClickException("fio ended before the switch did")
         return fio.parse(load.communicate(timeout=fio.DEADLINE_EXTRA_S)[0]).longest_us / 1e6

@@ -15,6 +15,7 @@ from typing import Any
 
 from bench.operations.figure import Figure
 from repl.api.client import Client
+from repl.api.commands import Reload
 from tests.support import libnbd
 from tests.support.daemon import PORTS, VolumeSpec
 from tests.support.pair import Pair
@@ -61,7 +62,7 @@ def _reload(pair: Pair, number: int) -> None:
         node.timeouts = {"peer_timeout_s": 6 + number}
         node.nbd_options, node.nbd_port = (f"limits.clients = {100 + number}",), PORTS.take()
         node.write_config()
-        Client(str(node.control)).reload({})
+        Client(str(node.control)).run(Reload())
 
 
 def _longest_wait_ms(handle: Any, done: threading.Event) -> float:

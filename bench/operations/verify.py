@@ -13,6 +13,7 @@ from pathlib import Path
 from bench import fio
 from bench.operations.figure import Figure
 from repl.api.client import Client
+from repl.api.commands import VerifyShow, VerifyStart, VerifyStop
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.pair import Pair
 
@@ -56,9 +57,9 @@ def _disk_rate(pair: Pair) -> float:
 
 def _verify_rate(node: Node) -> float:
     client = Client(str(node.control))
-    client.act("r0", "verify-start", {})
+    client.run(VerifyStart(), "r0")
     begun_s = time.monotonic()
-    while (found := client.verify("r0")["verify"])["run"]["state"] == "running":
+    while (found := client.run(VerifyShow(), "r0")["verify"])["run"]["state"] == "running":
         time.sleep(POLL_S)
     assert (found["run"]["done_bytes"], found["differing_bytes"]) == (SIZE_BYTES, 0), found
     return SIZE_BYTES / (time.monotonic() - begun_s)
@@ -72,9 +73,9 @@ def _client_share(node: Node, workload: fio.Workload) -> float:
     alone = fio.parse(fio.run(command)).iops
 
     def keep_verifying() -> None:
-        client.act("r0", "verify-start", {})  # it joins a verify that still runs
+        client.run(VerifyStart(), "r0")  # it joins a verify that still runs
 
     keep_verifying()
     during = fio.parse(fio.run(command, watch=keep_verifying)).iops
-    client.act("r0", "verify-stop", {})
+    client.run(VerifyStop(), "r0")
     return during / alone

@@ -24,6 +24,7 @@ from bench.processes import ContenderBroke, running
 from bench.scale.curves import Figures
 from bench.scale.pairs import STATE_DEADLINE_S, groups, start_serving, two_nodes, until
 from repl.api.client import Client
+from repl.api.commands import COMMANDS
 from tests.support.daemon import Node, VolumeSpec, process_group_members
 from tests.support.pair import Pair, is_in_sync
 
@@ -54,7 +55,7 @@ class Event:
 def act(node: Node, verb: str, arguments: dict[str, Any]) -> float:
     """Carry out a verb; return how many seconds that took."""
     began_s = time.monotonic()
-    Client(str(node.control)).act("r0", verb, arguments)
+    Client(str(node.control)).run(COMMANDS[verb](**arguments), "r0")
     return time.monotonic() - began_s
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from repl import __version__
+from repl.api.declaration import Command
 from repl.vocabulary import errors
 
 READ_TIMEOUT_S = 10.0
@@ -86,36 +87,15 @@ class Client:
         """Return the status of one volume, an element of the status's `volumes`."""
         return self._request("GET", f"/v1/volumes/{quote(name)}", timeout_s=timeout_s)
 
-    def metadata(self, name: str) -> dict[str, Any]:
-        """Return the volume's metadata as the daemon describes it."""
-        return self._request("GET", f"/v1/volumes/{quote(name)}/metadata")
-
-    def splitbrain(self, name: str) -> dict[str, Any]:
-        """Return both sides of the volume's split-brain, or that there is none."""
-        return self._request("GET", f"/v1/volumes/{quote(name)}/splitbrain")
-
-    def undo(self, name: str) -> dict[str, Any]:
-        """Return the volume's discarded versions on this node, and each node's room for more."""
-        return self._request("GET", f"/v1/volumes/{quote(name)}/undo")
-
-    def verify(self, name: str) -> dict[str, Any]:
-        """Return what verifying the volume has found, with all ranges."""
-        return self._request("GET", f"/v1/volumes/{quote(name)}/verify")
-
-    def act(
-        self,
-        name: str,
-        verb: str,
-        arguments: dict[str, Any],
-        timeout_s: float = ACTION_TIMEOUT_S,
+    def run(
+        self, command: Command, volume: str = "", timeout_s: float | None = None
     ) -> dict[str, Any]:
-        """Run the command `verb` on the volume and return its result."""
-        path = f"/v1/volumes/{quote(name)}/{verb}"
-        return self._request("POST", path, arguments, timeout_s=timeout_s)
-
-    def reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Reload the daemon's configuration and return the plan."""
-        return self._request("POST", "/v1/config/reload", arguments, timeout_s=ACTION_TIMEOUT_S)
+        """Run a command on the volume, or one of the whole node, and return its result."""
+        method, path = command.route.replace("NAME", quote(volume)).split()
+        if method == "GET":
+            return self._request(method, path)
+        timeout_s = ACTION_TIMEOUT_S if timeout_s is None else timeout_s
+        return self._request(method, path, vars(command), timeout_s)
 
     def events(
         self,

@@ -1,292 +1,319 @@
-"""The commands of the control API: the verbs and their fields, and the HTTP status of each error.
+"""Every command of the daemon, declared once. See docs/development/adding-a-command.md.
 
-The objects in responses are those that `replctl --json` prints. They are a public interface: fields
-may be added, but never renamed. This module does no I/O and does not run commands.
+The routes, the check of a body, the dispatch in both processes and the reference follow from these
+classes. The reference shows each docstring. Verbs, arguments and the fields of results are a
+public interface: they may be added, but never renamed.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Annotated, Any, Final
 
-from repl.api.schema import NodeStatus, VolumeStatus
-from repl.vocabulary.errors import (
-    ConfigInvalid,
-    NoSuchThing,
-    NotConfirmed,
-    PermissionRefused,
-    Refused,
-    ReplError,
-    TimedOut,
-    UsageError,
-)
+from repl.api.declaration import DECLARED, Command, Names, Place
+from repl.vocabulary.errors import Refused
 
 JsonObject = dict[str, Any]
 
-BODY_BYTES_MAX: Final = 16 << 10
+COMMANDS: Final = DECLARED
+SUPERVISOR: Final = Place.SUPERVISOR
+BOTH: Final = Place.SUPERVISOR | Place.WORKER
+
+Flag = Annotated[bool, "true or false"]
+Kept = Annotated[str, "the node whose replica is kept", Names.NODE]
+Peer = Annotated[str | None, "the peer's name, or null for all", Names.PEER]
+Rate = Annotated[int, "whole bytes per second, 0 for no limit"]
 
 
-class Backend(Protocol):
-    """The interface that the control API needs from the daemon."""
-
-    async def status(self) -> NodeStatus:
-        """Return the current status of the node, within a bounded time."""
-
-    def last_status(self) -> NodeStatus:
-        """Return the same object as `status` from cached data, without querying the workers."""
-
-    async def volume(self, name: str) -> VolumeStatus:
-        """Return one element of `volumes`. Raises NoSuchThing."""
-
-    async def reload(self, args: JsonObject) -> JsonObject:
-        """Reload the configuration with the fields of `RELOAD`. Raises any ReplError."""
-
-    async def request(
-        self,
-        name: str,
-        verb: str,
-        args: JsonObject,
-        timeout_s: float,
-        caller_fd: int | None = None,
-    ) -> JsonObject:
-        """Run the command `verb` on the volume `name`. Raises any ReplError.
-
-        caller_fd: the control client's connection, for a command that must not run once that client
-        has disconnected (`Verb.needs_caller`). This method does not close it.
-        """
-
-
-@dataclass(frozen=True, slots=True)
-class Field:
-    """A field of a request body: its type, its default, and its description for error messages."""
-
-    kind: type
-    default: Any
-    meaning: str
-
-
-@dataclass(frozen=True, slots=True)
-class Verb:
-    """A command or query that a volume accepts."""
-
-    #: The verb's name in the request to the worker.
-    request: str
-    #: The longest time that the caller waits for the result.
-    timeout_s: float
-    fields: Mapping[str, Field] = field(default_factory=dict)
-    #: If true, the command is cancelled when its caller disconnects: a caller that got no result
-    #: may have turned to the other node. A command that only withdraws something, such as `demote`,
-    #: runs however late it arrives.
-    needs_caller: bool = False
-
-
-_PEER = {"peer": Field(str, None, "the peer's name, or null for all")}
-_RESOURCE = {"resource": Field(str, "", "the resource's name in Pacemaker")}
-_INSTANCE = _RESOURCE | {"node": Field(str, None, "this node's name in Pacemaker, or null")}
-_VERIFY = {
-    "offset": Field(int, 0, "the first byte"),
-    "length": Field(int, 0, "whole bytes, 0 for the rest of the volume"),
-    "rate_bytes_per_s": Field(int, 0, "whole bytes per second, 0 for no limit"),
-    "duration_s": Field(int, 0, "whole seconds after which it stops, 0 for no limit"),
-}
-
-VERBS: Final[Mapping[str, Verb]] = {
-    "start": Verb("start", 50.0, needs_caller=True),
-    "stop": Verb("stop", 60.0, {"drop_clients": Field(bool, False, "true or false")}),
-    "promote": Verb(
-        "promote",
-        30.0,
-        {
-            "peer_dead": Field(str, None, "the node that is confirmed to be down, or null"),
-            "lose_data": Field(bool, False, "true or false"),
-            "accept_half_copied": Field(bool, False, "true or false"),
-        },
-        needs_caller=True,
-    ),
-    "demote": Verb("demote", 60.0, {"drop_clients": Field(bool, False, "true or false")}),
-    # The time limits of the volume's services apply to these three, in addition to `timeout_s`.
-    "switch": Verb(
-        "switch",
-        120.0,
-        {
-            "to": Field(str, None, "the new primary, or null for the node that is secondary"),
-            "drop_clients": Field(bool, False, "true or false"),
-        },
-        needs_caller=True,
-    ),
-    "services-start": Verb("services-start", 10.0),
-    "services-stop": Verb(
-        "services-stop", 10.0, {"closing": Field(bool, False, "true if the daemon stops next")}
-    ),
-    "connect": Verb("connect", 10.0, _PEER),
-    "disconnect": Verb("disconnect", 10.0, _PEER),
-    "splitbrain-resolve": Verb(
-        "splitbrain-resolve",
-        30.0,
-        {"keep": Field(str, "", "the node whose replica is kept")},
-        needs_caller=True,
-    ),
-    "undo-delete": Verb("undo-delete", 30.0, {"number": Field(int, 0, "the version's number")}),
-    "adopt": Verb(
-        "adopt", 60.0, {"discard": Field(bool, False, "true or false")}, needs_caller=True
-    ),
-    # It returns with `done: false` while the grow runs. The caller then repeats the request.
-    "grow": Verb(
-        "grow",
-        20.0,
-        {
-            "size_bytes": Field(int, 0, "the new size in bytes"),
-            "overwrite": Field(
-                str, "", "the nodes whose new space may be zeroed, joined by commas"
-            ),
-            "strict": Field(bool, False, "true to refuse if a peer cannot check its new space"),
-        },
-    ),
-    "grow-stop": Verb("grow-stop", 10.0),
-    "continue": Verb("continue", 30.0, needs_caller=True),
-    "failover-pause": Verb("failover-pause", 15.0),
-    "failover-resume": Verb("failover-resume", 15.0),
-    "resync-pause": Verb("resync-pause", 10.0),
-    "resync-resume": Verb("resync-resume", 10.0),
-    "resync-limit": Verb(
-        "resync-limit",
-        10.0,
-        {"rate_bytes_per_s": Field(int, 0, "whole bytes per second, 0 for no limit")},
-    ),
-    "resync-full": Verb(
-        "resync-full",
-        30.0,
-        {"source": Field(str, "", "the node whose replica is kept")},
-        needs_caller=True,
-    ),
-    "verify-start": Verb(
-        "verify-start",
-        15.0,
-        _VERIFY
-        | {
-            "resume": Field(bool, False, "true or false"),
-            "older_than_s": Field(int, 0, "whole seconds since the last verify, 0 for any"),
-        },
-    ),
-    "verify-repair": Verb(
-        "verify-repair",
-        15.0,
-        _VERIFY
-        | {
-            "source": Field(str, "", "the node whose replica is kept"),
-            "dry_run": Field(bool, False, "true to only check whether it could start"),
-        },
-        needs_caller=True,
-    ),
-    "verify-stop": Verb("verify-stop", 10.0),
-    # The actions of the resource agent, `deploy/pacemaker/repl`.
-    "pacemaker-start": Verb("pacemaker-start", 50.0, _INSTANCE, needs_caller=True),
-    "pacemaker-stop": Verb("pacemaker-stop", 60.0),
-    "pacemaker-monitor": Verb(
-        "pacemaker-monitor",
-        1.0,
-        _INSTANCE | {"probe": Field(bool, False, "true to wait for the promotion score")},
-    ),
-    "pacemaker-notify": Verb(
-        "pacemaker-notify",
-        15.0,
-        _RESOURCE | {"stopped_on": Field(str, "", "the nodes of a post-stop notification")},
-        needs_caller=True,
-    ),
-}
-
-#: The one command for the whole node, `POST /v1/config/reload`.
-RELOAD: Final = Verb(
-    "reload",
-    120.0,
-    {
-        "dry_run": Field(bool, False, "true to return the plan without applying it"),
-        "create": Field(str, "", "an added volume that replaces any former one of its name"),
-        "remove": Field(str, "", "a volume that may be removed although its peer is primary"),
-        "delete_data": Field(str, "", "a removed volume whose backing file is deleted"),
-    },
-)
-
-#: Read-only queries, made with GET. The key is the last segment of the path.
-QUERIES: Final[Mapping[str, Verb]] = {
-    "metadata": Verb("metadata-dump", 10.0),
-    "splitbrain": Verb("splitbrain", 10.0),
-    "verify": Verb("verify-show", 10.0),
-    "undo": Verb("undo", 10.0),
-}
-#: The argument that identifies the caller. The server adds it from the socket's credentials.
-CALLER_KEY: Final = "by"
-
-HTTP_STATUS_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING_DOWN": 503}
-HTTP_STATUS_OF_CLASS: Final[Mapping[type[ReplError], int]] = {
-    UsageError: 400,
-    ConfigInvalid: 400,
-    PermissionRefused: 403,
-    NoSuchThing: 404,
-    Refused: 409,
-    NotConfirmed: 409,
-    TimedOut: 504,
-}
-
-
-def caller_gone(verb_name: str) -> Refused:
+def caller_gone(verb: str) -> Refused:
     """Return the error for a command whose caller has disconnected or timed out."""
     return Refused(
-        f"{verb_name} was not run.",
+        f"{verb} was not run.",
         "its client disconnected or timed out",
         "replctl status, then repeat the command if it is still needed",
         code="CALLER_GONE",
     )
 
 
-def http_status(error: ReplError) -> int:
-    """Return the HTTP status for an error, or 500 if the error has no mapping."""
-    return HTTP_STATUS_OF_CODE.get(error.code) or HTTP_STATUS_OF_CLASS.get(type(error), 500)
+# Roles.
 
 
-def error_object(error: ReplError) -> JsonObject:
-    """Return the body of an error response."""
-    return {"error": error.to_json()}
+class Promote(Command, verb="promote", timeout_s=30, needs_caller=True):
+    """Make this node primary."""
+
+    peer_dead: Annotated[
+        str | None, "the node that is confirmed to be down, or null", Names.MEMBER
+    ] = None
+    lose_data: Flag = False
+    accept_half_copied: Flag = False
 
 
-def parse_body(verb_name: str, body: bytes) -> JsonObject:
-    """Return the arguments of a verb, with defaults filled in. Raises UsageError.
+class Demote(Command, verb="demote", result="reason volume warnings", runs_in=BOTH, timeout_s=60):
+    """Make this node secondary."""
 
-    An empty body means `{}`. An unknown key is an error and is never ignored, because the caller
-    may have relied on it to make the command safe.
-    """
-    fields = (RELOAD if verb_name == "config reload" else VERBS[verb_name]).fields
-    try:
-        given = json.loads(body) if body.strip() else {}
-    except RecursionError as error:
-        raise _usage(verb_name, "the body is not JSON: it is nested too deep") from error
-    except ValueError as error:
-        raise _usage(verb_name, f"the body is not JSON: {error}") from error
-    if not isinstance(given, dict):
-        raise _usage(verb_name, "the body is not a JSON object")
-    for key, value in given.items():
-        if key not in fields:
-            allowed = ", ".join(fields) or "none"
-            raise _usage(verb_name, f"unknown key {key!r}; the keys of {verb_name} are: {allowed}")
-        expected = fields[key]
-        if type(value) is not expected.kind and not (value is None and expected.default is None):
-            raise _usage(verb_name, f"{key} is {expected.meaning}, not {json.dumps(value)}")
-        if isinstance(value, str) and not value.isascii() and not _encodable(value):
-            raise _usage(verb_name, f"{key} contains a lone surrogate: {json.dumps(value)}")
-    return {key: given.get(key, expected.default) for key, expected in fields.items()}
+    drop_clients: Flag = False
+    #: A switch sets it, so that the peer promotes itself if this node has to withdraw.
+    hand_over: bool = False
 
 
-def _encodable(text: str) -> bool:
-    """Return whether `text` can be encoded for the worker and the log.
-
-    JSON can express a lone surrogate, which UTF-8 cannot.
-    """
-    return not any(0xD800 <= ord(letter) < 0xE000 for letter in text)
+class Continue(Command, verb="continue", timeout_s=30, needs_caller=True):
+    """Permit a frozen primary to continue without its peer."""
 
 
-def _usage(verb_name: str, why: str) -> UsageError:
-    return UsageError(
-        f"{verb_name}: the request cannot be used", why, f"replctl {verb_name} --help"
-    )
+class FailoverPause(Command, verb="failover-pause", timeout_s=15):
+    """Pause automatic failover, on both nodes."""
+
+
+class FailoverResume(Command, verb="failover-resume", timeout_s=15):
+    """Resume automatic failover, on both nodes."""
+
+
+# The volume and its services. Their time limits apply in addition to `timeout_s`.
+
+
+class Start(
+    Command, verb="start", result="volume", runs_in=SUPERVISOR, timeout_s=50, needs_caller=True
+):
+    """Start the volume, and wait until it is open."""
+
+
+class Stop(Command, verb="stop", result="volume warnings", runs_in=SUPERVISOR, timeout_s=60):
+    """Stop the services, demote, and close the backing."""
+
+    drop_clients: Flag = False
+
+
+class Switch(
+    Command,
+    verb="switch",
+    result="primary former_primary switched unformatted warnings volume",
+    runs_in=SUPERVISOR,
+    timeout_s=120,
+    needs_caller=True,
+):
+    """Move the volume and its services to the other node."""
+
+    to: Annotated[
+        str | None, "the new primary, or null for the node that is secondary", Names.NODE
+    ] = None
+    drop_clients: Flag = False
+
+
+class ServicesStart(Command, verb="services-start", result="volume", runs_in=SUPERVISOR):
+    """Start the services on the primary, after a failure or a stop."""
+
+
+class ServicesStop(Command, verb="services-stop", result="volume", runs_in=SUPERVISOR):
+    """Stop the services on this node."""
+
+    closing: Annotated[bool, "true if the daemon stops next"] = False
+
+
+# The link to the peer.
+
+
+class Connect(Command, verb="connect", result="volume", runs_in=BOTH):
+    """Let the volume connect to its peer again."""
+
+    peer: Peer = None
+
+
+class Disconnect(Command, verb="disconnect", result="volume", runs_in=BOTH):
+    """Disconnect the volume from its peer."""
+
+    peer: Peer = None
+
+
+class Notice(Command, verb="notice", route="", result="", timeout_s=5):
+    """Send a text to the peer's supervisor. It arrives at most once."""
+
+    peer: str
+    text: str
+
+
+# The replica.
+
+
+class Status(Command, verb="status", route="", result=""):
+    """Return the worker's part of the volume's status."""
+
+
+class Adopt(Command, verb="adopt", result="volume warnings", timeout_s=60, needs_caller=True):
+    """Declare this replica to be the volume's data, or discard it."""
+
+    discard: Flag = False
+
+
+class MetadataDump(
+    Command,
+    verb="metadata-dump",
+    route="GET /v1/volumes/NAME/metadata",
+    result="text metadata",
+    runs_in=BOTH,
+):
+    """Describe the stored metadata."""
+
+
+class SplitBrainShow(
+    Command,
+    verb="splitbrain",
+    route="GET /v1/volumes/NAME/splitbrain",
+    result="volume node peer size_bytes split_brain unresolved why next",
+):
+    """Tell whether there is a split-brain. If there is, further fields describe both sides."""
+
+
+class SplitBrainResolve(Command, verb="splitbrain-resolve", timeout_s=30, needs_caller=True):
+    """Keep one replica of a split-brain, and roll back the other."""
+
+    keep: Kept = ""
+
+
+_VERSIONS: Final = "volume node backing bytes_max rooms versions"
+
+
+class UndoList(Command, verb="undo", route="GET /v1/volumes/NAME/undo", result=_VERSIONS):
+    """List the undo versions, and the room for more."""
+
+
+class UndoDelete(Command, verb="undo-delete", result=_VERSIONS, timeout_s=30):
+    """Delete an undo version."""
+
+    number: Annotated[int, "the version's number"] = 0
+
+
+class Grow(Command, verb="grow", result="done size_bytes reason volume", timeout_s=20):
+    """Grow the volume. While `done` is false, the grow runs and the caller repeats the request."""
+
+    size_bytes: Annotated[int, "the new size in bytes"] = 0
+    overwrite: Annotated[str, "the nodes whose new space may be zeroed, joined by commas"] = ""
+    strict: Annotated[bool, "true to refuse if a peer cannot check its new space"] = False
+
+
+class GrowStop(Command, verb="grow-stop"):
+    """Stop a grow that is still checking the new space."""
+
+
+# Resyncs and verifies.
+
+
+class ResyncPause(Command, verb="resync-pause", runs_in=BOTH):
+    """Pause the resyncs."""
+
+
+class ResyncResume(Command, verb="resync-resume", runs_in=BOTH):
+    """Resume the resyncs."""
+
+
+class ResyncLimit(Command, verb="resync-limit", runs_in=BOTH):
+    """Limit the rate of the resyncs."""
+
+    rate_bytes_per_s: Rate = 0
+
+
+class ResyncFull(Command, verb="resync-full", timeout_s=30, needs_caller=True):
+    """Compare this whole replica with the source's, and fetch the blocks that differ."""
+
+    source: Kept = ""
+
+
+class VerifyRun(Command):
+    """The arguments that a verify and a repair share."""
+
+    offset: Annotated[int, "the first byte"] = 0
+    length: Annotated[int, "whole bytes, 0 for the rest of the volume"] = 0
+    rate_bytes_per_s: Rate = 0
+    duration_s: Annotated[int, "whole seconds after which it stops, 0 for no limit"] = 0
+
+
+class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeout_s=15):
+    """Begin or continue a verify."""
+
+    resume: Flag = False
+    older_than_s: Annotated[int, "whole seconds since the last verify, 0 for any"] = 0
+
+
+class VerifyRepair(
+    VerifyRun, verb="verify-repair", result="verify reason", timeout_s=15, needs_caller=True
+):
+    """Begin to overwrite the blocks that differ with the source's."""
+
+    source: Kept = ""
+    dry_run: Annotated[bool, "true to only check whether it could start"] = False
+
+
+class VerifyStop(Command, verb="verify-stop", result="verify reason"):
+    """Stop the verify or repair that is running."""
+
+
+class VerifyShow(Command, verb="verify-show", route="GET /v1/volumes/NAME/verify", result="verify"):
+    """Show the latest verify and all its differences."""
+
+
+# The actions of the resource agent, `deploy/pacemaker/repl`.
+
+_STATE: Final = "state why withdrawn"
+Resource = Annotated[str, "the resource's name in Pacemaker"]
+Node = Annotated[str | None, "this node's name in Pacemaker, or null"]
+
+
+class PacemakerStart(
+    Command,
+    verb="pacemaker-start",
+    result=_STATE,
+    runs_in=SUPERVISOR,
+    timeout_s=50,
+    needs_caller=True,
+):
+    """Start the volume as a resource."""
+
+    resource: Resource = ""
+    node: Node = None
+
+
+class PacemakerStop(
+    Command, verb="pacemaker-stop", result=_STATE, runs_in=SUPERVISOR, timeout_s=60
+):
+    """Stop the resource, and drop its clients."""
+
+
+class PacemakerMonitor(
+    Command, verb="pacemaker-monitor", result=_STATE, runs_in=SUPERVISOR, timeout_s=1
+):
+    """Report the resource's state."""
+
+    resource: Resource = ""
+    node: Node = None
+    probe: Annotated[bool, "true to wait for the promotion score"] = False
+
+
+class PacemakerNotify(
+    Command,
+    verb="pacemaker-notify",
+    result=_STATE,
+    runs_in=SUPERVISOR,
+    timeout_s=15,
+    needs_caller=True,
+):
+    """Take note of the nodes on which the resource has stopped."""
+
+    resource: Resource = ""
+    stopped_on: Annotated[str, "the nodes of a post-stop notification"] = ""
+
+
+# The whole node.
+
+
+class Reload(
+    Command,
+    verb="config reload",
+    route="POST /v1/config/reload",
+    result="file dry_run added removed reopened changes pending notes",
+    runs_in=SUPERVISOR,
+    timeout_s=120,
+):
+    """Reload the configuration. The result is its plan, a [ReloadResult](#reloadresult)."""
+
+    dry_run: Annotated[bool, "true to return the plan without applying it"] = False
+    create: Annotated[str, "an added volume that replaces any former one of its name"] = ""
+    remove: Annotated[str, "a volume that may be removed although its peer is primary"] = ""
+    delete_data: Annotated[str, "a removed volume whose backing file is deleted"] = ""

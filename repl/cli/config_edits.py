@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from repl.api.client import Client
+from repl.api.commands import Reload
 from repl.api.schema import ReloadResult
 from repl.vocabulary.errors import (
     DaemonUnreachable,
@@ -32,7 +33,7 @@ Edits = Mapping[Path, bytes | None]
 def ask_for_reload(client: Client, **arguments: Any) -> ReloadResult:
     """Return the daemon's plan. Raises ReplError."""
     try:
-        return cast(ReloadResult, client.reload(arguments))
+        return cast(ReloadResult, client.run(Reload(**arguments)))
     except UsageError:
         if "config" in client.status():
             raise

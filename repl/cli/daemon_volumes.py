@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from repl.api.client import ACTION_TIMEOUT_S, Client
+from repl.api.commands import Demote, MetadataDump, Promote
 from repl.api.status import clients_that_hold, read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
 from repl.config.addresses import Address, parse_address
@@ -48,14 +49,14 @@ class DaemonVolumes:
             time.sleep(POLL_PAUSE_S)
 
     def promote(self, volume: str, peer_dead: str | None) -> None:
-        arguments = {"peer_dead": peer_dead, "lose_data": False, "accept_half_copied": False}
-        self._client.act(volume, "promote", arguments)
+        promotion = Promote(peer_dead=peer_dead, lose_data=False, accept_half_copied=False)
+        self._client.run(promotion, volume)
 
     def demote(self, volume: str, timeout_s: float = ACTION_TIMEOUT_S) -> None:
         deadline_s = time.monotonic() + CLIENT_LEAVES_S
         while True:
             try:
-                self._client.act(volume, "demote", {"drop_clients": False}, timeout_s)
+                self._client.run(Demote(drop_clients=False), volume, timeout_s)
                 return
             except Refused as refusal:
                 if refusal.code != "DEMOTE_CLIENTS" or time.monotonic() > deadline_s:
@@ -79,7 +80,7 @@ class DaemonVolumes:
 
     def lineage(self, volume: str) -> Lineage:
         """Return the volume's lineage on this node. Raises ReplError."""
-        facts = self._client.metadata(volume).get("metadata", {}).get("facts", {})
+        facts = self._client.run(MetadataDump(), volume).get("metadata", {}).get("facts", {})
         try:
             entries = [
                 Generation(int(entry["id"]), int(entry["primary"]), entry["origin"] == DATA_LOST)

@@ -31,7 +31,6 @@ from prometheus_client.utils import floatToGoString
 
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
-from repl.api.commands import Backend
 from repl.api.schema import (
     CertificateStatus,
     ConfigStatus,
@@ -52,7 +51,7 @@ from repl.api.schema import (
     VolumeStatus,
     WatchdogStatus,
 )
-from repl.control.server import http_logger
+from repl.control.server import Backend, http_logger
 from repl.control.web.access import is_loopback_host
 from repl.control.web.connections import Connections
 

@@ -1,17 +1,9 @@
 """The control API's server: HTTP with JSON on a Unix socket.
 
 It passes requests to the backend and writes the result or error. It makes no decisions about
-volumes. It must never wait indefinitely, so every verb has a timeout (`commands.VERBS`). The
-socket's permission bits decide who may connect. After `admit_readers`, a user other than root and
-the daemon's own may only read the version, the status and the events.
-
-    GET  /v1/version
-    GET  /v1/status
-    GET  /v1/volumes/NAME
-    GET  /v1/volumes/NAME/{metadata|splitbrain}
-    GET  /v1/events[?after=N][&volume=NAME][&follow=1]                  NDJSON; repl.control.events
-    POST /v1/config/reload          body: a JSON object with the fields of commands.RELOAD
-    POST /v1/volumes/NAME/VERB      VERB: one of commands.VERBS; body: a JSON object
+volumes. Each command's route comes from its declaration in `repl.api.commands`. The socket's
+permission bits decide who may connect. After `admit_readers`, a user other than root and the
+daemon's own may only read the version, the status and the events.
 """
 
 from __future__ import annotations
@@ -22,34 +14,71 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final, Protocol
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 import repl
-from repl.api.commands import (
-    BODY_BYTES_MAX,
-    CALLER_KEY,
-    QUERIES,
-    VERBS,
-    Backend,
-    caller_gone,
-    error_object,
-    http_status,
-    parse_body,
-)
+from repl.api.commands import COMMANDS, JsonObject, caller_gone
+from repl.api.declaration import Command, parse_body
+from repl.api.schema import NodeStatus, VolumeStatus
 from repl.control.events import EventSource, EventStreams
 from repl.system import build
-from repl.vocabulary.errors import PermissionRefused, ReplError, UsageError
+from repl.vocabulary.errors import (
+    ConfigInvalid,
+    NoSuchThing,
+    NotConfirmed,
+    PermissionRefused,
+    Refused,
+    ReplError,
+    TimedOut,
+    UsageError,
+)
 
 #: `struct ucred` of unix(7).
 _CREDENTIALS: Final = struct.Struct("=iII")
 #: How long requests in progress may take to finish once the server is closing.
 CLOSE_TIMEOUT_S: Final = 2.0
+BODY_BYTES_MAX: Final = 16 << 10
+HTTP_STATUS_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING_DOWN": 503}
+HTTP_STATUS_OF_CLASS: Final[Mapping[type[ReplError], int]] = {
+    UsageError: 400,
+    ConfigInvalid: 400,
+    PermissionRefused: 403,
+    NoSuchThing: 404,
+    Refused: 409,
+    NotConfirmed: 409,
+    TimedOut: 504,
+}
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class Backend(Protocol):
+    """The interface that the control API needs from the daemon."""
+
+    async def status(self) -> NodeStatus:
+        """Return the current status of the node, within a bounded time."""
+
+    def last_status(self) -> NodeStatus:
+        """Return the same object as `status` from cached data, without querying the workers."""
+
+    async def volume(self, name: str) -> VolumeStatus:
+        """Return one element of `volumes`. Raises NoSuchThing."""
+
+    async def run(self, command: Command, name: str, caller_fd: int | None) -> JsonObject:
+        """Run a command on the volume `name`, or on the node if that is "". Raises any ReplError.
+
+        caller_fd: the client's connection, if the command needs its caller. It stays open.
+        """
+
+
+def http_status(error: ReplError) -> int:
+    """Return the HTTP status for an error, or 500 if the error has no mapping."""
+    return HTTP_STATUS_OF_CODE.get(error.code) or HTTP_STATUS_OF_CLASS.get(type(error), 500)
 
 
 def http_logger(name: str) -> logging.Logger:
@@ -122,11 +151,13 @@ class ControlServer:
                 web.get("/v1/version", self._version),
                 web.get("/v1/status", self._status),
                 web.get("/v1/volumes/{name}", self._volume),
-                web.get(f"/v1/volumes/{{name}}/{{query:{'|'.join(QUERIES)}}}", self._query),
-                web.post("/v1/config/reload", self._reload),
-                web.post("/v1/volumes/{name}/{verb}", self._verb),
             ]
         )
+        for command in COMMANDS.values():
+            if command.route:
+                method, path = command.route.replace("NAME", "{name}").split()
+                application.add_routes([web.route(method, path, partial(self._run, command))])
+        application.add_routes([web.post("/v1/volumes/{name}/{verb}", _refuse_verb)])
         if self.streams is not None:
             application.add_routes([web.get("/v1/events", self._events)])
         return application
@@ -148,39 +179,23 @@ class ControlServer:
     async def _volume(self, request: web.Request) -> web.Response:
         return web.json_response(await self._backend.volume(request.match_info["name"]))
 
-    async def _query(self, request: web.Request) -> web.Response:
-        name, verb = request.match_info["name"], QUERIES[request.match_info["query"]]
-        return web.json_response(
-            await self._backend.request(name, verb.request, {}, verb.timeout_s)
-        )
-
-    async def _reload(self, request: web.Request) -> web.Response:
-        args = parse_body("config reload", await request.read()) | {CALLER_KEY: caller_of(request)}
-        return web.json_response(await self._backend.reload(args))
-
-    async def _verb(self, request: web.Request) -> web.Response:
-        name, verb_name = request.match_info["name"], request.match_info["verb"]
-        verb = VERBS.get(verb_name)
-        if verb is None:
-            raise UsageError(
-                f"there is no verb {verb_name!r}",
-                f"the verbs are: {', '.join(VERBS)}",
-                "replctl --help",
-            )
-        args = parse_body(verb_name, await request.read()) | {CALLER_KEY: caller_of(request)}
+    async def _run(self, kind: type[Command], request: web.Request) -> web.Response:
+        arguments = parse_body(kind, await request.read() if request.method == "POST" else b"")
+        uid = _user_id(request)
+        command = kind(**arguments, by="" if uid is None else f"uid {uid}")
         with contextlib.ExitStack() as stack:
             caller_fd = None
-            if verb.needs_caller:
-                caller_fd = connection_of(request, verb_name)
+            if kind.needs_caller:
+                caller_fd = connection_of(request, kind.verb)
                 stack.callback(os.close, caller_fd)
-            reply = await self._backend.request(name, verb.request, args, verb.timeout_s, caller_fd)
-        return web.json_response(reply)
+            result = await self._backend.run(command, request.match_info.get("name", ""), caller_fd)
+        return web.json_response(result)
 
 
-def caller_of(request: web.Request) -> str:
-    """Return the caller's user id from SO_PEERCRED, as in "uid 0", or "" if it is unknown."""
-    uid = _user_id(request)
-    return "" if uid is None else f"uid {uid}"
+async def _refuse_verb(request: web.Request) -> web.Response:
+    verbs = [verb for verb, kind in COMMANDS.items() if kind.route.startswith("POST /v1/volumes/")]
+    what = f"there is no verb {request.match_info['verb']!r}"
+    raise UsageError(what, f"the verbs are: {', '.join(verbs)}", "replctl --help")
 
 
 def _user_id(request: web.Request) -> int | None:
@@ -239,4 +254,4 @@ def _of_http(request: web.Request, refusal: web.HTTPException) -> ReplError:
 
 
 def _error_response(error: ReplError, status: int) -> web.Response:
-    return web.json_response(error_object(error), status=status)
+    return web.json_response({"error": error.to_json()}, status=status)

@@ -20,12 +20,14 @@ from typing import Any, NotRequired, Union, get_args, get_origin, get_type_hints
 
 import click
 
-from repl.api import commands
 from repl.api.codes import all_uses
+from repl.api.commands import COMMANDS
+from repl.api.declaration import Command, arguments_of
 from repl.api.schema import NodeStatus, ReloadResult
 from repl.cli.main import cli
 from repl.config.schema import Entry, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
+from repl.control import server
 from repl.control.metrics import METRICS
 from repl.vocabulary import errors, units
 
@@ -106,11 +108,11 @@ def _exit_statuses() -> Iterator[str]:
     yield _table(
         ("Exit status", "HTTP status", "Meaning"),
         [
-            (status, commands.http_status(kind("")), _summary(kind))
+            (status, server.http_status(kind("")), _summary(kind))
             for status, kind in errors.BY_EXIT_STATUS.items()
         ],
     )
-    for code, status in commands.HTTP_STATUS_OF_CODE.items():
+    for code, status in server.HTTP_STATUS_OF_CODE.items():
         yield f"`{code}` always has the HTTP status {status}."
 
 
@@ -149,22 +151,25 @@ def _metrics() -> Iterator[str]:
 
 
 def _verbs() -> Iterator[str]:
-    def fields(verb: commands.Verb) -> str:
+    def arguments(command: type[Command]) -> str:
         return "<br>".join(
-            f"`{name}`: {field.meaning} (default `{json.dumps(field.default)}`)"
-            for name, field in verb.fields.items()
+            f"`{name}`: {argument.meaning} (default `{json.dumps(argument.default)}`)"
+            for name, argument in arguments_of(command).items()
         )
 
     yield _table(
-        ("Verb", "Fields", "Timeout", "Needs its caller"),
+        ("Request", "Effect", "Fields", "Result", "Timeout", "Needs its caller"),
         [
             (
-                f"`{name}`",
-                fields(verb) or "–",
-                f"{verb.timeout_s:g} s",
-                "yes" if verb.needs_caller else "no",
+                f"`{command.route}`",
+                _summary(command),
+                arguments(command) or "–",
+                ", ".join(f"`{name}`" for name in command.result),
+                f"{command.timeout_s:g} s",
+                "yes" if command.needs_caller else "no",
             )
-            for name, verb in (*commands.VERBS.items(), ("config/reload", commands.RELOAD))
+            for command in COMMANDS.values()
+            if command.route
         ],
     )
 

@@ -13,6 +13,7 @@ import pytest
 from repl import __version__
 from repl.api import client as client_module
 from repl.api.client import Client
+from repl.api.commands import Demote, Grow, Promote, UndoList
 from repl.vocabulary import errors
 from tests.cli import recorded
 from tests.cli.conftest import Operator
@@ -44,8 +45,8 @@ def test_unknown_command_names_another_release_as_its_cause(daemon, version, cod
     daemon.on("POST", "/v1/volumes/r0/grow", refusal("there is no verb 'grow'"))
     daemon.on("GET", "/v1/volumes/r0/undo", refusal("GET /v1/volumes/r0/undo: Method Not Allowed"))
     client = Client(daemon.socket_path)
-    assert failure_of(lambda: client.act("r0", "grow", {})).code == code
-    assert failure_of(lambda: client.undo("r0")).code == code
+    assert failure_of(lambda: client.run(Grow(), "r0")).code == code
+    assert failure_of(lambda: client.run(UndoList(), "r0")).code == code
 
 
 def test_stale_socket_and_plain_file_are_unreachable(tmp_path: Path) -> None:
@@ -88,7 +89,7 @@ def test_error_of_the_daemon_is_raised_as_itself(daemon: FakeDaemon) -> None:
         "Cannot promote r0.", "it is outdated", "wait", code="PROMOTE_OUTDATED"
     )
     daemon.on("POST", "/v1/volumes/r0/promote", (409, {"error": refusal.to_json()}))
-    failure = failure_of(lambda: Client(daemon.socket_path).act("r0", "promote", {}))
+    failure = failure_of(lambda: Client(daemon.socket_path).run(Promote(), "r0"))
     assert isinstance(failure, errors.Refused)
     assert failure.to_json() == refusal.to_json()
 
@@ -131,7 +132,7 @@ def test_connection_broken_off_leaves_the_outcome_open(daemon: FakeDaemon, raw: 
     reading = failure_of(Client(daemon.socket_path).status)
     assert reading.exit_status == 3
     assert "not known" not in reading.why
-    acting = failure_of(lambda: Client(daemon.socket_path).act("r0", "demote", {}))
+    acting = failure_of(lambda: Client(daemon.socket_path).run(Demote(), "r0"))
     assert acting.exit_status == 3
     assert "not known whether the command was run" in acting.why
 
@@ -142,14 +143,14 @@ def test_silent_daemon_is_unreachable_for_reading_and_timed_out_for_acting(tmp_p
         listener.bind(path)
         listener.listen(8)
         assert failure_of(lambda: Client(path).volume("r0", 0.05)).exit_status == 3
-        failure = failure_of(lambda: Client(path).act("r0", "promote", {}, 0.05))
+        failure = failure_of(lambda: Client(path).run(Promote(), "r0", 0.05))
     assert (failure.exit_status, failure.code) == (6, "TIMED_OUT")
     assert "may still be run" in failure.why
 
 
 def test_no_request_is_ever_repeated(daemon: FakeDaemon) -> None:
     daemon.on("POST", "/v1/volumes/r0/promote", b"")
-    failure_of(lambda: Client(daemon.socket_path).act("r0", "promote", {"lose_data": False}))
+    failure_of(lambda: Client(daemon.socket_path).run(Promote(lose_data=False), "r0"))
     assert daemon.requests == [("POST", "/v1/volumes/r0/promote", {"lose_data": False})]
 
 

@@ -6,7 +6,9 @@ import json
 
 import pytest
 
-from repl.api.commands import VERBS, error_object, http_status, parse_body
+from repl.api.commands import COMMANDS, Promote
+from repl.api.declaration import arguments_of, parse_body
+from repl.control.server import http_status
 from repl.vocabulary import errors
 from repl.vocabulary.errors import (
     ConfigInvalid,
@@ -21,21 +23,21 @@ from repl.vocabulary.errors import (
 
 
 @pytest.mark.parametrize("body", [b"", b"  \n", b"{}"])
-@pytest.mark.parametrize("verb", sorted(VERBS))
+@pytest.mark.parametrize("verb", sorted(COMMANDS))
 def test_empty_body_stands_for_all_defaults(verb: str, body: bytes) -> None:
-    assert parse_body(verb, body) == {
-        key: expected.default for key, expected in VERBS[verb].fields.items()
+    assert parse_body(COMMANDS[verb], body) == {
+        key: expected.default for key, expected in arguments_of(COMMANDS[verb]).items()
     }
 
 
 def test_given_fields_replace_their_defaults() -> None:
     body = json.dumps({"peer_dead": "beta", "lose_data": True}).encode()
-    assert parse_body("promote", body) == {
+    assert parse_body(Promote, body) == {
         "peer_dead": "beta",
         "lose_data": True,
         "accept_half_copied": False,
     }
-    assert parse_body("promote", b'{"peer_dead": null}')["peer_dead"] is None
+    assert parse_body(Promote, b'{"peer_dead": null}')["peer_dead"] is None
 
 
 @pytest.mark.parametrize(
@@ -53,11 +55,13 @@ def test_given_fields_replace_their_defaults() -> None:
         ("promote", b'{"peer_dead": true}', "peer_dead is the node"),
         ("connect", b'{"peer": 7}', "peer is the peer's name"),
         ("demote", b'{"discard": true}', "drop_clients"),
+        ("demote", b'{"hand_over": true}', "unknown key 'hand_over'"),
+        ("demote", b'{"by": "uid 7"}', "unknown key 'by'"),
     ],
 )
 def test_unusable_body_is_a_usage_error_that_says_what(verb: str, body: bytes, words: str) -> None:
     with pytest.raises(UsageError) as failure:
-        parse_body(verb, body)
+        parse_body(COMMANDS[verb], body)
     assert words in failure.value.why
     assert verb in failure.value.what
 
@@ -83,6 +87,6 @@ def test_http_status_follows_the_kind_of_error(error: ReplError, status: int) ->
 
 def test_error_survives_the_way_to_the_caller() -> None:
     error = Refused("what", "why", "next", code="DEMOTE_CLIENTS")
-    back = errors.from_json(json.loads(json.dumps(error_object(error)))["error"])
+    back = errors.from_json(json.loads(json.dumps(error.to_json())))
     assert back.lines() == error.lines()
     assert type(back) is Refused

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from repl.api.declaration import Command
 from repl.control.server import ControlServer
 from repl.vocabulary.errors import NoSuchThing, Refused
 from tests.cli import recorded
@@ -36,14 +37,8 @@ class RecordingBackend:
             raise NoSuchThing(f"There is no volume {name}.", "it has r0", "replctl status")
         return recorded.cut_off()
 
-    async def request(
-        self,
-        name: str,
-        verb: str,
-        args: dict[str, Any],
-        timeout_s: float,
-        caller_fd: int | None = None,
-    ) -> dict[str, Any]:
+    async def run(self, command: Command, name: str, _caller_fd: int | None) -> dict[str, Any]:
+        verb, args = command.verb, vars(command)
         await self.volume(name)
         self.requests.append((name, verb, args))
         if verb == "disconnect":
@@ -117,8 +112,7 @@ def test_every_verb_arrives_as_it_was_meant(
     result = replctl(*arguments)
     assert result.exit_status == 0, result.err
     verb, meant = request_seen
-    # Who gives an order is added by the server, from the socket; a question has no giver.
-    by = {} if verb in ("metadata-dump", "splitbrain") else {"by": f"uid {os.getuid()}"}
+    by = {"by": f"uid {os.getuid()}"}  # the server adds it, from the socket
     assert backend.requests == [("r0", verb, meant | by)]
 
 
@@ -127,10 +121,11 @@ def test_a_resolution_reads_the_status_before_it_sends_the_command(
 ) -> None:
     result = replctl("splitbrain", "resolve", "r0", "--keep", "beta", "--confirm", "r0")
     assert result.exit_status == 0, result.err
+    by = {"by": f"uid {os.getuid()}"}
     assert backend.requests == [
-        ("r0", "splitbrain", {}),
-        ("r0", "undo", {}),
-        ("r0", "splitbrain-resolve", {"keep": "beta", "by": f"uid {os.getuid()}"}),
+        ("r0", "splitbrain", by),
+        ("r0", "undo", by),
+        ("r0", "splitbrain-resolve", {"keep": "beta"} | by),
     ]
 
 

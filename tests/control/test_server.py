@@ -20,8 +20,9 @@ import pytest
 import uvloop
 
 import repl
-from repl.api.commands import BODY_BYTES_MAX, QUERIES, VERBS, JsonObject, caller_gone
-from repl.control.server import ControlServer
+from repl.api.commands import COMMANDS, JsonObject, caller_gone
+from repl.api.declaration import Command, arguments_of
+from repl.control.server import BODY_BYTES_MAX, ControlServer
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.worker.main import Caller
 from repl.system import build
@@ -35,7 +36,7 @@ class RecordingBackend:
     """Answers volume r0 and notes what it was asked."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, str, JsonObject, float]] = []
+        self.asked: list[tuple[str, str, JsonObject]] = []
         self.with_caller: list[str] = []
         self.failure: Exception | None = None
 
@@ -57,21 +58,15 @@ class RecordingBackend:
             )
         return VOLUME
 
-    async def request(
-        self,
-        name: str,
-        verb: str,
-        args: JsonObject,
-        timeout_s: float,
-        caller_fd: int | None = None,
-    ) -> JsonObject:
-        await self.volume(name)
+    async def run(self, command: Command, name: str, caller_fd: int | None) -> JsonObject:
+        await self.volume(name or "r0")
+        verb = command.verb
         if caller_fd is not None:
             # As a worker does: the server may not have seen yet that they hung up.
             if not Caller(caller_fd, math.inf).is_waiting():
                 raise caller_gone(verb)
             self.with_caller.append(verb)
-        self.asked.append((name, verb, args, timeout_s))
+        self.asked.append((name, verb, vars(command)))
         if self.failure is not None:
             raise self.failure
         return {"did": verb}
@@ -151,31 +146,28 @@ def test_only_what_takes_something_back_is_carried_out_for_somebody_who_has_gone
             for verb in ("promote", "demote"):
                 order_and_leave(tmp_path / "control.sock", f"/v1/volumes/r0/{verb}", b"{}")
             assert await caller.post("/v1/volumes/r0/continue") == (200, {"did": "continue"})
-            assert {verb for _, verb, _, _ in backend.asked} == {"demote", "continue"}
+            assert {verb for _, verb, _ in backend.asked} == {"demote", "continue"}
             assert backend.with_caller == ["continue"]
 
     run(scenario, loop)
 
 
-def test_every_verb_is_forwarded_with_complete_arguments_and_its_timeout(tmp_path: Path) -> None:
+def test_every_route_leads_to_its_command_with_complete_arguments(tmp_path: Path) -> None:
     async def scenario() -> None:
-        backend = RecordingBackend()
+        backend, by = RecordingBackend(), {"by": f"uid {os.getuid()}"}
         async with served(tmp_path, backend) as caller:
-            for name, verb in VERBS.items():
-                code, body = await caller.post(f"/v1/volumes/r0/{name}", b"{}")
-                assert (code, body) == (200, {"did": verb.request})
-                assert backend.asked.pop() == (
-                    "r0",
-                    verb.request,
-                    {key: expected.default for key, expected in verb.fields.items()}
-                    | {"by": f"uid {os.getuid()}"},
-                    verb.timeout_s,
-                )
-            code, _ = await caller.post("/v1/volumes/r0/demote", b'{"drop_clients": true}')
-            assert backend.asked.pop()[2] == {"drop_clients": True, "by": f"uid {os.getuid()}"}
-            for path, question in QUERIES.items():
-                assert (await caller.get(f"/v1/volumes/r0/{path}"))[0] == 200
-                assert backend.asked.pop() == ("r0", question.request, {}, question.timeout_s)
+            for verb, command in COMMANDS.items():
+                if not command.route:
+                    assert (await caller.post(f"/v1/volumes/r0/{verb}"))[0] == 400
+                    continue
+                method, path = command.route.replace("NAME", "r0").split()
+                send = caller.get if method == "GET" else caller.post
+                assert await send(path) == (200, {"did": verb})
+                defaults = {key: each.default for key, each in arguments_of(command).items()}
+                assert backend.asked.pop() == ("r0" if "r0" in path else "", verb, defaults | by)
+            await caller.post("/v1/volumes/r0/demote", b'{"drop_clients": true}')
+            assert backend.asked.pop()[2] == {"drop_clients": True} | by
+            assert (await caller.post("/v1/volumes/r0/undo"))[0] == 400
             assert (await caller.get("/v1/volumes/r0/secrets"))[0] == 405
 
     run(scenario)

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import Promote
 from repl.cluster import files, host, membership, voter
 from repl.vocabulary.errors import ReplError
 from tests.support.cluster import contents, done, install_programs, loopback_addresses, refusal
@@ -224,7 +225,7 @@ def test_manual_pair_gets_a_witness_and_keeps_its_data(trial):
     for name in NAMES[:2]:
         trial.join(name)
     wait_for(lambda: trial.volume("alpha")["promotable"]["ok"], what="promotable")
-    trial.client("alpha").act("r0", "promote", {})
+    trial.client("alpha").run(Promote(), "r0")
     trial.write("alpha")
 
     trial.directory = with_witness

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import COMMANDS
 from repl.vocabulary.errors import Refused
 from tests.support.attached import (
     BY_FUSE,
@@ -39,7 +40,7 @@ def file_on_beta(pair):
 
 
 def drop(node, verb):
-    return Client(str(node.control)).act("r0", verb, {"drop_clients": True})
+    return Client(str(node.control)).run(COMMANDS[verb](drop_clients=True), "r0")
 
 
 @pytest.mark.parametrize("verb", ["stop", pytest.param("demote", marks=slow)])
@@ -47,7 +48,7 @@ def test_mount_is_named_by_the_refusal_and_synced_before_it_is_dropped(verb):
     with attaching_pair() as pair:
         here = mounted_with_unsynced_file(pair)
         with pytest.raises(Refused) as refused:
-            Client(str(pair.alpha.control)).act("r0", verb, {})
+            Client(str(pair.alpha.control)).run(COMMANDS[verb](), "r0")
         reply = drop(pair.alpha, verb)
         assert file_on_beta(pair) == UNSYNCED
         assert reply["warnings"] == []

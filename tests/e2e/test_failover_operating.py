@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import Demote, Promote, Switch
 from repl.vocabulary.errors import Refused
 from tests.e2e.failover_checks import (
     assert_does_not_take_over,
@@ -141,7 +142,7 @@ def test_preferred_node_fills_a_vacancy_but_gets_no_failback(make_lab):
 def test_fifty_switches_and_racing_promotions_keep_one_primary(lab):
     def promote(node):
         try:
-            Client(str(node.control)).act("r0", "promote", {})
+            Client(str(node.control)).run(Promote(), "r0")
         except Refused as refusal:
             assert refusal.why
             return False
@@ -151,12 +152,12 @@ def test_fifty_switches_and_racing_promotions_keep_one_primary(lab):
     with lab.writing() as writers, ThreadPoolExecutor(2) as pool:
         for number in range(50):
             asked, primary = lab.nodes[number // 2 % 2], lab.other(primary)
-            Client(str(asked.control)).act("r0", "switch", {"drop_clients": True})
+            Client(str(asked.control)).run(Switch(drop_clients=True), "r0")
             writers.wait_served_by(primary, 8)
         assert "CLAIM_GRANTED" not in events(lab.alpha) + events(lab.beta)
 
         for _ in range(5):
-            Client(str(primary.control)).act("r0", "demote", {"drop_clients": True})
+            Client(str(primary.control)).run(Demote(drop_clients=True), "r0")
             assert sum(pool.map(promote, lab.nodes)) <= 1
             primary = lab.wait_ready()
             writers.wait_served_by(primary, 8)

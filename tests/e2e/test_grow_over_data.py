@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import Grow
 from repl.vocabulary.errors import Refused
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.test_grow import GROWN_BYTES, append_old_bytes, connect, grow, stored_size
@@ -159,7 +160,7 @@ def test_a_peer_of_release_0_2_must_be_named_unless_a_script_asks_for_a_plain_gr
     beta.root = released_tree(RELEASE_0_2)
     pair.start_in_sync(primary=alpha)
     with pytest.raises(Refused) as caught:
-        Client(str(alpha.control)).act("r0", "grow", {"size_bytes": 17 * MIB, "strict": True})
+        Client(str(alpha.control)).run(Grow(size_bytes=17 * MIB, strict=True), "r0")
     assert (caught.value.code, behind_the_end(beta.backing())) == ("PEER_TOO_OLD", b"")
     alpha.ctl_ok(*advised(caught.value.next_step))
     assert grow(alpha, "18M")["size_bytes"] == 18 * MIB

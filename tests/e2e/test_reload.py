@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import COMMANDS, Reload
 from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_promises_kept
 from tests.e2e.machines import two_machines
@@ -26,7 +27,7 @@ R1 = VolumeSpec("r1", 4 * MIB)
 
 def reload(node):
     node.write_config()
-    return Client(str(node.control)).reload({})
+    return Client(str(node.control)).run(Reload())
 
 
 def refusal(node):
@@ -124,7 +125,7 @@ def test_addresses_limits_and_timeouts_change_under_a_client(small_pair, small_l
         assert alpha.status()["nbd"]["limits"]["clients"] == 1
     # The old addresses are closed, so only the new ones can bring the link back.
     for verb in ("disconnect", "connect"):
-        Client(str(alpha.control)).act("r0", verb, {})
+        Client(str(alpha.control)).run(COMMANDS[verb](), "r0")
     pair.wait_in_sync()
     assert alpha.volume()["worker_starts_total"] == 1
 

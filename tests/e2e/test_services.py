@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import COMMANDS
 from tests.e2e.readme_blocks import SERVICES_PAGE, steps_of
 from tests.support.attached import attaching_pair, mount_point, shell, traces_of
 from tests.support.daemon import ROOT, Node, VolumeSpec, wait_for
@@ -289,7 +290,7 @@ def test_failed_start_hands_over_once_and_a_retry_mends_both_nodes(small_pair):
             assert blockers(node, "failover") >= {(n.name, "SERVICE_FAILED") for n in pair.nodes}
         # The failures are known again after a reconnect, so the volume still stays.
         for verb in ("disconnect", "connect"):
-            Client(str(alpha.control)).act("r0", verb, {})
+            Client(str(alpha.control)).run(COMMANDS[verb](), "r0")
         pair.wait_in_sync()
         wait_services(beta, "failed", peer_state="failed")
         once = ["start a", "start b", "stop b", "stop a"]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.api.commands import QUERIES, VERBS
+from repl.api.commands import COMMANDS
 from tests.support.attached import BY_FUSE, attaching_pair, mount_point
 from tests.support.daemon import ROOT, Node
 from tests.support.pair import Pair
@@ -25,6 +25,7 @@ AS_USER = """
 import difflib, encodings.idna, os, sys
 from repl.cli.main import cli, main
 from repl.api.client import Client
+from repl.api.commands import COMMANDS
 from repl.vocabulary.errors import ReplError
 list(cli.commands.values())
 os.setgroups([{group}]); os.setgid({user}); os.setuid({user})
@@ -54,12 +55,9 @@ def test_group_reads_and_changes_nothing(pair: Pair) -> None:
     alpha.start()
     reads = [["status", "r0"], ["events"], ["version"]]
     as_user(alpha, READERS, f"for a in {reads}: assert main(['--socket', sys.argv[1], *a]) == 0")
-    changes = f"""
-for verb in {list(VERBS)}: print(code_of(client.act, "r0", verb, {{}}))
-for query in {list(QUERIES)}: print(code_of(client._request, "GET", "/v1/volumes/r0/" + query))
-print(code_of(client.reload, {{}}))
-"""
-    assert as_user(alpha, READERS, changes) == ["PERMISSION"] * (len(VERBS) + len(QUERIES) + 1)
+    verbs = [verb for verb, command in COMMANDS.items() if command.route]
+    changes = f"for verb in {verbs}: print(code_of(client.run, COMMANDS[verb](), 'r0'))"
+    assert as_user(alpha, READERS, changes) == ["PERMISSION"] * len(verbs)
     assert as_user(alpha, OTHERS, "print(code_of(client.status))") == ["PERMISSION"]
 
     # A connection that outlasts the group's permission gains no right.

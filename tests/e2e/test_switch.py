@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import COMMANDS, Demote, Disconnect, Switch
 from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import wait_for
@@ -22,7 +23,7 @@ def roles(pair):
 def switch(node, **arguments):
     """Switch through the control API; return the new primary's name, or the error's code."""
     try:
-        return Client(str(node.control)).act("r0", "switch", arguments)["primary"]
+        return Client(str(node.control)).run(Switch(**arguments), "r0")["primary"]
     except ReplError as error:
         return error.code
 
@@ -46,7 +47,7 @@ def test_switch_works_from_either_node_under_load_and_refuses_before_it_changes_
             client.wait_acknowledged(30)
     assert_no_error_reached(client)
     assert_promises_kept(pair, beta, small_ledger)
-    Client(str(beta.control)).act("r0", "disconnect", {})
+    Client(str(beta.control)).run(Disconnect(), "r0")
     assert switch(beta) == "PEER_NOT_IN_SYNC"
     assert roles(pair) == ["secondary", "primary"]
 
@@ -84,7 +85,7 @@ def test_services_move_with_the_volume_and_come_back_if_they_fail(small_pair):
         assert first.result() == "beta"
     assert on_beta.take_calls() == ["start a", "start b"]
 
-    Client(str(beta.control)).act("r0", "demote", {})
+    Client(str(beta.control)).run(Demote(), "r0")
     assert (on_beta.calls(), roles(pair)) == (["stop b", "stop a"], ["secondary"] * 2)
 
 
@@ -130,7 +131,7 @@ def test_switch_with_an_engine_works_also_while_it_is_paused(small_pair):
             for node in pair.nodes:
                 node.wait_volume(is_ready, "is ready")
             wait_services(pair.alpha, "running")
-            Client(str(pair.alpha.control)).act("r0", verb, {})
+            Client(str(pair.alpha.control)).run(COMMANDS[verb](), "r0")
             on_beta.make("fail-start-a")
             assert switch(pair.beta) == "SWITCH_FAILED"
             assert roles(pair) == ["primary", "secondary"]

@@ -7,37 +7,39 @@ verb's fields with their types, and can be passed on to the worker; a refusal ca
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, get_args
 
-from repl.api.commands import BODY_BYTES_MAX, VERBS, error_object, parse_body
+from repl.api.commands import COMMANDS
+from repl.api.declaration import arguments_of, parse_body
+from repl.control.server import BODY_BYTES_MAX
 from repl.node.ipc import encode
 from repl.vocabulary.errors import UsageError
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted
 
-VERB_NAMES: Final = tuple(VERBS)
+VERBS: Final = [each for each in COMMANDS.values() if each.route.startswith("POST")]
 
 
 def run(data: bytes) -> None:
     """One input: which verb, and its body."""
     choices, body = parted(data)
-    name = VERB_NAMES[choices.number(0, len(VERB_NAMES))]
+    command = VERBS[choices.number(0, len(VERBS))]
     # The server reads no longer bodies; deep ones are short.
     body = (body * (1, 1, 200, 4000)[choices.number(1, 4)])[:BODY_BYTES_MAX]
     try:
-        arguments = parse_body(name, body)
+        arguments = parse_body(command, body)
     except UsageError as error:
-        shown = error_object(error)["error"]
+        shown = error.to_json()
         claim(all(shown[key] for key in ("code", "what", "why", "next")), f"{shown}")
         json.dumps(shown).encode()
         str(error).encode()
         return
-    fields = VERBS[name].fields
+    fields = arguments_of(command)
     claim(arguments.keys() == fields.keys(), f"{arguments}")
     for key, value in arguments.items():
-        good = type(value) is fields[key].kind or value is None is fields[key].default
+        good = type(value) in (get_args(fields[key].kind) or [fields[key].kind])
         claim(good, f"{key}: {value!r}")
-    message = encode({"kind": "request", "id": 1, "verb": VERBS[name].request, "args": arguments})
+    message = encode({"kind": "request", "id": 1, "verb": command.verb, "args": arguments})
     claim(json.loads(message)["args"] == arguments, "it does not arrive as it was sent")
 
 
@@ -57,7 +59,7 @@ def split(stream: bytes) -> list[bytes]:
 _WORDS: Final = (
     *("{", "}", "[", "]", ",", ":", '"', "true", "false", "null", "0", "-1", "1e999", "NaN"),
     *("1" * 30, "\\ud800", "\\u0000", "é", "\x00", " ", '{"a":', "[" * 50, "0.5"),
-    *{f'"{name}"' for verb in VERBS.values() for name in verb.fields},
+    *{f'"{name}"' for verb in VERBS for name in arguments_of(verb)},
     *('"beta"', '{"peer":"beta"}', '{"peer_dead":"beta","lose_data":true}'),
 )
 GRAMMAR = Grammar(split, tuple(word.encode() for word in _WORDS))
@@ -70,7 +72,7 @@ def grammar() -> Grammar:
 def seeds() -> list[bytes]:
     """A good body for each verb, and nothing."""
     found = []
-    for number, verb in enumerate(VERBS.values()):
-        body = {key: field.default for key, field in verb.fields.items()}
+    for number, verb in enumerate(VERBS):
+        body = {key: field.default for key, field in arguments_of(verb).items()}
         found.append(bytes([number]) + bytes(7) + json.dumps(body).encode())
     return [*found, b""]

@@ -83,6 +83,6 @@ TARGETS: Final = {
             ("repl.node.worker.forwarding", "repl.core.forwarding"),
         ),
         Target("metadata-file", "metadata_file", ("repl.store", "repl.core.model.bitmap")),
-        Target("control-request", "control", ("repl.api.commands",)),
+        Target("control-request", "control", ("repl.api.declaration",)),
     )
 }

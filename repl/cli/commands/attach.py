@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from repl.api.client import Client
+from repl.api.commands import ServicesStop
 from repl.api.status import read_node
 from repl.attach.attachments import Attachments, not_primary
 from repl.attach.drivers.driver import NAMES
@@ -208,7 +209,7 @@ def _stop_services(client: Client) -> None:
 
     def stop(volume: str) -> None:
         try:
-            act_on_services(client, volume, "services-stop", closing=True)
+            act_on_services(client, volume, ServicesStop(closing=True))
         except ReplError as error:  # the devices have to go in any case
             write_words(error.lines())
 

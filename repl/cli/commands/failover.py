@@ -7,6 +7,7 @@ from typing import Any, cast
 import click
 
 from repl.api.blockers import blockers_of
+from repl.api.commands import FailoverPause, FailoverResume
 from repl.api.health import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import names
@@ -118,7 +119,7 @@ def _set_paused(session: Session, volume: str | None, verb: str) -> None:
     failures: list[ReplError] = []
     for name in wanted:
         try:
-            session.client.act(name, f"failover-{verb}", {})
+            session.client.run(FailoverPause() if verb == "pause" else FailoverResume(), name)
         except ReplError as error:
             failures.append(error)
             if isinstance(error, DaemonUnreachable) or error.code in _NODE_WIDE_CODES:

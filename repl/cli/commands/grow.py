@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from repl.api.commands import Grow, GrowStop
 from repl.api.status import Volume, read_volume
 from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import names, sizes
@@ -58,7 +59,7 @@ def grow(
     if stop and (size is not None or overwrite or confirm is not None):
         raise click.UsageError("--stop goes without SIZE and the other options.")
     if stop:
-        session.done(session.client.act(name, "grow-stop", {}), "")
+        session.done(session.client.run(GrowStop(), name), "")
         return
     if size is None:
         raise click.UsageError("Missing argument 'SIZE'.")
@@ -159,7 +160,7 @@ def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[s
     shown_s, size_bytes = 0.0, request["size_bytes"]
     while True:
         try:
-            reply = session.client.act(name, "grow", request)
+            reply = session.client.run(Grow(**request), name)
         except ReplError as error:
             if isinstance(error, DaemonUnreachable) or error.code == "WORKER_SILENT":
                 # With +SIZE, the same command would grow the volume a second time.

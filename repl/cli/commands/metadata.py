@@ -6,6 +6,7 @@ import json
 
 import click
 
+from repl.api.commands import MetadataDump
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.sanitize import printable
@@ -21,7 +22,7 @@ def metadata() -> None:
 @pass_session
 def dump(session: Session, volume: str) -> None:
     """Print the generations, bitmaps and write intents of VOL, as the daemon reports them."""
-    answer = session.client.metadata(volume)
+    answer = session.client.run(MetadataDump(), volume)
     text = answer.get("text")
     if session.as_json:
         session.object(answer)

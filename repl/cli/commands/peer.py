@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from repl.api.commands import Connect, Disconnect
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 
@@ -14,7 +15,7 @@ from repl.cli.output import Session, pass_session
 @pass_session
 def connect(session: Session, volume: str, peer: str | None) -> None:
     """Let VOL connect to its peers again, or only to PEER."""
-    reply = session.client.act(volume, "connect", {"peer": peer})
+    reply = session.client.run(Connect(peer=peer), volume)
     session.done(reply, f"{volume} connects to {peer or 'its peers'}.")
 
 
@@ -27,5 +28,5 @@ def disconnect(session: Session, volume: str, peer: str | None) -> None:
 
     Writes in the meantime are tracked in the dirty bitmap and resynced after reconnecting.
     """
-    reply = session.client.act(volume, "disconnect", {"peer": peer})
+    reply = session.client.run(Disconnect(peer=peer), volume)
     session.done(reply, f"{volume} is disconnected from {peer or 'its peers'}.")

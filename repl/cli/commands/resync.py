@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 import click
 
+from repl.api.commands import ResyncFull, ResyncLimit, ResyncPause, ResyncResume
+from repl.api.declaration import Command
 from repl.api.status import Volume, read_volume
 from repl.cli import names
 from repl.cli.commands.undo import undo_outlook
@@ -65,14 +66,14 @@ def resync(
             "it is one of: pause, resume, limit RATE, --full --from NODE",
             f"replctl resync {volume} pause",
         )
-    arguments: dict[str, Any] = {}
+    command: Command = ResyncPause() if action == "pause" else ResyncResume()
     if action == "limit":
-        arguments["rate_bytes_per_s"] = _rate(volume, rate)
+        command = ResyncLimit(rate_bytes_per_s=_rate(volume, rate))
     elif rate is not None:
         raise UsageError(
             f"{action} takes no rate.", "only limit does", f"replctl resync {volume} {action}"
         )
-    reply = session.client.act(volume, f"resync-{action}", arguments)
+    reply = session.client.run(command, volume)
     session.done(reply, f"resync of {volume}: {action}.")
 
 
@@ -112,7 +113,7 @@ def _compare(
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
         loss = f"every block that differs from {source}'s is overwritten here"
         confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source), loss)
-    reply = session.client.act(volume, "resync-full", {"source": source})
+    reply = session.client.run(ResyncFull(source=source), volume)
     session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")
     session.say("At its end, the event FULL_RESYNC_COMPARED tells what differed:  replctl events")
 

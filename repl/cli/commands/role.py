@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from repl.api.commands import Continue, Demote, Promote
 from repl.api.status import Peer, Volume, read_volume
 from repl.api.usage import dropping
 from repl.cli import names
@@ -74,15 +75,10 @@ def promote(
     if peer_dead is not None:
         # Printed in every output format, because it is what the operator confirms.
         write_words(peer_dead_statement(session, volume, peer_dead))
-    reply = session.client.act(
-        volume,
-        "promote",
-        {
-            "peer_dead": peer_dead,
-            "lose_data": lose_data is not None,
-            "accept_half_copied": accept_half_copied,
-        },
+    promotion = Promote(
+        peer_dead=peer_dead, lose_data=lose_data is not None, accept_half_copied=accept_half_copied
     )
+    reply = session.client.run(promotion, volume)
     _done(session, reply, f"{volume} is primary on this node")
 
 
@@ -99,7 +95,7 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
     With --drop-clients, a local mount or device is synced first.
     """
     try:
-        reply = session.client.act(volume, "demote", {"drop_clients": drop_clients})
+        reply = session.client.run(Demote(drop_clients=drop_clients), volume)
     except Refused as refusal:
         raise (_held_by_device(session, volume, refusal) or refusal) from None
     _done(session, reply, f"{volume} is secondary on this node")
@@ -121,7 +117,7 @@ def continue_(session: Session, volume: str) -> None:
     id is recorded. With a failover engine, use `promote --peer-dead` instead.
     """
     try:
-        reply = session.client.act(volume, "continue", {})
+        reply = session.client.run(Continue(), volume)
     except Refused as refusal:
         raise (_frozen_for_a_grant(session, volume, refusal) or refusal) from None
     session.done(reply, f"{volume} continues without its peer.")

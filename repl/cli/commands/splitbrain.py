@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from repl.api.commands import SplitBrainResolve, SplitBrainShow
 from repl.cli import names
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
@@ -42,7 +43,7 @@ def splitbrain() -> None:
 @pass_session
 def show(session: Session, volume: str) -> None:
     """Show where the replicas of VOL diverged and what each side did since."""
-    found = session.client.splitbrain(volume)
+    found = session.client.run(SplitBrainShow(), volume)
     if session.as_json:
         session.object(found)
     elif found.get("split_brain") is True:
@@ -71,7 +72,7 @@ def show(session: Session, volume: str) -> None:
 @pass_session
 def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> None:
     """Keep one replica of VOL and overwrite the blocks that differ on the other."""
-    found = session.client.splitbrain(volume)
+    found = session.client.run(SplitBrainShow(), volume)
     _check(volume, keep, found)
     if confirm is None and found.get("split_brain") is not True:
         # Do not prompt for an impossible action. With --confirm, the daemon refuses it.
@@ -87,7 +88,7 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
     confirm_by_name(volume, confirm, command, lambda: _stake(volume, keep, found, outlook), loss)
     if confirm and not outlook.fits:
         write_words(outlook.text)
-    reply = session.client.act(volume, "splitbrain-resolve", {"keep": keep})
+    reply = session.client.run(SplitBrainResolve(keep=keep), volume)
     session.done(reply, f"{keep} is kept.")
 
 

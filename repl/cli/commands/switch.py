@@ -7,6 +7,8 @@ from typing import Any
 import click
 
 from repl.api.client import ACTION_TIMEOUT_S, Client
+from repl.api.commands import ServicesStart, ServicesStop, Switch
+from repl.api.declaration import Command
 from repl.api.status import read_volume
 from repl.cli import names
 from repl.cli.output import Session, pass_session
@@ -26,7 +28,7 @@ def switch(session: Session, volume: str, to: str | None, drop_clients: bool) ->
     Run it on either node. Without --to, the secondary becomes primary; if neither node is primary,
     this one does. If the new primary cannot be promoted or its services fail, VOL moves back.
     """
-    reply = act_on_services(session.client, volume, "switch", to=to, drop_clients=drop_clients)
+    reply = act_on_services(session.client, volume, Switch(to=to, drop_clients=drop_clients))
     primary = one_line(str(reply.get("primary")))
     sentence = f"{volume} is primary on {primary}{'' if reply.get('switched') else ' already'}."
     if reply.get("unformatted"):
@@ -47,7 +49,7 @@ def start(session: Session, volume: str) -> None:
 
     Run it on either node. Both nodes forget their failures.
     """
-    reply = act_on_services(session.client, volume, "services-start")
+    reply = act_on_services(session.client, volume, ServicesStart())
     found = read_volume(reply.get("volume", {})).services
     if found is not None and "running" in (found.state, found.peer_state):
         session.done(reply, f"The services of {volume} are running.")
@@ -63,13 +65,13 @@ def stop(session: Session, volume: str) -> None:
 
     They stay stopped until `services start`, a change of the primary, or a restart of the daemon.
     """
-    reply = act_on_services(session.client, volume, "services-stop")
+    reply = act_on_services(session.client, volume, ServicesStop())
     session.done(reply, f"The services of {volume} are stopped on this node.")
 
 
-def act_on_services(client: Client, volume: str, verb: str, **arguments: Any) -> dict[str, Any]:
+def act_on_services(client: Client, volume: str, command: Command) -> dict[str, Any]:
     """Run a command that starts or stops services, and wait as long as they may take."""
     found = read_volume(client.volume(volume)).services
     # A failed switch stops the services twice and starts them twice.
     timeout_s = ACTION_TIMEOUT_S + (0 if found is None else 2 * found.timeouts_s)
-    return client.act(volume, verb, arguments, timeout_s)
+    return client.run(command, volume, timeout_s)

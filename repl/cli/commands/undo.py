@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 import click
 
+from repl.api.commands import UndoDelete, UndoList
 from repl.cli import names
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
@@ -51,7 +52,7 @@ class Outlook:
 def undo_outlook(session: Session, volume: str, node: str, needed_bytes: int | None) -> Outlook:
     """Tell whether `node` has room for that many overwritten bytes; None if they are unknown."""
     try:
-        room = session.client.undo(volume).get("rooms", {}).get(node)
+        room = session.client.run(UndoList(), volume).get("rooms", {}).get(node)
     except ReplError:
         room = None  # the daemon is of an earlier release, or the command itself will fail
     if room is None:
@@ -83,7 +84,7 @@ def undo() -> None:
 @pass_session
 def list_(session: Session, volume: str) -> None:
     """List the discarded versions of VOL that this node keeps."""
-    found = session.client.undo(volume)
+    found = session.client.run(UndoList(), volume)
     if session.as_json:
         session.object(found)
         return
@@ -183,11 +184,11 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
 @pass_session
 def delete(session: Session, volume: str, number: int, confirm: str | None) -> None:
     """Delete the discarded version N of VOL, and free its space."""
-    chosen = _choose(session.client.undo(volume), number)
+    chosen = _choose(session.client.run(UndoList(), volume), number)
     command = f"replctl undo delete {volume} {number} --confirm {volume}"
     stake = "\n".join([*_lines(chosen), "This version is deleted for good."])
     confirm_by_name(volume, confirm, command, lambda: stake, "the version is deleted for good")
-    reply = session.client.act(volume, "undo-delete", {"number": number})
+    reply = session.client.run(UndoDelete(number=number), volume)
     session.done(reply, f"Undo version {number} of {volume} is deleted.")
 
 
@@ -210,7 +211,7 @@ def _open(
 ) -> tuple[dict[str, Any], Version]:
     from repl.undo.version import Version
 
-    found = session.client.undo(volume)
+    found = session.client.run(UndoList(), volume)
     chosen = _choose(found, number)
     if not (chosen["whole"] or partial):
         raise Refused(

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.cli import names, sizes
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import UNREACHABLE_GRACE_S, Duration
@@ -23,7 +24,6 @@ from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedO
 
 DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1
-_DRY_RUN = {"dry_run": True}
 _RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN"})
 _NEVER: dict[str, Any] = {"ranges": [], "verified_s": None, "run": None}
 _LIMITS = {"--offset", "--length", "--rate", "--for", "--background"}
@@ -138,9 +138,9 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
     """Do what the options ask for one volume, and return its result."""
     client = session.client
     if "--show" in given:
-        return _result(name, client.verify(name), given)
+        return _result(name, client.run(VerifyShow(), name), given)
     if "--stop" in given:
-        return _result(name, client.act(name, "verify-stop", {}), given)
+        return _result(name, client.run(VerifyStop(), name), given)
     arguments = {
         "offset": given.get("--offset", 0),
         "length": given.get("--length", 0),
@@ -150,11 +150,11 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
     if "--repair" in given:
         arguments["source"] = given["--from"]
         _confirm_repair(session, name, arguments, given)
-        reply = client.act(name, "verify-repair", arguments)
+        reply = client.run(VerifyRepair(**arguments), name)
     else:
         arguments["resume"] = "--resume" in given
         arguments["older_than_s"] = math.ceil(given.get("--older-than", 0))
-        reply = client.act(name, "verify-start", arguments)
+        reply = client.run(VerifyStart(**arguments), name)
     session.say(f"{name}: {reply['reason']}.")
     if "--background" not in given:
         reply = _follow(session, name, reply, plain)
@@ -166,7 +166,7 @@ def _confirm_repair(
 ) -> None:
     """Raise if the daemon would refuse the repair, or if the operator does not confirm it."""
     source = given["--from"]
-    found = _result(name, session.client.act(name, "verify-repair", arguments | _DRY_RUN), given)
+    found = _result(name, session.client.run(VerifyRepair(**arguments, dry_run=True), name), given)
     status = session.client.status()
     volume = next(each for each in status["volumes"] if each["name"] == name)
     nodes = [status["node"], *(peer["name"] for peer in volume["peers"])]
@@ -198,7 +198,7 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
                 line.show(name, text, render.percent(run))
                 time.sleep(POLL_INTERVAL_S)
                 try:
-                    reply, answered_s = session.client.verify(name), time.monotonic()
+                    reply, answered_s = session.client.run(VerifyShow(), name), time.monotonic()
                 except ReplError as error:
                     is_restart = isinstance(error, DaemonUnreachable) or error.code in _RESTARTING
                     if not is_restart or time.monotonic() - answered_s > UNREACHABLE_GRACE_S:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from repl.api.commands import Adopt, Start, Stop
 from repl.api.status import read_volume
 from repl.cli import names
 from repl.cli.commands.switch import act_on_services
@@ -26,7 +27,7 @@ def start(session: Session, name: str) -> None:
 
     The daemon starts its volumes by itself, except under Pacemaker.
     """
-    session.done(session.client.act(name, "start", {}), f"{name} is started on this node.")
+    session.done(session.client.run(Start(), name), f"{name} is started on this node.")
 
 
 @volume.command()
@@ -41,7 +42,7 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
     It stays stopped until `volume start` or a restart of the daemon. Other volumes keep running.
     With --drop-clients, a local mount or device is synced first.
     """
-    reply = act_on_services(session.client, name, "stop", drop_clients=drop_clients)
+    reply = act_on_services(session.client, name, Stop(drop_clients=drop_clients))
     session.done(reply, f"{name} is stopped on this node.")
 
 
@@ -65,7 +66,7 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
         command = f"replctl volume adopt {name} --discard --confirm {name}"
         loss = "everything in this node's backing is overwritten"
         confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
-    reply = session.client.act(name, "adopt", {"discard": discard})
+    reply = session.client.run(Adopt(discard=discard), name)
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"
     session.done(reply, f"The replica of {name} on this node is now {meaning}.")
 

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from repl.api.commands import caller_gone
+from repl.api.commands import Demote, caller_gone
 from repl.api.schema import VolumeStatus
 from repl.api.usage import dropping
 from repl.config.settings import Config
@@ -127,9 +127,9 @@ class Lifecycle:
 
     async def _demote(self, by: str, drop_clients: bool) -> list[str]:
         """Give up the role first, so that the volume does not resume it at its next start."""
-        args, volume = {"drop_clients": drop_clients, "by": by}, await self._worker.ask_volume()
-        if self.services.handles("demote", args):
-            await self.services.request("demote", args)
+        volume = await self._worker.ask_volume()
+        if self.services.has_started and not drop_clients:
+            await self.services.demote(by)
             return []
         if volume["clients"] and not drop_clients:
             name = volume["name"]
@@ -142,7 +142,8 @@ class Lifecycle:
         warnings = await self.services.sync_device()
         if self._worker.is_responsive and (volume["serving"] or volume.get("resume_pending")):
             with contextlib.suppress(Refused, TimedOut):
-                await self._worker.request("demote", args, DEMOTE_TIMEOUT_S)
+                demote = Demote(drop_clients=drop_clients, by=by)
+                await self._worker.request(demote.verb, vars(demote), DEMOTE_TIMEOUT_S)
         return warnings
 
     def _mark_failed(self, by: str, problem: ReplError) -> None:

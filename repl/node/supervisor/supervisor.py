@@ -15,7 +15,6 @@ server, sockets, watchdog, lock.
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -25,31 +24,29 @@ from pathlib import Path
 from typing import Any, Final
 
 import repl
-from repl.api.commands import caller_gone
+from repl.api.declaration import Command
 from repl.api.health import judge_node, judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
 from repl.api.status import read_node, read_volume
-from repl.config.settings import Config, VolumeSettings
+from repl.config.settings import Config
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
-from repl.node.caller import Caller
-from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
-from repl.node.supervisor import file_work
+from repl.node.supervisor import commands
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.certificates import CertificateWatch
+from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener, tls_files_of
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.pacemaker.resource import move_advice
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.reload.listeners import Listeners
-from repl.node.supervisor.reload.reloader import Order, Reloader
+from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.sockets import Listener, listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
@@ -60,17 +57,15 @@ from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, WorkerTimes
 from repl.system import build
 from repl.system.background import spawn
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.vocabulary.errors import NoSuchThing
 from repl.vocabulary.events import ERROR, INFO, WARNING, event
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
-#: Commands whose effect survives a restart of the worker, but not of the daemon.
-THROTTLE_VERBS: Final = frozenset({"resync-pause", "resync-resume", "resync-limit"})
 
 
 class Supervisor:
-    """One node's daemon, from `start` to `stop`. Implements `repl.api.commands.Backend`."""
+    """One node's daemon, from `start` to `stop`. Implements `repl.control.server.Backend`."""
 
     def __init__(
         self,
@@ -319,99 +314,11 @@ class Supervisor:
         self._worker(name)  # a reload may have removed it meanwhile
         return self._completed(volume)
 
-    async def reload(self, args: Message) -> Message:
-        args = args | {"by": args.get("by") or "an operator"}
-        return dict(await self.reloader.reload(Order(**args)))
-
-    async def request(
-        self,
-        name: str,
-        verb: str,
-        args: Message,
-        timeout_s: float,
-        caller_fd: int | None = None,
-    ) -> Message:
-        try:
-            return await self._request(name, verb, args, timeout_s, caller_fd)
-        except Refused as error:
-            arbiter, refusal = self._volumes.arbiter, error
-            if error.code == "DEMOTE_CLIENTS" and verb in ("demote", "stop"):
-                refusal = await self._volumes[name].lifecycle.services.naming_device(error, verb)
-            if isinstance(arbiter, PacemakerLink) and name in arbiter.resources:
-                raise arbiter.resources[name].with_advice(refusal) from None
-            raise refusal from None
-
-    async def _request(
-        self, name: str, verb: str, args: Message, timeout_s: float, caller_fd: int | None
-    ) -> Message:
-        worker = self._worker(name)
-        # A node name in the arguments must be a configured peer, with two exceptions. `keep`, `to`
-        # and `source` may name this node. `peer_dead` may name a member that was removed from the
-        # configuration, because that node may still be primary.
-        own = [self._config.node.name]
-        removed = [member["name"] for member in worker.last_volume().get("removed_members", ())]
-        exceptions = {"peer": [], "peer_dead": removed, "keep": own, "to": own, "source": own}
-        for key, known in exceptions.items():
-            if args.get(key) not in known:
-                self._check_peer(self._config.volumes[name], args.get(key), known is own)
-        if verb in ("start", "stop") or verb.startswith("pacemaker-"):
-            return await self._run_or_stop(name, verb, args, timeout_s, caller_fd)
-        if verb == "metadata-dump" and worker.why_stopped is not None:
-            return await _stored_metadata(self._config.node.state_dir, name)
-        if verb == "switch" and self._config.failover.engine == "pacemaker":
-            raise self._switch_refusal(name, args["to"])
-        if self._volumes[name].lifecycle.services.handles(verb, args):
-            if not _is_waiting(caller_fd, math.inf):
-                raise caller_gone(verb)
-            return await self._volumes[name].lifecycle.services.request(verb, args)
-        synced: Message = {}
-        if verb == "demote" and args.get("drop_clients"):
-            synced["warnings"] = await self._volumes[name].lifecycle.services.sync_device()
-        result = await worker.request(verb, args, timeout_s, caller_fd) | synced
-        if verb in THROTTLE_VERBS:
-            # A restarted worker must get the same resync pause and rate limit.
-            worker.remember_throttle(result["volume"]["resync_order"])
-        if verb in ("connect", "disconnect"):
-            worker.remember_disconnect(result["volume"]["cut_by"])
-        # Refresh the cached status. A caller may connect an NBD client as soon as `promote`
-        # returns, and the NBD listener must not refuse it based on the earlier status.
-        await worker.ask_volume()
-        return result
-
-    async def _run_or_stop(
-        self, name: str, verb: str, args: Message, timeout_s: float, caller_fd: int | None
-    ) -> Message:
-        """Run `start`, `stop`, or an action of the resource agent."""
-        if not self._up:
-            why = "the daemon is starting or stopping"
-            raise Refused(f"{verb} was not run.", why, "try again", code="SHUTTING_DOWN")
-        is_wanted = partial(_is_waiting, caller_fd, volume_now_s() + timeout_s)
-        by = args.get("by") or "an operator"
-        if verb == "start":
-            await self._volumes[name].lifecycle.start(by, timeout_s, is_wanted)
-        elif verb == "stop":
-            lifecycle = self._volumes[name].lifecycle
-            warnings = await lifecycle.stop(by, drop_clients=args["drop_clients"])
-            return {"volume": await self.volume(name), "warnings": warnings}
-        elif isinstance(arbiter := self._volumes.arbiter, PacemakerLink):
-            action = verb.removeprefix("pacemaker-")
-            return await arbiter.resources[name].request(action, args, timeout_s, is_wanted)
-        else:
-            raise Refused(
-                f"Pacemaker cannot manage {name} on {self._config.node.name}.",
-                f'its [failover] engine is "{self._config.failover.engine}"',
-                'set engine = "pacemaker", and restart repld',
-                code="WRONG_ENGINE",
-            )
-        return {"volume": await self.volume(name)}
-
-    def _switch_refusal(self, name: str, to: str | None) -> Refused:
-        return Refused(
-            f"Cannot switch {name}.",
-            "Pacemaker decides where it is primary, and would undo the switch",
-            move_advice(to or "NODE"),
-            code="WRONG_ENGINE",
-        )
+    async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
+        if name:
+            self._worker(name)
+        call = Call(name, caller_fd, self._volumes, self.reloader, self._up, self.volume)
+        return await commands.run(call, command)
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
         nbd = self._config.nbd
@@ -485,31 +392,3 @@ class Supervisor:
                 "replctl status",
             )
         return worker
-
-    def _check_peer(self, volume: VolumeSettings, peer: str | None, is_own_valid: bool) -> None:
-        if peer is not None and peer not in volume.peers:
-            if is_own_valid:
-                kind, names = "node", [self._config.node.name, *volume.peers]
-            else:
-                kind, names = "peer", [*volume.peers]
-            raise NoSuchThing(
-                f"{volume.name} has no {kind} {peer}",
-                f"its {kind}s are: {', '.join(names) or 'none'}",
-                f"replctl status {volume.name}",
-                code="NO_SUCH_PEER",
-            )
-
-
-async def _stored_metadata(state_dir: str, name: str) -> Message:
-    """Answer `metadata-dump` for a volume that has no worker."""
-
-    def read() -> Message:
-        from repl.store.metadata.dump import dump_json, dump_text
-
-        return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
-
-    return await file_work.run(read)
-
-
-def _is_waiting(caller_fd: int | None, until_s: float) -> bool:
-    return caller_fd is None or Caller(caller_fd, until_s).is_waiting()

@@ -27,6 +27,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, cast
 
+from repl.api.commands import MetadataDump, Status
+from repl.api.declaration import Command
 from repl.api.placeholders import error_status, stopped_volume, unanswered_volume, unknown_volume
 from repl.api.schema import ThrottleStatus, VolumeStatus
 from repl.core.model.failover import (
@@ -312,7 +314,7 @@ class WorkerProcess:
         """
         if self.is_responsive:
             try:
-                await self.request("status", {}, STATUS_TIMEOUT_S)
+                await self.request(Status.verb, {}, STATUS_TIMEOUT_S)
             except TimedOut:
                 if self.state is WorkerState.RUNNING:
                     self._mark_silent()
@@ -337,13 +339,17 @@ class WorkerProcess:
 
     # Messages.
 
+    async def run(self, command: Command, caller_fd: int | None = None) -> Message:
+        """Have the worker run a command within its declared time; see `request`."""
+        return await self.request(command.verb, vars(command), command.timeout_s, caller_fd)
+
     async def request(
         self, verb: str, args: Message, timeout_s: float, caller_fd: int | None = None
     ) -> Message:
         """Send a request to the worker and return its result.
 
         Raises the worker's error, WORKER_SILENT, TIMED_OUT or SHUTTING_DOWN. For `caller_fd`, see
-        `repl.api.commands.Backend.request`.
+        `repl.control.server.Backend.run`.
         """
         until_s = volume_now_s() + timeout_s
         loop = asyncio.get_running_loop()
@@ -352,7 +358,7 @@ class WorkerProcess:
         number = next(self._numbers)
         reply: asyncio.Future[Message] = loop.create_future()
         self._pending[number] = reply
-        if verb == "status":
+        if verb == Status.verb:
             self._status_requests.add(number)
         try:
             message = {"kind": "request", "id": number, "verb": verb, "args": args}
@@ -365,7 +371,7 @@ class WorkerProcess:
             async with asyncio.timeout_at(deadline_s):
                 result = await reply
             # The metadata dump has several lines and escapes each one itself.
-            return result if verb == "metadata-dump" else dict(escaped_strings(result))
+            return result if verb == MetadataDump.verb else dict(escaped_strings(result))
         except TimeoutError:
             if self.state is WorkerState.RUNNING:
                 raise TimedOut(

@@ -28,12 +28,13 @@ from typing import Any, NoReturn
 
 from nbdserver import terms
 from nbdserver.linux.process import become_io_flusher, die_with_parent
-from repl.api.commands import caller_gone
+from repl.api.commands import COMMANDS, caller_gone
 from repl.core.model.fitness import Ailment
 from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, MessageTooBig
+from repl.node.worker import commands
 from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.volume import ServedVolume
@@ -149,10 +150,11 @@ class Worker:
         `caller_fd` is the caller's connection, for a command that must not run once the caller has
         disconnected or timed out.
         """
-        verb, args = message["verb"], message["args"]
+        verb = message["verb"]
+        command = COMMANDS[verb](**message["args"])
         if caller_fd is None:
             if not message.get("needs_caller"):
-                return await volume.request(verb, args)
+                return await commands.run(volume, command)
             raise Refused(
                 f"{verb} was not run.",
                 "the worker is out of file descriptors, and cannot check that the client waits",
@@ -162,7 +164,7 @@ class Worker:
         with contextlib.closing(Caller(caller_fd, message["until_s"])) as caller:
             if caller.is_waiting():
                 try:
-                    return await volume.request(verb, args | {"wanted": caller.is_waiting})
+                    return await commands.run(volume, command, caller.is_waiting)
                 except Refused:
                     if caller.is_waiting():
                         raise

@@ -3,6 +3,7 @@
 import contextlib
 
 from repl.api.client import Client
+from repl.api.commands import COMMANDS
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec
 from tests.support.ledger import Ledger
@@ -33,7 +34,7 @@ def riding(node, ledger, **options):
 
 def act(node, verb, **arguments):
     """Run a command as `replctl` does, without the cost of a process."""
-    return Client(str(node.control)).act("r0", verb, arguments)
+    return Client(str(node.control)).run(COMMANDS[verb](**arguments), "r0")
 
 
 def forwarding(node):

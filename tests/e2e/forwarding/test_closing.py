@@ -5,6 +5,7 @@ import os
 import pytest
 
 from repl.api.client import Client
+from repl.api.commands import SplitBrainShow
 from tests.e2e.failover_checks import events
 from tests.e2e.forwarding.riding import (
     ANY,
@@ -52,7 +53,7 @@ def test_discarded_split_brain_closes_the_clients_of_the_loser(pair):
     beta.wait_volume(
         lambda v: v["peers"][0]["connection_state"] == "split-brain", "shows the split-brain"
     )
-    shown = Client(str(beta.control)).splitbrain("r0")
+    shown = Client(str(beta.control)).run(SplitBrainShow(), "r0")
     assert f"unix pid {os.getpid()}" in str(shown)
     act(beta, "demote")
     act(alpha, "splitbrain-resolve", keep="alpha")

@@ -23,6 +23,7 @@ from nbdserver.admission import Credentials
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
 from nbdserver.protocol import Option, Reply
+from repl.api.commands import Demote, Promote
 from repl.attach.client.connect import NoConnection, dial
 from repl.node.supervisor import nbd_listener
 from repl.node.supervisor.nbd_listener import NbdListener
@@ -177,7 +178,7 @@ def test_secondary_that_forwards_takes_every_client_but_a_block_device(tmp_path:
                 await asyncio.to_thread(greeting_of_a_device, tmp_path)
             await promoted(supervisor)
             assert await asyncio.to_thread(greeting_of_a_device, tmp_path) == b"r0!"
-            await supervisor.request("r0", "demote", {}, 20.0)
+            await supervisor.run(Demote(), "r0")
             with pytest.raises(NoConnection, match="never forwarded"):
                 await asyncio.to_thread(greeting_of_a_device, tmp_path)
 
@@ -258,9 +259,9 @@ def test_client_that_comes_right_after_the_promotion_is_granted(tmp_path: Path) 
         async with running(configuration(tmp_path)) as supervisor:
             front = NbdListener("alpha", supervisor.workers, hold_secondary=False)
             for _ in range(20):
-                await supervisor.request("r0", "promote", {}, 20.0)
+                await supervisor.run(Promote(), "r0")
                 assert isinstance(await front.find("r0", Option.GO, LOCAL), ExportInfo)
-                await supervisor.request("r0", "demote", {}, 20.0)
+                await supervisor.run(Demote(), "r0")
                 assert isinstance(await front.find("r0", Option.GO, LOCAL), Refusal)
 
     run(scenario)

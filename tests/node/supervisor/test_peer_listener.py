@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from repl.api.commands import Stop
 from repl.link import preamble
 from repl.link.causes import code_of_refusal
 from repl.link.preamble import PREAMBLE_BYTES, Preamble
@@ -236,7 +237,7 @@ def test_connection_that_waits_for_a_worker_is_refused_when_the_volume_is_stoppe
             answer = asyncio.create_task(answer_to(supervisor, preamble.encode(WELCOME)))
             while len(worker._waiters) == waiting:
                 await asyncio.sleep(0.001)
-            await supervisor.request("r0", "stop", {"drop_clients": True}, 30.0)
+            await supervisor.run(Stop(drop_clients=True), "r0")
             assert b'"stopped"' in await answer
 
     run(scenario)

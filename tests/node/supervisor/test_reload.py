@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from repl.api.commands import Reload
 from repl.config.settings import load_config
 from repl.node.supervisor.reload import reading, reloader
-from repl.node.supervisor.reload.reloader import Order
 from repl.vocabulary.errors import ReplError
 from tests.node.daemon_parts import run, running, until
 from tests.support.blocking_file import blocking
@@ -35,7 +35,7 @@ async def started(node):
 
 
 async def reload(supervisor, **fields):
-    return await supervisor.reloader.reload(Order("a test", **fields))
+    return await supervisor.reloader.reload(Reload(by="a test", **fields))
 
 
 async def refusal(supervisor, **fields):

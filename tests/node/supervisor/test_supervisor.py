@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 from structlog.testing import capture_logs
 
+from repl.api.commands import Connect, Promote, ResyncFull, ResyncPause
 from repl.api.health import judge_node
 from repl.api.schema import NodeStatus, conform
 from repl.api.status import read_node
@@ -177,11 +178,11 @@ def test_unknown_volumes_and_peers_are_refused_without_asking_a_worker(tmp_path:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
             with pytest.raises(NoSuchThing) as failure:
-                await supervisor.request("r9", "promote", {}, 1.0)
+                await supervisor.run(Promote(), "r9")
             assert failure.value.code == "NO_SUCH_VOLUME"
-            for args in ({"peer": "gamma"}, {"peer_dead": "gamma"}):
+            for command in (Connect(peer="gamma"), Promote(peer_dead="gamma")):
                 with pytest.raises(NoSuchThing) as failure:
-                    await supervisor.request("r0", "connect", args, 1.0)
+                    await supervisor.run(command, "r0")
                 assert failure.value.code == "NO_SUCH_PEER"
 
     run(scenario)
@@ -287,7 +288,7 @@ def test_a_pause_is_given_to_the_next_worker(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
             worker = supervisor.workers["r0"]
-            await supervisor.request("r0", "resync-pause", {"by": "uid 0"}, 10.0)
+            await supervisor.run(ResyncPause(by="uid 0"), "r0")
             with pytest.raises(ReplError):
                 await worker.request("exit", {}, 10.0)
             await until(worker, lambda: worker.is_responsive and worker.starts == 2)
@@ -303,11 +304,11 @@ def test_a_source_that_is_no_peer_is_refused_and_this_node_is_for_the_worker(
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
             with pytest.raises(NoSuchThing) as failure:
-                await supervisor.request("r0", "resync-full", {"source": "gamma"}, 1.0)
+                await supervisor.run(ResyncFull(source="gamma"), "r0")
             assert failure.value.code == "NO_SUCH_PEER"
             assert "alpha, beta" in failure.value.why
             for source in ("alpha", "beta"):
-                await supervisor.request("r0", "resync-full", {"source": source}, 10.0)
+                await supervisor.run(ResyncFull(source=source), "r0")
 
     run(scenario)
 

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
+from repl.api.commands import COMMANDS, JsonObject
 from repl.core import actions, queries
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.node.worker import commands
-from repl.node.worker.commands import VOLUME_COMMANDS
-from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.commands import call, roles
 from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
+from tests.node.worker.stand_ins import served_by
 
 BUSY = refused("VOLUME_BUSY", "another change is in progress")
 
@@ -43,7 +44,7 @@ class EngineWithAnswers:
     def __init__(self, *verdicts: Verdict, clients: tuple[str, ...] = ()) -> None:
         self.volume = CoreWithAnswers(list(verdicts))
         self.client_names = list(clients)
-        self.demotions_requested = 0
+        self.served = served_by(self)
 
     def _next(self) -> Verdict:
         verdicts = self.volume.verdicts
@@ -54,23 +55,27 @@ class EngineWithAnswers:
         answer(self._next())
 
 
-def carried_out(verb: str, engine: EngineWithAnswers, **args: Any) -> Verdict:
-    async def order() -> Verdict:
-        return await VOLUME_COMMANDS[verb](cast(DataPath, engine), args)
+async def run(
+    verb: str, engine: EngineWithAnswers, wanted: Callable[[], bool] = lambda: True, **args: Any
+) -> JsonObject:
+    return await commands.run(engine.served, COMMANDS[verb](**args), wanted)
 
-    return asyncio.run(order())
+
+def carried_out(verb: str, engine: EngineWithAnswers, **args: Any) -> JsonObject:
+    return asyncio.run(run(verb, engine, **args))
 
 
 @pytest.fixture(autouse=True)
 def _short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "TRANSIENT_STEP_S", 0.001)
-    monkeypatch.setattr(commands, "HANDSHAKE_MARGIN_S", 0.01)
+    monkeypatch.setattr(call, "TRANSIENT_STEP_S", 0.001)
+    monkeypatch.setattr(roles, "TRANSIENT_STEP_S", 0.001)
+    monkeypatch.setattr(roles, "HANDSHAKE_MARGIN_S", 0.01)
 
 
 @pytest.mark.parametrize("verb", ["promote", "splitbrain-resolve"])
 def test_a_refusal_that_passes_is_asked_again(verb: str) -> None:
     engine = EngineWithAnswers(BUSY, BUSY, granted("done"))
-    assert carried_out(verb, engine, keep="alpha").reason == "done"
+    assert carried_out(verb, engine, keep="alpha")["reason"] == "done"
     assert len(engine.volume.asked) == 3
 
 
@@ -78,10 +83,10 @@ def test_a_promotion_outlasts_a_handshake_that_nobody_answers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A node that hangs accepts connections, and `--peer-dead` has to wait for their end."""
-    monkeypatch.setattr(commands, "TRANSIENT_WAIT_S", 0.0)
+    monkeypatch.setattr(call, "TRANSIENT_WAIT_S", 0.0)
     greeting = refused("PROMOTE_HANDSHAKE", "the handshake with beta goes on")
     engine = EngineWithAnswers(*[greeting] * 20, granted("done"))
-    assert carried_out("promote", engine, peer_dead="beta").reason == "done"
+    assert carried_out("promote", engine, peer_dead="beta")["reason"] == "done"
 
 
 def test_peer_dead_expires_at_the_next_handshake() -> None:
@@ -89,8 +94,7 @@ def test_peer_dead_expires_at_the_next_handshake() -> None:
     engine = EngineWithAnswers(BUSY)
 
     async def met_meanwhile() -> None:
-        args = {"peer_dead": "beta"}
-        waiting = asyncio.create_task(commands.promote(cast(DataPath, engine), args))
+        waiting = asyncio.create_task(run("promote", engine, peer_dead="beta"))
         while not engine.volume.asked:
             await asyncio.sleep(0)
         engine.volume.handshakes_decided += 1
@@ -106,11 +110,11 @@ def test_a_waiting_promotion_is_cancelled_by_a_demotion() -> None:
     engine = EngineWithAnswers(BUSY)
 
     async def interrupted() -> None:
-        waiting = asyncio.create_task(commands.promote(cast(DataPath, engine), {}))
+        waiting = asyncio.create_task(run("promote", engine))
         while not engine.volume.asked:
             await asyncio.sleep(0)
         engine.volume.verdicts = [granted("it was not primary")]
-        assert (await commands.demote(cast(DataPath, engine), {})).ok
+        assert (await run("demote", engine))["reason"] == "it was not primary"
         engine.volume.verdicts = [granted("promoted")]
         with pytest.raises(Refused) as caught:
             await waiting
@@ -119,7 +123,13 @@ def test_a_waiting_promotion_is_cancelled_by_a_demotion() -> None:
     asyncio.run(interrupted())
 
 
-@pytest.mark.parametrize("verb", VOLUME_COMMANDS)
+@pytest.mark.parametrize(
+    "verb",
+    [
+        *("promote", "demote", "continue", "failover-pause", "failover-resume"),
+        *("splitbrain-resolve", "adopt", "verify-start", "grow-stop"),
+    ],
+)
 def test_a_final_refusal_is_raised_with_its_code(verb: str) -> None:
     engine = EngineWithAnswers(refused("SPLIT_BRAIN", "both were written", "look at it"))
     with pytest.raises(Refused) as caught:
@@ -134,7 +144,7 @@ def test_a_final_refusal_is_raised_with_its_code(verb: str) -> None:
 
 
 def test_a_refusal_that_never_passes_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "TRANSIENT_WAIT_S", 0.02)
+    monkeypatch.setattr(call, "TRANSIENT_WAIT_S", 0.02)
     monkeypatch.setattr(CoreWithAnswers, "timeouts", Timeouts(peer_timeout_s=0.2, meeting_s=0.2))
     with pytest.raises(Refused) as caught:
         carried_out("promote", EngineWithAnswers(BUSY))
@@ -147,7 +157,7 @@ def test_a_command_expires_in_a_process_pause(
 ) -> None:
     """Whoever gave it was told that nobody answers, and may have promoted the other node."""
     times_s = iter([0.0, 3600.0])
-    monkeypatch.setattr(commands, "volume_now_s", lambda: next(times_s))
+    monkeypatch.setattr(call, "volume_now_s", lambda: next(times_s))
     engine = EngineWithAnswers(BUSY, granted("promoted"))
     with pytest.raises(Refused):
         carried_out("promote", engine)
@@ -166,15 +176,16 @@ def test_a_demotion_names_the_clients_that_bar_it() -> None:
     with pytest.raises(Refused) as caught:
         carried_out("demote", engine, drop_clients=False)
     assert caught.value.code == "DEMOTE_CLIENTS" and "one, two" in caught.value.why
-    assert carried_out("demote", engine, drop_clients=True).ok
+    assert carried_out("demote", engine, drop_clients=True)["reason"] == "done"
 
 
 @pytest.mark.parametrize(
     ("stage", "code"), [("established-primary", "ADOPT_PRIMARY"), ("source", "ADOPT_")]
 )
 def test_a_discard_that_the_core_refuses_is_an_error(stage: str, code: str) -> None:
+    engine = SimpleNamespace(volume=at(stage).volume)
     with pytest.raises(Refused) as caught:
-        commands.check_discard(cast(DataPath, SimpleNamespace(volume=at(stage).volume)))
+        asyncio.run(commands.run(served_by(engine), COMMANDS["adopt"](discard=True)))
     assert caught.value.code.startswith(code)
 
 
@@ -193,4 +204,4 @@ def test_a_reachable_primary_is_not_discarded_for_another_replica() -> None:
     assert not engine.volume.asked
     beta.pair.cut()
     beta.pair.run()
-    assert carried_out("promote", engine, lose_data=True).ok
+    assert carried_out("promote", engine, lose_data=True)["reason"] == "promoted"

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from repl.api.declaration import Command
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.worker import main
@@ -36,7 +37,8 @@ class RecordingVolume:
     def status(self) -> Message:
         return {"asked": list(self.asked)}
 
-    async def request(self, verb: str, _args: Message) -> Message:
+    async def run(self, command: Command, *_is_wanted: object) -> Message:
+        verb = command.verb
         if verb == "continue":
             self.giver.close()
             raise Refused("It waits for its peer.")
@@ -49,6 +51,7 @@ def test_command_is_void_when_its_caller_hung_up_or_it_has_expired(
 ) -> None:
     """Both processes can stand still with an order between them, for any time."""
     monkeypatch.setattr(main, "ServedVolume", RecordingVolume)
+    monkeypatch.setattr(main.commands, "run", RecordingVolume.run)
     ours, theirs = channel_pair()
 
     async def scenario() -> None:

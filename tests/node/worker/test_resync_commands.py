@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import cast
 
 import pytest
 
@@ -12,11 +11,12 @@ from repl.core import actions, queries
 from repl.core.membership.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.node.worker.datapath.loop import DataPath
-from repl.node.worker.resync_commands import hand_over_to_peer
+from repl.node.worker.commands.call import Call
+from repl.node.worker.commands.replica import hand_over_to_peer
 from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BLOCK, Node, data, established_pair
+from tests.node.worker.stand_ins import served_by
 
 
 class EngineOfCore:
@@ -41,7 +41,7 @@ class EngineOfCore:
 def left_to_peer(node: Node, meanwhile: Callable[[], None] = lambda: None) -> bool:
     """Carry it out; return whether the peer was asked to do without this copy."""
     engine = EngineOfCore(node, meanwhile)
-    asyncio.run(hand_over_to_peer(cast(DataPath, engine), "uid 0"))
+    asyncio.run(hand_over_to_peer(Call(served_by(engine), lambda: True), "uid 0"))
     return engine.asked
 
 

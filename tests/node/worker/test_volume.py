@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from repl.api.commands import Adopt
 from repl.api.schema import PeerStatus, VolumeStatus, conform
+from repl.node.worker import commands
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
@@ -116,7 +118,7 @@ def test_an_image_that_is_adopted_is_written_out_beside_the_loop(
         volume.open()
         assert volume.status()["problem"]["code"] == "BACKING_UNKNOWN"
         monkeypatch.setattr(os, "posix_fadvise", noted)
-        await volume.request("adopt", {"discard": False})
+        await commands.run(volume, Adopt())
         assert volume.status()["problem"] is None
         await volume.stop()
 

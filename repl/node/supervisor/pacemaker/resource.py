@@ -9,7 +9,14 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from repl.api.commands import VERBS, caller_gone
+from repl.api.commands import (
+    PacemakerMonitor,
+    PacemakerNotify,
+    PacemakerStart,
+    PacemakerStop,
+    Promote,
+    caller_gone,
+)
 from repl.api.schema import VolumeStatus
 from repl.config.settings import Config
 from repl.node.ipc import Message
@@ -31,6 +38,8 @@ SCORE_WAIT_S: Final = 0.5
 CIB_READS_MAX: Final = 20
 CIB_PAUSE_S: Final = 0.1
 _RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
+
+AgentAction = PacemakerStart | PacemakerStop | PacemakerMonitor | PacemakerNotify
 
 
 def move_advice(node: str) -> str:
@@ -92,32 +101,30 @@ class Resource:
         if self._score is not None:
             await self._score.close()
 
-    async def request(
-        self, action: str, args: Message, timeout_s: float, is_wanted: Callable[[], bool]
-    ) -> Message:
+    async def act(self, action: AgentAction, is_wanted: Callable[[], bool]) -> Message:
         """Run an action of the agent, and return the resource's state. Raises ReplError."""
-        if action == "stop":
+        if isinstance(action, PacemakerStop):
             await self._lifecycle.stop(BY, drop_clients=True)
             return self._state()
-        resource = args["resource"]
+        resource = action.resource
         if not _RESOURCE_NAME.fullmatch(resource):
             why = f"{resource!r} is not the name of a resource"
-            raise UsageError(f"pacemaker-{action}: the request cannot be used", why, "crm_mon -1r")
-        if action == "notify":
-            if self.peer in args["stopped_on"].split():
+            raise UsageError(f"{action.verb}: the request cannot be used", why, "crm_mon -1r")
+        if isinstance(action, PacemakerNotify):
+            if self.peer in action.stopped_on.split():
                 await self._on_peer_stop(resource, is_wanted)
             return self._state()
-        if action == "start" or self._worker.why_stopped is None:
-            self._check_node(args["node"])
+        if isinstance(action, PacemakerStart) or self._worker.why_stopped is None:
+            self._check_node(action.node)
         score = self._score_of(resource)
-        if action == "start":
-            await self._lifecycle.start(BY, timeout_s, is_wanted)
+        if isinstance(action, PacemakerStart):
+            await self._lifecycle.start(BY, action.timeout_s, is_wanted)
         self._promote_if_unable_to_resume()
         if _gives_way(self._worker.last_volume()):
             self._has_given_way = True
             self._on_status()
         score.repair()
-        if args.get("probe") or self._has_given_way:
+        if (isinstance(action, PacemakerMonitor) and action.probe) or self._has_given_way:
             await score.wait_written(SCORE_WAIT_S)
         return self._state()
 
@@ -144,7 +151,7 @@ class Resource:
 
         async def promote() -> None:
             with contextlib.suppress(ReplError):  # the next monitor tries again
-                await self._worker.request("promote", {"by": BY}, VERBS["promote"].timeout_s)
+                await self._worker.run(Promote(by=BY))
 
         volume = self._worker.last_volume()
         is_waiting = self._worker.is_responsive and volume.get("resume_pending", False)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from repl.node.supervisor.reload.reloader import Order, Reloader
+from repl.api.commands import Reload
+from repl.node.supervisor.reload.reloader import Reloader
 from repl.vocabulary.errors import ReplError
 
 
@@ -29,7 +30,7 @@ class Hangups:
             await self._arrived.wait()
             self._arrived.clear()
             try:
-                await reloader.reload(Order(self._by))
+                await reloader.reload(Reload(by=self._by))
             except ReplError:
                 continue  # an event has reported it
             except Exception as error:  # A bug in a reload must not stop the volumes.

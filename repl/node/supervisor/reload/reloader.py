@@ -12,10 +12,10 @@ import os
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from repl.api.commands import Reload
 from repl.api.placeholders import error_status
 from repl.api.schema import ChangeStatus, ConfigStatus, ReloadResult, VolumeStatus
 from repl.config import diff
@@ -34,17 +34,6 @@ from repl.vocabulary.sanitize import escaped_strings
 #: The time for reading the files, and again for the parts to prepare.
 FILES_TIMEOUT_S = 10.0
 _UNCHANGED: Final = "Nothing was changed."
-
-
-@dataclass(frozen=True, slots=True)
-class Order:
-    """A request for a reload: the fields of `repl.api.commands.RELOAD`, and the caller."""
-
-    by: str
-    dry_run: bool = False
-    create: str = ""
-    remove: str = ""
-    delete_data: str = ""
 
 
 class Reloader:
@@ -104,9 +93,9 @@ class Reloader:
             "pending": self._pending(self.config, self._wanted),
         }
 
-    async def reload(self, order: Order) -> ReloadResult:
+    async def reload(self, order: Reload) -> ReloadResult:
         """Reload the configuration and return the plan. Raises ReplError, with nothing changed."""
-        by = order.by
+        by = order.operator
         async with self._turn:
             self._check_open()
             try:
@@ -122,7 +111,7 @@ class Reloader:
                     self._emit("RELOAD_FAILED", text, error=error.code, by=by)
                 raise
 
-    async def _reload(self, order: Order) -> ReloadResult:
+    async def _reload(self, order: Reload) -> ReloadResult:
         file, dry_run, delete_data = self.config.file, order.dry_run, order.delete_data
         load = partial(load_config, file, self.config.chosen_node)
         async with self._in_time():
@@ -157,11 +146,16 @@ class Reloader:
             "notes": notes,
         }
         if not dry_run:
-            self._emit_result(plan, result, order.by)
+            self._emit_result(plan, result, order.operator)
         return escaped_strings(result)  # type: ignore[no-any-return]
 
-    async def _apply(self, plan: Plan, order: Order) -> list[str]:
-        volumes, by, create, delete_data = self._volumes, order.by, order.create, order.delete_data
+    async def _apply(self, plan: Plan, order: Reload) -> list[str]:
+        volumes, by, create, delete_data = (
+            self._volumes,
+            order.operator,
+            order.create,
+            order.delete_data,
+        )
         async with AsyncExitStack() as undo:
             async with self._in_time():
                 commits = [await prepare(plan.config, undo) for prepare in self._parts]

@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from repl.api.commands import VERBS
+from repl.api.commands import Demote, Promote
 from repl.api.schema import AilmentStatus, VolumeStatus
 from repl.api.status import clients_that_hold
 from repl.api.usage import dropping
@@ -128,7 +128,7 @@ class Switch:
             if not await self._foreign_clients(status):
                 return await self._step_back(False, by, is_switch=False)
             # The worker words the refusal.
-            return await self._request("demote", drop_clients=False, by=by)
+            return await self._request(Demote(by=by))
 
     # The primary's side.
 
@@ -295,8 +295,9 @@ class Switch:
                 await sync_device(self._site, await self._status())
             # The worker counts the client of a device until the disk has ended its requests.
             drop_clients |= bool(self._why_cut_off)
-            more = {"hand_over": True} if is_switch else {}
-            return await self._request("demote", drop_clients=drop_clients, by=by, **more)
+            return await self._request(
+                Demote(drop_clients=drop_clients, by=by, hand_over=is_switch)
+            )
         finally:
             self._runner.release(Hold.DEMOTION)
 
@@ -307,7 +308,7 @@ class Switch:
                 return
             if status["promotable"]["ok"] and not self._own_sickness(status):
                 with contextlib.suppress(ReplError), self._exclusive():
-                    await self._request("promote", by=by)
+                    await self._request(Promote(by=by))
             await self._reaches(lambda s: s["export"]["primary"] is not None, RETURN_PAUSE_S)
 
     async def _go_back(self, by: str) -> str:
@@ -315,7 +316,7 @@ class Switch:
         node, why = self._site.node, "it has stepped down without its disk"
         if not _has_withdrawn(await self._worker.ask_volume()):
             try:
-                await self._request("promote", by=by)
+                await self._request(Promote(by=by))
                 why = ""
             except ReplError as error:
                 why = error.why
@@ -368,7 +369,7 @@ class Switch:
     async def on_take(self, args: Message) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
         with self._exclusive():
-            await self._request("promote", by=args["by"])
+            await self._request(Promote(by=args["by"]))
             try:
                 await self._runner.await_start()
             except ReplError as error:
@@ -427,10 +428,10 @@ class Switch:
             timeout_s -= await self._worker.changed(timeout_s)
         return True
 
-    async def _request(self, verb: str, **args: object) -> Message:
+    async def _request(self, command: Promote | Demote) -> Message:
         """Change the role. The runner and the NBD listener know the new one on return."""
         try:
-            return await self._worker.request(verb, args, VERBS[verb].timeout_s)
+            return await self._worker.run(command)
         finally:
             await self._worker.ask_volume()
 

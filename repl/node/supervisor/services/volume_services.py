@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from repl.api import commands
 from repl.api.schema import BlockerStatus, VolumeStatus
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
@@ -38,7 +39,6 @@ CONFIRMED_S: Final = 0.8
 #: The bounds of a floating address's lifetime. A shorter one would expire on a busy machine.
 LIFETIME_S_MIN: Final = 2
 MANUAL_LIFETIME_S: Final = 3
-NOTICE_TIMEOUT_S: Final = 5.0
 #: A report may be lost, so it is repeated: seldom, or often while the peer's is missing.
 REPORT_PAUSE_S: Final = 5.0
 ASK_PAUSE_S: Final = 0.4
@@ -165,15 +165,29 @@ class VolumeServices:
 
     # Commands.
 
-    def handles(self, verb: str, args: Message) -> bool:
-        """Return whether `request` runs this command, and not the worker."""
-        if verb == "demote":
-            return self._runner.has_started and not args.get("drop_clients")
-        return verb in ("switch", "services-start", "services-stop")
+    async def demote(self, by: str) -> Message:
+        """Stop the services, then demote."""
+        return await self._run(commands.Demote.verb, self._switch.demote(by))
 
-    async def request(self, verb: str, args: Message) -> Message:
-        """Run a command and return its result. It runs to its end even if the caller leaves."""
-        task = self._spawn(self._run_command(verb, args))
+    async def switch(self, command: commands.Switch) -> Message:
+        moving = self._switch.run(command.to, command.drop_clients, command.operator)
+        return await self._run(command.verb, moving) | await self._result()
+
+    async def start(self) -> Message:
+        self._require_services()
+        await self._run(commands.ServicesStart.verb, self._retry_on_both())
+        return await self._result()
+
+    async def stop(self, *, closing: bool) -> Message:
+        self._require_services()
+        if closing or self._runner.duty is not Duty.LEAVE or self._runner.has_started:
+            hold = Hold.CLOSING if closing else Hold.OPERATOR
+            await self._run(commands.ServicesStop.verb, self._runner.stop(hold))
+        return await self._result()
+
+    async def _run(self, verb: str, work: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a command's work, which runs to its end if the caller leaves."""
+        task = self._spawn(work)
         await asyncio.wait([task])
         if task.cancelled():
             what, advice = f"{verb} was interrupted.", f"replctl status {self._site.volume}"
@@ -184,25 +198,17 @@ class VolumeServices:
             raise ReplError(error.what, error.why, then_repeat(error, command), code=error.code)
         return task.result()
 
-    async def _run_command(self, verb: str, args: Message) -> Message:
-        by = args.get("by") or "an operator"
-        if verb == "demote":
-            return await self._switch.demote(by)
-        result: Message = {}
-        if verb == "switch":
-            result = await self._switch.run(args["to"], args["drop_clients"], by)
-        elif not self._runner.services:
+    async def _result(self) -> Message:
+        return {"volume": self.with_services(await self._worker.ask_volume())}
+
+    def _require_services(self) -> None:
+        if not self._runner.services:
             raise Refused(
                 f"{self._site.volume} has no services on {self._site.node}.",
                 "its configuration has no `start` list",
                 f"add one to [volumes.{self._site.volume}], then:  replctl config reload",
                 code="NO_SERVICES",
             )
-        elif verb == "services-start":
-            await self._retry_on_both()
-        elif args["closing"] or self._runner.duty is not Duty.LEAVE or self._runner.has_started:
-            await self._runner.stop(Hold.CLOSING if args["closing"] else Hold.OPERATOR)
-        return result | {"volume": self.with_services(await self._worker.ask_volume())}
 
     async def _retry_on_both(self) -> None:
         """Have the primary try again, then forget the secondary's failure. Raises the primary's.
@@ -257,7 +263,7 @@ class VolumeServices:
         return failover is not None and not failover["paused"]
 
     async def _send_notice(self, text: str) -> None:
-        await self._worker.request("notice", {"peer": self._peer, "text": text}, NOTICE_TIMEOUT_S)
+        await self._worker.run(commands.Notice(peer=self._peer, text=text))
 
     # The peer.
 

@@ -151,8 +151,6 @@ class DataPath:
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
         self._shown: tuple[object, ...] = ()
-        #: Counts demote commands. A waiting promotion is abandoned when this changes.
-        self.demotions_requested = 0
         self.turns = self.slow_turns = 0
         self.latency = ReplicaLatency()
         self.closed = False

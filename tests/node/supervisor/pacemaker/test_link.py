@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from repl.api.commands import COMMANDS
 from repl.api.placeholders import stopped_volume, unanswered_volume, unknown_volume
 from repl.core.model.failover import PacemakerRequest
 from repl.node.supervisor.pacemaker import fencer, link, resource, stops
@@ -97,7 +98,8 @@ class Cluster:
 
     async def act(self, action, is_wanted=True, **args):
         args = {"resource": "r0", "node": "alpha", **args}
-        result = await self.resources["r0"].request(action, args, 1, lambda: is_wanted)
+        command = COMMANDS[f"pacemaker-{action}"](**args)
+        result = await self.resources["r0"].act(command, lambda: is_wanted)
         await settle()
         return result["state"]
 

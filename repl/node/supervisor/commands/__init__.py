@@ -1,0 +1,39 @@
+"""The supervisor's handlers of commands, one module for each feature. A new module is found."""
+
+from __future__ import annotations
+
+from repl.api.commands import JsonObject
+from repl.api.declaration import Command, Names, arguments_of
+from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.pacemaker.link import PacemakerLink
+from repl.vocabulary.errors import NoSuchThing, Refused
+
+handles.load(__name__)
+
+
+async def run(call: Call, command: Command) -> JsonObject:
+    """Run a command, or pass it to the worker if it has no handler here. Raises ReplError."""
+    for key, argument in arguments_of(type(command)).items():
+        if argument.names is not None and (node := getattr(command, key)) is not None:
+            _check_name(call, node, argument.names)
+    try:
+        return await handles.table.get(type(command), Call.forward)(call, command)
+    except Refused as refusal:
+        arbiter = call.volumes.arbiter
+        if isinstance(arbiter, PacemakerLink) and call.name in arbiter.resources:
+            raise arbiter.resources[call.name].with_advice(refusal) from None
+        raise
+
+
+def _check_name(call: Call, node: str, names: Names) -> None:
+    kind, known = "peer", [*call.config.volumes[call.name].peers]
+    if names is Names.NODE:
+        kind, known = "node", [call.config.node.name, *known]
+    removed = call.worker.last_volume().get("removed_members", ()) if names is Names.MEMBER else ()
+    if node not in known and not any(member["name"] == node for member in removed):
+        raise NoSuchThing(
+            f"{call.name} has no {kind} {node}",
+            f"its {kind}s are: {', '.join(known) or 'none'}",
+            f"replctl status {call.name}",
+            code="NO_SUCH_PEER",
+        )

@@ -1,0 +1,47 @@
+"""The commands on what outlives a worker: the configuration, orders, and the stored metadata."""
+
+from __future__ import annotations
+
+from repl.api import commands
+from repl.api.commands import JsonObject
+from repl.api.declaration import Command
+from repl.node.supervisor import file_work
+from repl.node.supervisor.commands.call import Call, handles
+
+
+@handles(commands.Reload)
+async def reload(call: Call, command: commands.Reload) -> JsonObject:
+    return dict(await call.reloader.reload(command))
+
+
+@handles(commands.ResyncPause)
+@handles(commands.ResyncResume)
+@handles(commands.ResyncLimit)
+async def keep_throttle(call: Call, command: Command) -> JsonObject:
+    worker = call.worker
+    result = await call.forward(command)
+    worker.remember_throttle(result["volume"]["resync_order"])
+    return result
+
+
+@handles(commands.Connect)
+@handles(commands.Disconnect)
+async def keep_disconnect(call: Call, command: Command) -> JsonObject:
+    worker = call.worker
+    result = await call.forward(command)
+    worker.remember_disconnect(result["volume"]["cut_by"])
+    return result
+
+
+@handles(commands.MetadataDump)
+async def dump_metadata(call: Call, command: commands.MetadataDump) -> JsonObject:
+    if call.worker.why_stopped is None:
+        return await call.forward(command)
+    state_dir, name = call.config.node.state_dir, call.name
+
+    def read() -> JsonObject:
+        from repl.store.metadata.dump import dump_json, dump_text
+
+        return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
+
+    return await file_work.run(read)

@@ -1,0 +1,81 @@
+"""The commands that show a replica, adopt or discard it, or resolve its split-brain."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from repl.api.commands import (
+    Adopt,
+    JsonObject,
+    MetadataDump,
+    SplitBrainResolve,
+    SplitBrainShow,
+    Status,
+)
+from repl.core import actions, queries
+from repl.core.model.verdict import operator
+from repl.node.worker.commands.call import Call, handles, require_granted, retry
+from repl.store.backing import write_out
+
+
+@handles(Status)
+async def status(call: Call, _command: Status) -> JsonObject:
+    return dict(call.served.status())
+
+
+@handles(MetadataDump)
+async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
+    # Imported here, so that a worker does not pay for it at its start.
+    from repl.store.metadata.dump import dump_json, dump_text
+
+    state_dir, name = call.served.settings.state_dir, call.volume.name  # raises unless it is open
+    return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
+
+
+@handles(SplitBrainShow)
+async def show_split_brain(call: Call, _command: SplitBrainShow) -> JsonObject:
+    return call.volume.query(queries.split_brain, call.served.cut_by)
+
+
+@handles(SplitBrainResolve)
+async def resolve(call: Call, command: SplitBrainResolve) -> JsonObject:
+    served, keep, by = call.served, command.keep, command.by
+    verdict = await retry(lambda: call.ask(actions.Resolve(keep, served.cut_by)), call.is_wanted)
+    result = require_granted(f"Cannot resolve the split-brain of {served.name}", verdict)
+    text = f"{operator(by)} chose to keep the replica on {keep}"
+    served.emit("RESOLVE_ORDERED", text, keep=keep, by=by)
+    return result
+
+
+@handles(Adopt)
+async def adopt(call: Call, command: Adopt) -> JsonObject:
+    served, discard, by = call.served, command.discard, command.by
+    if not served.is_open:
+        # A freshly copied image may have many dirty pages. Write them out in a thread, because
+        # the supervisor would kill a worker whose loop blocked on them.
+        await asyncio.to_thread(write_out, served.settings.volume.backing)
+    if not served.is_open:
+        served.reopen(discard=discard, in_contact=False)
+    elif discard:
+        # While the nodes are in contact, the operator chooses between two replicas that both exist.
+        in_contact = call.volume.has_peer_hello
+        verdict = call.volume.query(queries.judge_discard)
+        primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
+        require_granted(f"Cannot discard the replica of {call.here}{primary}", verdict)
+        await hand_over_to_peer(call, by)
+        served.reopen(discard=True, in_contact=in_contact)
+    if not discard:
+        require_granted(f"Cannot adopt {call.here}", await call.ask(actions.Adopt()))
+    code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
+    served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
+    return {"warnings": [text for _, text in served.require_open()[1].warnings]}
+
+
+async def hand_over_to_peer(call: Call, by: str) -> None:
+    """Raise Refused unless a peer that is in sync proves that it has every write durably."""
+    if peer := call.volume.query(queries.handover_peer):
+        verdict = await retry(lambda: call.ask(actions.StartFullResync(peer, by)))
+        advice = f"replctl wait {call.served.name} --for in-sync"
+        what = f"Cannot discard the replica of {call.here}"
+        require_granted(what, replace(verdict, next_step=advice))
