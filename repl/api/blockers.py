@@ -6,7 +6,7 @@ import json
 from shlex import quote
 from typing import Final
 
-from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.api.schema import ProblemStatus, VolumeStatus
 
 CODES: Final[dict[str, str]] = {
     # The configuration, and an operator's orders.
@@ -64,7 +64,7 @@ CODES: Final[dict[str, str]] = {
 }
 
 
-def mount_stays(volume: str, node: str, directory: str) -> BlockerStatus:
+def mount_stays(volume: str, node: str, directory: str) -> ProblemStatus:
     """Return the blocker for a mount on `node` that no `start` list would make on its peer."""
     entry = json.dumps(f"mount:{directory}", ensure_ascii=False)
     return {
@@ -79,7 +79,7 @@ def mount_stays(volume: str, node: str, directory: str) -> BlockerStatus:
     }
 
 
-def blockers_of(volume: VolumeStatus, node: str) -> list[BlockerStatus]:
+def blockers_of(volume: VolumeStatus, node: str) -> list[ProblemStatus]:
     """Return every reason why the volume would not fail over, given its status on `node`."""
     name, failover, problem = volume["name"], volume.get("failover"), volume.get("problem")
     if problem is not None or (failover is None and volume.get("disk_state") == "diskless"):

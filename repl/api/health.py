@@ -15,11 +15,23 @@ with the same functions, so that it also works with a daemon that lacks the fiel
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 
-from repl.api.schema import HealthStatus
-from repl.api.status import Blocker, Node, Peer, Slow, Volume
+from repl.api.schema import HealthStatus, NodeStatus, PeerStatus, ProblemStatus, VolumeStatus
+from repl.api.status import (
+    failover_blockers,
+    is_connected,
+    is_forwarding,
+    is_in_sync,
+    is_peer_in_sync,
+    is_split_brain,
+    is_stopped,
+    is_worker_silent,
+    node_problems,
+    worker_transition,
+)
 from repl.vocabulary import units
 
 #: The disk states of a replica whose data cannot be used.
@@ -38,262 +50,258 @@ class Level(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A level and its reason."""
+    """A level, the name of the rule that gives it, and the reason in words."""
 
     level: Level
+    cause: str
     sentence: str
 
     def to_json(self) -> HealthStatus:
         """Return the `health` object of the status."""
-        return {"level": self.level.name.lower(), "sentence": self.sentence}
+        return {"level": self.level.name.lower(), "cause": self.cause, "sentence": self.sentence}
 
 
-def judge_volume(volume: Volume) -> Finding:
+def judge_volume(volume: VolumeStatus) -> Finding:
     """Return the worst finding about one volume."""
-    if volume.is_stopped:
-        return Finding(Level.DEGRADED, "stopped on this node")
-    for finding in (_critical(volume), _degraded(volume)):
-        if finding is not None:
-            return finding
-    return Finding(Level.OK, "in sync" if volume.peers else "healthy; it has no peer")
+    if is_stopped(volume):
+        return Finding(Level.DEGRADED, "stopped", "stopped on this node")
+    for level, rules in ((Level.CRITICAL, _critical), (Level.DEGRADED, _degraded)):
+        for cause, sentence in rules(volume):
+            return Finding(level, cause, sentence)
+    return Finding(Level.OK, "none", "in sync" if volume["peers"] else "healthy; it has no peer")
 
 
-def _critical(volume: Volume) -> Finding | None:
-    if volume.problem is not None and volume.problem.code != "WORKER_SILENT":
-        return Finding(Level.CRITICAL, f"not usable: {volume.problem.what.rstrip('.')}")
-    for peer in volume.peers:
-        if peer.is_split_brain:
-            what = f"split-brain with {peer.name}: the replicas have diverged"
-            if peer.connection_state != "split-brain":
-                what += f"; {peer.name} is not connected now"
-            return Finding(Level.CRITICAL, what)
-    if volume.disk_state in UNUSABLE and _has_no_usable_peer(volume) and not _awaits_peer(volume):
-        what = f"the local replica is {volume.disk_state}, and no usable replica is connected"
-        return Finding(Level.CRITICAL, what)
-    if volume.disk_full and volume.role == "primary":
-        return Finding(Level.CRITICAL, "no space is left for the local replica; requests wait")
-    for ailment in volume.ailments:
-        if ailment.code in _STOPS_SERVICE and _is_on_primary(volume, ailment):
-            return Finding(Level.CRITICAL, ailment.why)
-    if volume.permit_wait is not None:
-        waited = units.describe_duration(volume.permit_wait.for_s)
-        what = f"frozen for {waited}: {volume.permit_wait.peer} did not respond"
-        return Finding(Level.CRITICAL, f"{what}, and there is no permit to continue degraded")
-    if volume.role == "primary" and not volume.serving:
-        reason = _absent_worker(volume) or "it does not serve"
-        return Finding(Level.CRITICAL, f"primary, but {reason}")
-    if volume.failover is not None and volume.failover.is_stranded:
-        reasons = [b.why for b in volume.failover.blockers if b.code != "PEER_NOT_IN_SYNC"]
+def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
+    """Yield each cause for which the volume is critical, with its sentence, the worst first."""
+    disk, is_primary = volume["disk_state"], volume["role"] == "primary"
+    if (problem := volume["problem"]) and problem["code"] != "WORKER_SILENT":
+        yield "not-open", f"not usable: {problem['what'].rstrip('.')}"
+    for peer in filter(is_split_brain, volume["peers"]):
+        what = f"split-brain with {peer['name']}: the replicas have diverged"
+        if peer["connection_state"] != "split-brain":
+            what += f"; {peer['name']} is not connected now"
+        yield "split-brain", what
+    if disk in UNUSABLE and _has_no_usable_peer(volume) and not _awaits_peer(volume):
+        yield "no-replica", f"the local replica is {disk}, and no usable replica is connected"
+    if volume.get("disk_full") and is_primary:
+        yield "disk-full", "no space is left for the local replica; requests wait"
+    ailments = [each for each in _ailments(volume) if _is_on_primary(volume, each)]
+    yield from (("unfit", each["why"]) for each in ailments if each["code"] in _STOPS_SERVICE)
+    if wait := volume.get("alone"):
+        waited = units.describe_duration(wait["for_s"])
+        what = f"frozen for {waited}: {wait['peer']} did not respond"
+        yield "no-permit", f"{what}, and there is no permit to continue degraded"
+    if is_primary and not volume["serving"]:
+        yield "not-serving", f"primary, but {_absent_worker(volume) or 'it does not serve'}"
+    if (failover := volume.get("failover")) and failover["stranded"]:
+        reasons = [b["why"] for b in failover["blockers"] if b["code"] != "PEER_NOT_IN_SYNC"]
         what = "no primary is known, and this node cannot take over"
-        return Finding(Level.CRITICAL, ": ".join([what, *reasons[:1]]))
-    clients = volume.waiting_clients
-    if clients is not None and (clients.no_primary or (clients.device and not volume.serving)):
-        return Finding(Level.CRITICAL, clients.why)
-    if _primary_services(volume) == "failed" and (blocker := services_blocker(volume)):
-        return Finding(Level.CRITICAL, blocker.why)
-    for ailment in volume.ailments if _primary_services(volume) == "running" else ():
-        if ailment.code == "SERVICE_UNAVAILABLE" and _is_on_primary(volume, ailment):
-            return Finding(Level.CRITICAL, ailment.why)
-    return None
+        yield "stranded", ": ".join([what, *reasons[:1]])
+    clients = volume.get("waiting_clients")
+    if clients and (clients["no_primary"] or (clients["device"] and not volume["serving"])):
+        yield "clients-wait", clients["why"]
+    if _primary_services(volume) == "failed" and (trouble := services_trouble(volume)):
+        yield "services", trouble[0]
+    if _primary_services(volume) == "running":
+        yield from (("unfit", a["why"]) for a in ailments if a["code"] == "SERVICE_UNAVAILABLE")
 
 
-def _is_on_primary(volume: Volume, ailment: Blocker) -> bool:
-    roles = {peer.name: peer.role for peer in volume.peers}
-    return roles.get(ailment.node, volume.role) == "primary"
+def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
+    """Yield each cause for which the volume is degraded, with its sentence, the worst first."""
+    disk, peers = volume["disk_state"], volume["peers"]
+    if reason := _absent_worker(volume):
+        yield "no-worker", reason
+    if awaited := _awaits_peer(volume):
+        yield "new", f"new, and not created on {awaited} yet"
+    if volume.get("disk_full"):
+        yield "disk-full", "no space is left for the local replica"
+    for ailment in _ailments(volume):
+        if ailment["code"] in _STOPS_SERVICE or ailment["code"] == "DISK_SLOW":
+            yield "unfit", ailment["why"]
+    if (growth := volume.get("growth")) and growth["problem"]:
+        yield "growth", growth["problem"]["why"]
+    for peer in peers:
+        if not is_peer_in_sync(peer):
+            yield "peer-behind" if is_connected(peer) else "peer-away", _describe_peer(peer)
+        if slow := describe_slow(peer):
+            yield "peer-slow", slow
+    if peers and not is_in_sync(volume):
+        yield "local-replica", f"the local replica is {disk}"
+    if not peers and disk in UNUSABLE:
+        yield "local-replica", f"its only replica is {disk}"
+    if clients := volume.get("waiting_clients"):
+        yield "clients-wait", clients["why"]
+    if volume.get("frozen"):
+        yield "frozen", "frozen: its requests wait"
+    if differences := describe_differences(volume):
+        yield "replicas-differ", differences
+    if (space := volume.get("space")) and space["low"]:
+        free = units.format_size(space["free_bytes"])
+        yield "space-low", f"little space under its backing: {free} free, and it may need more"
+    if trouble := services_trouble(volume):
+        yield "services", trouble[0]
+    if peers and (blockers := failover_blockers(volume)):
+        yield "no-failover", f"no failover now: {blockers[0]['why']}"
+    if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
+        yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
 
 
-def _absent_worker(volume: Volume) -> str:
+def _ailments(volume: VolumeStatus) -> list[ProblemStatus]:
+    return volume["fitness"]["ailments"] if "fitness" in volume else []
+
+
+def _is_on_primary(volume: VolumeStatus, ailment: ProblemStatus) -> bool:
+    roles = {peer["name"]: peer["role"] for peer in volume["peers"]}
+    return roles.get(ailment.get("node", ""), volume["role"]) == "primary"
+
+
+def _absent_worker(volume: VolumeStatus) -> str:
     """Return why the volume's worker is not at work; "" if it is."""
-    if volume.worker_transition:
-        return f"its worker process is {volume.worker_transition}"
-    return "its worker process does not respond" if volume.worker_silent else ""
+    if transition := worker_transition(volume):
+        return f"its worker process is {transition}"
+    return "its worker process does not respond" if is_worker_silent(volume) else ""
 
 
-def _primary_services(volume: Volume) -> str:
-    """Return the state of the services on the primary; "" if there is none, or it is not known."""
-    if volume.services is None:
-        return ""
-    if volume.role == "primary":
-        return volume.services.state
-    has_primary = any(peer.role == "primary" for peer in volume.peers)
-    return volume.services.peer_state if has_primary else ""
+def _primary_services(volume: VolumeStatus) -> str | None:
+    """Return the state of the services on the primary; None if there is none, or it is unknown."""
+    if (services := volume.get("services")) is None:
+        return None
+    if volume["role"] == "primary":
+        return services["state"]
+    has_primary = any(peer["role"] == "primary" for peer in volume["peers"])
+    return services["peer_state"] if has_primary else None
 
 
-def services_blocker(volume: Volume) -> Blocker | None:
-    """Return the most urgent reason why the services do not run, or would not on the other node."""
-    state = _primary_services(volume)
-    if state == "held":
-        retry = f"replctl services start {volume.name}"
-        return Blocker("SERVICES_HELD", "an operator has stopped its services", retry)
-    blockers = () if volume.services is None else volume.services.blockers
-    peers = [peer.name for peer in volume.peers]
+def services_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
+    """Return why the services do not run, or would not on the other node, and what to run."""
+    if _primary_services(volume) == "held":
+        return "an operator has stopped its services", f"replctl services start {volume['name']}"
+    blockers = services["blockers"] if (services := volume.get("services")) else []
+    peers, is_primary = [peer["name"] for peer in volume["peers"]], volume["role"] == "primary"
     # The primary's reasons come first.
-    return min(
-        blockers, key=lambda b: (b.node in peers) == (volume.role == "primary"), default=None
-    )
+    first = min(blockers, key=lambda each: (each.get("node") in peers) == is_primary, default=None)
+    return None if first is None else (first["why"], first["next"])
 
 
-def _has_no_usable_peer(volume: Volume) -> bool:
+def _has_no_usable_peer(volume: VolumeStatus) -> bool:
     """Return whether every peer refuses the connection and reports no usable replica."""
-    return bool(volume.peers) and all(
-        peer.connection_state == "refused" and peer.disk_state not in ("up-to-date", "consistent")
-        for peer in volume.peers
+    return bool(volume["peers"]) and all(
+        peer["connection_state"] == "refused"
+        and peer["disk_state"] not in ("up-to-date", "consistent")
+        for peer in volume["peers"]
     )
 
 
-def _awaits_peer(volume: Volume) -> str:
+def _awaits_peer(volume: VolumeStatus) -> str:
     """Return the peer on which a new volume has yet to be created; "" if there is none."""
-    for peer in volume.peers if volume.is_new else ():
-        if peer.link_problem is not None and peer.link_problem.code == "LINK_UNKNOWN_VOLUME":
-            return peer.name
+    for peer in volume["peers"] if volume["generation"]["counter"] == 0 else ():
+        if (problem := peer.get("link_problem")) and problem["code"] == "LINK_UNKNOWN_VOLUME":
+            return peer["name"]
     return ""
 
 
-def _degraded(volume: Volume) -> Finding | None:
-    if reason := _absent_worker(volume):
-        return Finding(Level.DEGRADED, reason)
-    if awaited := _awaits_peer(volume):
-        return Finding(Level.DEGRADED, f"new, and not created on {awaited} yet")
-    if volume.disk_full:
-        return Finding(Level.DEGRADED, "no space is left for the local replica")
-    for ailment in volume.ailments:
-        if ailment.code in _STOPS_SERVICE or ailment.code == "DISK_SLOW":
-            return Finding(Level.DEGRADED, ailment.why)
-    if volume.growth is not None and volume.growth.problem is not None:
-        return Finding(Level.DEGRADED, volume.growth.problem.why)
-    for peer in volume.peers:
-        if not peer.is_in_sync:
-            return Finding(Level.DEGRADED, describe_peer(peer))
-        if peer.slow is not None:
-            return Finding(Level.DEGRADED, describe_slow(peer, peer.slow))
-    if volume.peers and not volume.is_in_sync:
-        return Finding(Level.DEGRADED, f"the local replica is {volume.disk_state}")
-    if not volume.peers and volume.disk_state in UNUSABLE:
-        return Finding(Level.DEGRADED, f"its only replica is {volume.disk_state}")
-    if volume.waiting_clients is not None:
-        return Finding(Level.DEGRADED, volume.waiting_clients.why)
-    if volume.frozen:
-        return Finding(Level.DEGRADED, "frozen: its requests wait")
-    if differences := describe_differences(volume):
-        return Finding(Level.DEGRADED, differences)
-    if volume.space_low_bytes is not None:
-        free = units.format_size(volume.space_low_bytes)
-        return Finding(
-            Level.DEGRADED, f"little space under its backing: {free} free, and it may need more"
-        )
-    if (blocker := services_blocker(volume)) is not None:
-        return Finding(Level.DEGRADED, blocker.why)
-    if volume.peers and volume.failover is not None and volume.failover.blockers:
-        return Finding(Level.DEGRADED, f"no failover now: {volume.failover.blockers[0].why}")
-    if volume.forwarding is not None and volume.forwarding.refusal is not None:
-        return Finding(Level.DEGRADED, f"no forwarding: {volume.forwarding.refusal.why}")
-    return None
-
-
-def describe_differences(volume: Volume) -> str:
+def describe_differences(volume: VolumeStatus) -> str:
     """Return how much a verify has found to differ; "" for nothing."""
-    if (found := volume.verify) is None or not found.differing_bytes:
+    if (found := volume.get("verify")) is None or not found["differing_bytes"]:
         return ""
-    ranges = "1 range" if found.range_count == 1 else f"{found.range_count} ranges"
-    return f"the replicas differ in {units.format_size(found.differing_bytes)}, in {ranges}"
+    ranges = "1 range" if found["range_count"] == 1 else f"{found['range_count']} ranges"
+    return f"the replicas differ in {units.format_size(found['differing_bytes'])}, in {ranges}"
 
 
-def describe_slow(peer: Peer, slow: Slow) -> str:
-    """Describe a slow peer's outstanding request and its timeout."""
-    text = f"{peer.name} is slow: {slow.what} for {units.format_duration(slow.for_s)}"
-    if slow.dropped_after_s is None:
+def describe_slow(peer: PeerStatus) -> str:
+    """Describe a slow peer's outstanding request and its timeout; "" if it is not slow."""
+    if (slow_s := peer.get("slow_s")) is None:
+        return ""
+    what = peer.get("slow_why") or "no reply"
+    text = f"{peer['name']} is slow: {what} for {units.format_duration(slow_s)}"
+    if (limit_s := peer.get("dropped_after_s")) is None:
         return text
-    return f"{text}; it is dropped after {units.format_duration(slow.dropped_after_s)}"
+    return f"{text}; it is dropped after {units.format_duration(limit_s)}"
 
 
-def describe_peer(peer: Peer) -> str:
+def _describe_peer(peer: PeerStatus) -> str:
     """Return how a peer falls short of being in sync: "not connected to beta"."""
-    if peer.connection_state != "connected":
-        return f"not connected to {peer.name} ({peer.connection_state}){_behind(peer)}"
-    if peer.resync is not None:
-        left = units.format_size(peer.resync.remaining_bytes)
-        if peer.resync.stalled:
-            return f"resync with {peer.name} is stalled ({peer.resync.stalled}), {left} left"
-        return f"resync with {peer.name} in progress, {left} left"
-    if peer.replication_state != "established":
-        return f"replication with {peer.name} is {peer.replication_state}{_behind(peer)}"
-    return f"the replica on {peer.name} is {peer.disk_state}{_behind(peer)}"
+    name, behind_bytes = peer["name"], peer["out_of_sync_bytes"]
+    behind = f", {units.format_size(behind_bytes)} out of sync" if behind_bytes else ""
+    if not is_connected(peer):
+        return f"not connected to {name} ({peer['connection_state']}){behind}"
+    if resync := peer["resync"]:
+        left = units.format_size(resync["remaining_bytes"])
+        if resync["stalled"]:
+            return f"resync with {name} is stalled ({resync['stalled']}), {left} left"
+        return f"resync with {name} in progress, {left} left"
+    if peer["replication_state"] != "established":
+        return f"replication with {name} is {peer['replication_state']}{behind}"
+    return f"the replica on {name} is {peer['disk_state']}{behind}"
 
 
-def _behind(peer: Peer) -> str:
-    if not peer.out_of_sync_bytes:
-        return ""
-    return f", {units.format_size(peer.out_of_sync_bytes)} out of sync"
-
-
-def judge_node(node: Node) -> Finding:
+def judge_node(node: NodeStatus) -> Finding:
     """Return the verdict of the whole node: the worst level and one sentence."""
-    if (problem := node.watchdog_problem) is not None and problem.code == "WATCHDOG_STARVED":
-        return Finding(Level.CRITICAL, f"{problem.why}.")
-    found = [(volume, judge_volume(volume)) for volume in node.volumes]
+    for problem in node_problems(node):
+        if problem["code"] == "WATCHDOG_STARVED":
+            return Finding(Level.CRITICAL, "node", f"{problem['why']}.")
+    found = [(volume, judge_volume(volume)) for volume in node["volumes"]]
     total = len(found)
     unhealthy = [pair for pair in found if pair[1].level is not Level.OK]
     if not unhealthy and (concerns := _concerns(node)):
-        return Finding(Level.DEGRADED, f"{concerns[0]}.")
+        return Finding(Level.DEGRADED, "node", f"{concerns[0]}.")
     if not unhealthy:
-        return Finding(Level.OK, _all_healthy(total))
+        return Finding(Level.OK, "none", _all_healthy(total))
     volume, finding = max(unhealthy, key=lambda pair: pair[1].level.value)
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
     exposed = [each for each, _ in unhealthy if _has_lost_redundancy(each)]
     if finding.level is Level.CRITICAL or not exposed:
         more = _more(len(unhealthy) - 1)
-        return Finding(finding.level, f"{volume.name}: {finding.sentence}{more}.")
+        return Finding(finding.level, finding.cause, f"{volume['name']}: {finding.sentence}{more}.")
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(exposed) == 1 else "have"
     service = _describe_service(exposed)
     more = _more(len(unhealthy) - len(exposed))
     sentence = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
-    return Finding(Level.DEGRADED, sentence)
+    return Finding(Level.DEGRADED, judge_volume(exposed[0]).cause, sentence)
 
 
-def _describe_service(volumes: list[Volume]) -> str:
+def _describe_service(volumes: list[VolumeStatus]) -> str:
     """Say "service is up" only if this node knows that each volume is in use."""
     for words, is_well in (
         ("no known primary for", _is_served),
         ("this node sees no client of", _is_used),
     ):
-        if names := [each.name for each in volumes if not is_well(each)]:
+        if names := [each["name"] for each in volumes if not is_well(each)]:
             others = f" and {len(names) - 1} more" if len(names) > 1 else ""
             return f"{words} {names[0]}{others}"
     return "service is up"
 
 
-def _is_used(volume: Volume) -> bool:
-    forwarded = volume.forwarding is not None and volume.forwarding.peer_clients
-    return bool(volume.clients or forwarded) or _primary_services(volume) == "running"
+def _is_used(volume: VolumeStatus) -> bool:
+    forwarded = (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]
+    return bool(volume["clients"] or forwarded) or _primary_services(volume) == "running"
 
 
-def _has_lost_redundancy(volume: Volume) -> bool:
-    is_at_work = not (_absent_worker(volume) or volume.is_stopped or _awaits_peer(volume))
-    return is_at_work and bool(volume.peers) and not volume.is_in_sync
+def _has_lost_redundancy(volume: VolumeStatus) -> bool:
+    is_at_work = not (_absent_worker(volume) or is_stopped(volume) or _awaits_peer(volume))
+    return is_at_work and bool(volume["peers"]) and not is_in_sync(volume)
 
 
-def _is_served(volume: Volume) -> bool:
+def _is_served(volume: VolumeStatus) -> bool:
     """Return whether this node serves the volume, or is connected to its primary."""
-    linked = (peer for peer in volume.peers if peer.connection_state == "connected")
-    is_known = volume.serving or volume.is_forwarding or bool(volume.successor)
-    return is_known or any(peer.role == "primary" for peer in linked)
+    linked = (peer for peer in volume["peers"] if is_connected(peer))
+    has_successor = "fitness" in volume and bool(volume["fitness"]["successor"])
+    is_known = volume["serving"] or is_forwarding(volume) or has_successor
+    return is_known or any(peer["role"] == "primary" for peer in linked)
 
 
 def _more(count: int) -> str:
     return f" ({count} more {'needs' if count == 1 else 'need'} attention)" if count else ""
 
 
-def _concerns(node: Node) -> list[str]:
+def _concerns(node: NodeStatus) -> list[str]:
     """Return what degrades the node apart from its volumes."""
-    found = [listener.why for listener in node.waiting_listeners]
-    found += [problem.why.rstrip(".") for problem in node.certificate_problems]
-    if node.watchdog_problem is not None:
-        found.append(node.watchdog_problem.why)
-    found += [warning.why for warning in node.voter_warnings]
+    found = [listener["why"] for listener in node["listeners"] if listener["waiting"]]
+    found += [problem["why"].rstrip(".") for problem in node_problems(node)]
     # Another refusal leaves files with which the daemon would start.
-    failure = node.reload_failure
-    if failure is not None and failure.code in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
+    failure = node["config"]["failure"] if "config" in node else None
+    if failure is not None and failure["code"] in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
         found.append("the last reload found the configuration unusable")
     return found
 
@@ -304,10 +312,10 @@ def _all_healthy(total: int) -> str:
     return "1 volume is healthy." if total == 1 else f"{total} volumes are healthy."
 
 
-def check_line(node: Node) -> tuple[Level, str]:
+def check_line(node: NodeStatus) -> tuple[Level, str]:
     """Return what `status --check` prints: each unhealthy volume, then what else degrades."""
     level = judge_node(node).level
-    found = [(judge_volume(volume), volume.name) for volume in node.volumes]
+    found = [(judge_volume(volume), volume["name"]) for volume in node["volumes"]]
     unhealthy = [pair for pair in found if pair[0].level is not Level.OK]
     unhealthy.sort(key=lambda pair: -pair[0].level.value)
     sentences = [f"{name}: {finding.sentence}" for finding, name in unhealthy]

@@ -1,4 +1,7 @@
-"""The schema of the status JSON. The daemon writes it; `replctl` and the metrics read it.
+"""The status model: one type for each object of the status JSON.
+
+The daemon builds these objects, and the health verdict, `replctl`, the web page and the metrics
+read them. `conform` makes one from the JSON of any release. Points in time are seconds since 1970.
 
 The fields are a public interface: they may be added, but never renamed. Each one's description
 goes into `docs/reference/control-api.md`. A `NotRequired` field is absent in some states, such as
@@ -25,13 +28,17 @@ from typing import (
     is_typeddict,
 )
 
+UNKNOWN = "unknown"
+#: A text that is never empty, such as a name or a state. A missing one is read as `UNKNOWN`.
+Word = Annotated[str, UNKNOWN]
+
 
 class ErrorStatus(TypedDict):
     """An error."""
 
-    code: Annotated[str, "The stable error code."]
+    code: Annotated[Word, "The stable error code."]
     exit_status: Annotated[int, "The exit status of `replctl` for this error."]
-    what: Annotated[str, "What failed."]
+    what: Annotated[Word, "What failed."]
     why: Annotated[str, "The cause."]
     next: Annotated[str, "What to run or do next."]
 
@@ -40,6 +47,9 @@ class HealthStatus(TypedDict):
     """The health verdict. `replctl status` applies the same rules."""
 
     level: Annotated[str, "`ok`, `degraded` or `critical`."]
+    cause: NotRequired[
+        Annotated[str, "The rule that gives the level, such as `peer-away`; `none` for `ok`."]
+    ]
     sentence: Annotated[str, "The reason for the level."]
 
 
@@ -74,7 +84,7 @@ class ThrottleStatus(TypedDict):
 class PermitWaitStatus(TypedDict):
     """A frozen primary's wait for a permit to continue degraded."""
 
-    peer: Annotated[str, "The peer that was lost."]
+    peer: Annotated[Word, "The peer that was lost."]
     generation: Annotated[int, "The counter of the generation for which the permit is requested."]
     since_s: Annotated[float | None, "When the wait began."]
     for_s: Annotated[float, "How long it has lasted."]
@@ -84,7 +94,7 @@ class PermitStatus(TypedDict):
     """A permit that let the volume run without a peer."""
 
     generation: Annotated[int, "The counter of the generation that it created."]
-    kind: Annotated[str, "That generation's origin, such as `alone`, `peer-dead` or `data-lost`."]
+    kind: Annotated[Word, "That generation's origin, such as `alone`, `peer-dead` or `data-lost`."]
     at_s: Annotated[float | None, "When it was given."]
     permit: Annotated[str, "Who or what gave it."]
     answered: Annotated[bool, "Whether that generation may have acknowledged writes."]
@@ -93,7 +103,7 @@ class PermitStatus(TypedDict):
 class RemovedMemberStatus(TypedDict):
     """A member of the in-sync set that is no longer a configured peer. It may still be primary."""
 
-    name: Annotated[str, "The node's name."]
+    name: Annotated[Word, "The node's name."]
     contact_lost_time_s: Annotated[float | None, "When contact with it was lost."]
 
 
@@ -104,15 +114,20 @@ class AwayStatus(TypedDict):
     to_s: Annotated[float, "When it came back."]
 
 
-class ResyncStatus(TypedDict):
-    """A resync in progress."""
+class ProgressStatus(TypedDict):
+    """The progress of a resync, a verify or a repair."""
 
     done_bytes: Annotated[int, "The bytes that are done."]
     remaining_bytes: Annotated[int, "The bytes that remain."]
-    rate_bytes_per_s: Annotated[float, "The current rate."]
+    rate_bytes_per_s: Annotated[float, "The recent rate."]
     eta_s: Annotated[float | None, "The estimated time left; null if it cannot be estimated."]
+    rate_limit_bytes_per_s: Annotated[int, "The rate limit in force; 0 for none."]
+
+
+class ResyncStatus(ProgressStatus):
+    """A resync in progress. Its rate limit may be that of either node."""
+
     stalled: Annotated[str, "Why it makes no progress; empty while it does."]
-    rate_limit_bytes_per_s: Annotated[int, "The limit in force, from either node; 0 for none."]
 
 
 class HandshakeStatus(TypedDict):
@@ -125,9 +140,10 @@ class HandshakeStatus(TypedDict):
 
 
 class ProblemStatus(TypedDict):
-    """A problem with a link, a certificate or a voter."""
+    """A reason why something does not work, or would not: a link, a failover, a service."""
 
-    code: Annotated[str, "Its stable code."]
+    code: Annotated[Word, "Its stable code."]
+    node: NotRequired[Annotated[str, "In `blockers` and `ailments`: the node that reports it."]]
     why: Annotated[str, "What is wrong."]
     next: Annotated[str, "What to run or do next."]
 
@@ -146,15 +162,15 @@ class CertificateStatus(TypedDict):
 class PeerStatus(TypedDict):
     """A peer of a volume, as this node knows it."""
 
-    name: Annotated[str, "The peer's name."]
+    name: Annotated[Word, "The peer's name."]
     connection_state: Annotated[
-        str, "`disconnected`, `connecting`, `connected`, `split-brain` or `refused`."
+        Word, "`disconnected`, `connecting`, `connected`, `split-brain` or `refused`."
     ]
-    disk_state: Annotated[str, "The disk state that it last reported, or `unknown`."]
+    disk_state: Annotated[Word, "The disk state that it last reported, or `unknown`."]
     replication_state: Annotated[
-        str, "`off`, `established`, `settling`, `sync-source`, `sync-target` or `paused`."
+        Word, "`off`, `established`, `settling`, `sync-source`, `sync-target` or `paused`."
     ]
-    role: Annotated[str, "The role that it last reported, or `unknown`."]
+    role: Annotated[Word, "The role that it last reported, or `unknown`."]
     out_of_sync_bytes: Annotated[int, "The bytes that are known to be out of sync."]
     resync: Annotated[ResyncStatus | None, "The resync in progress."]
     phase: NotRequired[Annotated[str, "The connection's phase in the peer protocol."]]
@@ -205,8 +221,8 @@ class ExportStatus(TypedDict):
 class DiskIoStatus(TypedDict):
     """How a worker reads and writes its backing."""
 
-    cache: Annotated[str, "The mode in effect: `direct` or `writeback`."]
-    engine: Annotated[str, "What carries out the requests: `io_uring`, `aio` or `threads`."]
+    cache: Annotated[Word, "The mode in effect: `direct` or `writeback`."]
+    engine: Annotated[Word, "What carries out the requests: `io_uring`, `aio` or `threads`."]
     fallback: Annotated[str, "Why direct I/O or io_uring was refused; empty if neither was."]
 
 
@@ -281,17 +297,9 @@ class LatencyStatus(TypedDict):
 class ClientStatus(TypedDict):
     """An NBD client that is connected to this node."""
 
-    name: Annotated[str, "Its address or process id, and the names in its certificate."]
-    route: Annotated[str, "Where its requests go: `here`, `peer` or `waiting`."]
+    name: Annotated[Word, "Its address or process id, and the names in its certificate."]
+    route: Annotated[Word, "Where its requests go: `here`, `peer` or `waiting`."]
     primary_only: Annotated[bool, "True for a block device of `replctl`. It is never forwarded."]
-
-
-class ForwardingRefusalStatus(TypedDict):
-    """Why requests cannot be forwarded to the peer."""
-
-    code: Annotated[str, "The stable code of the reason."]
-    why: Annotated[str, "The reason in words."]
-    next: Annotated[str, "What to run or do next."]
 
 
 class ClosedClientsStatus(TypedDict):
@@ -306,12 +314,10 @@ class ClosedClientsStatus(TypedDict):
 class ForwardingStatus(TypedDict):
     """The clients of a volume with `export = "any"`. The totals restart at zero with the worker."""
 
-    route: Annotated[str, "Where requests go now: `here`, `peer` or `waiting`."]
+    route: Annotated[Word, "Where requests go now: `here`, `peer` or `waiting`."]
     to: Annotated[str | None, "The node that executes them; null while they wait."]
     accepts: Annotated[bool, "True while the worker takes new clients in either role."]
-    refusal: Annotated[
-        ForwardingRefusalStatus | None, "Set if the peer takes no forwarded requests."
-    ]
+    refusal: Annotated[ProblemStatus | None, "Set if the peer takes no forwarded requests."]
     waiting_s: Annotated[float | None, "While requests wait for a primary: for how long."]
     waits_for: Annotated[str | None, "While the route is `waiting`: the cause, in words."]
     clients: Annotated[list[ClientStatus], "The first 32 clients, beginning with `primary_only`."]
@@ -341,29 +347,11 @@ class WaitingClientsStatus(TypedDict):
     why: Annotated[str, "One sentence that names the clients and the cause."]
 
 
-class BlockerStatus(TypedDict):
-    """A reason why a failover would not work now."""
-
-    code: Annotated[str, "The stable code of the reason."]
-    node: Annotated[str, "The node that reports it."]
-    why: Annotated[str, "The reason in words."]
-    next: Annotated[str, "What to run or do next."]
-
-
-class AilmentStatus(TypedDict):
-    """A reason why a node cannot serve a volume well."""
-
-    code: Annotated[str, "The stable code of the reason."]
-    node: Annotated[str, "The node that has it."]
-    why: Annotated[str, "The reason in words."]
-    next: Annotated[str, "What to run or do next."]
-
-
 class FitnessStatus(TypedDict):
     """Whether the nodes can serve a volume."""
 
     fit: Annotated[bool, "True while this node has no ailment."]
-    ailments: Annotated[list[AilmentStatus], "Those of this node, and of a connected peer."]
+    ailments: Annotated[list[ProblemStatus], "Those of this node, and of a connected peer."]
     gives_way: Annotated[bool, "True while this unfit primary is to give way to its fit peer."]
     can_hand_over: Annotated[bool, "True on a primary whose peer could take over from it now."]
     withdrawn: Annotated[bool, "True while this node has stepped down and refuses its peer."]
@@ -375,7 +363,7 @@ class FitnessStatus(TypedDict):
 class FailoverStatus(TypedDict):
     """A volume's automatic failover."""
 
-    engine: Annotated[str, "`[failover] engine`."]
+    engine: Annotated[Word, "`[failover] engine`."]
     lease_s: Annotated[float, "`[failover] lease_s`."]
     prefer: Annotated[str | None, "The volume's `prefer`."]
     serve_after_outage_s: Annotated[float | None, "The volume's `serve_after_outage_s`."]
@@ -384,14 +372,14 @@ class FailoverStatus(TypedDict):
     stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]
     score: Annotated[int | None, "Under Pacemaker: the promotion score; null if it has none."]
     has_lease: Annotated[bool, "False while the read lease from a member has lapsed."]
-    blockers: Annotated[list[BlockerStatus], "Empty if a failover would work now."]
+    blockers: Annotated[list[ProblemStatus], "Empty if a failover would work now."]
 
 
 class ServiceStatus(TypedDict):
     """An entry of the volume's `start` list."""
 
-    service: Annotated[str, "The entry, such as `mount:/srv/data`."]
-    state: Annotated[str, "`stopped`, `starting`, `running`, `stopping`, `failed` or `unknown`."]
+    service: Annotated[Word, "The entry, such as `mount:/srv/data`."]
+    state: Annotated[Word, "`stopped`, `starting`, `running`, `stopping`, `failed` or `unknown`."]
     start_timeout_s: Annotated[float, "The time limit of its start."]
     stop_timeout_s: Annotated[float, "The time limit of its stop."]
 
@@ -400,20 +388,20 @@ class ServicesStatus(TypedDict):
     """The services that follow a volume's primary."""
 
     state: Annotated[
-        str,
+        Word,
         "On this node: `stopped`, `starting`, `running`, `stopping`, `failed`, `unformatted`, "
         "`held` by `replctl services stop`, or `none` without a `start` list.",
     ]
     peer_state: Annotated[str | None, "The same on the peer; null while it is not known."]
     error: Annotated[ErrorStatus | None, "The last failure on this node, until a retry."]
     entries: Annotated[list[ServiceStatus], "The services on this node, in their order."]
-    blockers: Annotated[list[BlockerStatus], "Why they fail or would fail, on either node."]
+    blockers: Annotated[list[ProblemStatus], "Why they fail or would fail, on either node."]
 
 
 class AttachmentStatus(TypedDict):
     """A volume's block device on this node."""
 
-    device: Annotated[str, "The device's path."]
+    device: Annotated[Word, "The device's path."]
     mount_points: Annotated[list[str], "Where the device or one of its partitions is mounted."]
 
 
@@ -425,8 +413,8 @@ class DifferenceStatus(TypedDict):
     differing_bytes: Annotated[int, "Less than `length` if close ranges were joined into this one."]
 
 
-class VerifyRunStatus(TypedDict):
-    """A verify or a repair."""
+class VerifyRunStatus(ProgressStatus):
+    """A verify or a repair. A byte is done once a verify has compared it, or a repair copied it."""
 
     id: Annotated[str, "Its id. A run that is continued gets a new one."]
     kind: Annotated[str, "`verify` or `repair`."]
@@ -437,11 +425,6 @@ class VerifyRunStatus(TypedDict):
     ended_s: Annotated[int | None, "When it was stopped or finished."]
     start_bytes: Annotated[int, "The start of its range."]
     end_bytes: Annotated[int, "The end of its range."]
-    done_bytes: Annotated[int, "The bytes that a verify has compared, or a repair has copied."]
-    remaining_bytes: Annotated[int, "The bytes that are left."]
-    rate_bytes_per_s: Annotated[int, "Its recent rate."]
-    eta_s: Annotated[float | None, "The time left; null if it cannot be told."]
-    rate_limit_bytes_per_s: Annotated[int, "Its rate limit; 0 for none."]
     repaired_bytes: Annotated[int, "The bytes that a repair has copied."]
     reason: Annotated[str, "Why it waits or was stopped; empty otherwise."]
 
@@ -456,14 +439,6 @@ class VerifyStatus(TypedDict):
     run: Annotated[VerifyRunStatus | None, "The latest verify or repair."]
 
 
-class GrowthProblemStatus(TypedDict):
-    """Why a replica cannot take its peer's size."""
-
-    code: Annotated[str, "The stable code of the reason."]
-    why: Annotated[str, "The reason in words."]
-    next: Annotated[str, "What to run or do next."]
-
-
 class GrowthStatus(TypedDict):
     """A change of the volume's size that has not ended."""
 
@@ -471,17 +446,17 @@ class GrowthStatus(TypedDict):
     remaining_bytes: Annotated[int, "The new space that either node has yet to check or zero."]
     checking: NotRequired[Annotated[bool, "Whether the new space is only being read so far."]]
     waits_for: Annotated[str | None, "A member that has not stored the size that this node has."]
-    problem: Annotated[GrowthProblemStatus | None, "Set while that stops the replication."]
+    problem: Annotated[ProblemStatus | None, "Set while that stops the replication."]
 
 
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
-    name: Annotated[str, "The volume's name."]
+    name: Annotated[Word, "The volume's name."]
     size_bytes: Annotated[int, "The size that new clients get."]
-    role: Annotated[str, "`primary` or `secondary`."]
+    role: Annotated[Word, "`primary` or `secondary`."]
     disk_state: Annotated[
-        str, "`diskless`, `failed`, `inconsistent`, `outdated`, `consistent` or `up-to-date`."
+        Word, "`diskless`, `failed`, `inconsistent`, `outdated`, `consistent` or `up-to-date`."
     ]
     generation: Annotated[GenerationStatus, "The current generation."]
     serving: Annotated[bool, "True while this node serves the volume."]
@@ -627,7 +602,7 @@ class EventCounts(TypedDict):
 class ChangeStatus(TypedDict):
     """A key or table in which the files differ from the running configuration."""
 
-    key: Annotated[str, "Its full name, such as `volumes.r0.cache`."]
+    key: Annotated[Word, "Its full name, such as `volumes.r0.cache`."]
     volume: Annotated[str, "The volume that it belongs to, or empty."]
     effect: Annotated[str, "When it takes effect: `live`, `volume-restart` or `grow`."]
     old: Annotated[str, "The running value as text; empty for none."]
@@ -660,9 +635,9 @@ class ReloadResult(TypedDict):
 class NodeStatus(TypedDict):
     """The node: the result of `GET /v1/status`."""
 
-    node: Annotated[str, "The node's name."]
-    version: Annotated[str, "The daemon's version."]
-    build: Annotated[str, "The build of the hot path: `compiled` or `interpreted`."]
+    node: Annotated[Word, "The node's name."]
+    version: Annotated[Word, "The daemon's version."]
+    build: Annotated[Word, "The build of the hot path: `compiled` or `interpreted`."]
     nbd: Annotated[NodeNbdStatus, "The NBD listener."]
     listeners: Annotated[list[ListenerStatus], "The TCP listeners."]
     config: NotRequired[Annotated[ConfigStatus, "The configuration in use."]]
@@ -682,13 +657,12 @@ _INVALID = object()
 
 
 def conform(schema: type[Status], fields: object) -> Status:
-    """Return a copy of a JSON object with only those fields that fit `schema`.
+    """Return a copy of a JSON object that fits `schema`, whichever release has sent it.
 
-    Unknown fields, values of another type, and negative or infinite numbers are left out. So are
-    missing fields, even required ones: read the result with `get`.
+    Unknown fields, values of another type, and negative or infinite numbers are left out. A
+    required field that is then missing is null, zero, false, empty or `UNKNOWN`.
     """
-    found = _conformed(schema, fields)
-    return cast(Status, {} if found is _INVALID else found)
+    return cast(Status, _conformed(schema, fields if isinstance(fields, dict) else {}))
 
 
 @cache
@@ -712,7 +686,18 @@ def _conformed(kind: Any, value: Any) -> Any:
         return [item for item in items if item is not _INVALID]
     types = _field_types(kind) if is_typeddict(kind) else dict.fromkeys(value, inner[1])
     pairs = ((key, _conformed(types[key], item)) for key, item in value.items() if key in types)
-    return {key: item for key, item in pairs if item is not _INVALID}
+    found = {key: item for key, item in pairs if item is not _INVALID}
+    required = getattr(kind, "__required_keys__", ())
+    return found | {key: _default(kind, key) for key in required if key not in found}
+
+
+def _default(schema: Any, key: str) -> Any:
+    kind = _field_types(schema)[key]
+    if get_origin(kind) in (Union, UnionType):
+        return None
+    if is_typeddict(kind):
+        return _conformed(kind, {})
+    return UNKNOWN if UNKNOWN in get_args(schema.__annotations__[key]) else kind()
 
 
 def _is_amount(value: Any) -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from repl.api.client import ACTION_TIMEOUT_S, Client
 from repl.api.commands import Demote, MetadataDump, Promote
+from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
 from repl.config.addresses import Address, parse_address
@@ -30,12 +30,12 @@ class DaemonVolumes:
         fields = self._client.volume(volume)
         if isinstance(fields.get("problem"), dict):
             raise from_json(fields["problem"])
-        return read_volume(fields).role
+        return read_volume(fields)["role"]
 
     def primaries(self) -> list[str]:
         """Return the volumes of which this node is primary."""
-        volumes = read_node(self._client.status()).volumes
-        return [volume.name for volume in volumes if volume.role == "primary"]
+        volumes = read_node(self._client.status())["volumes"]
+        return [volume["name"] for volume in volumes if volume["role"] == "primary"]
 
     def other_clients(
         self, volume: str, own_pid: int, own_clients: int, *, demoting: bool = False
@@ -43,7 +43,8 @@ class DaemonVolumes:
         """Return the export's clients other than `own_pid`; see `Volumes.other_clients`."""
         deadline_s = time.monotonic() + CLIENT_LEAVES_S
         while True:
-            others = _without(own_pid, own_clients, self._client.volume(volume), demoting)
+            found = read_volume(self._client.volume(volume))
+            others = _without(own_pid, own_clients, found, demoting)
             if not others or time.monotonic() > deadline_s:
                 return others
             time.sleep(POLL_PAUSE_S)
@@ -65,12 +66,11 @@ class DaemonVolumes:
 
     def address(self, volume: str) -> str:
         """Return where this node reaches the exports: the Unix socket, else `HOST:PORT`."""
-        nbd = self._client.status().get("nbd")
-        found = nbd if isinstance(nbd, dict) else {}
-        if isinstance(found.get("socket"), str):
-            return str(found["socket"])
-        if isinstance(found.get("listen"), str):
-            return _local(found["listen"])
+        nbd = read_node(self._client.status())["nbd"]
+        if nbd["socket"] is not None:
+            return nbd["socket"]
+        if nbd["listen"] is not None:
+            return _local(nbd["listen"])
         raise Refused(
             f"{volume} cannot be attached: the daemon does not say where it serves NBD.",
             "it has neither [nbd] socket nor [nbd] listen, or is of an older version",
@@ -92,27 +92,25 @@ class DaemonVolumes:
 
     def generation(self, volume: str) -> int:
         """Return the current generation's id while this node is primary, else 0."""
-        fields = self._client.volume(volume)
-        found: Any = fields.get("generation")
-        if read_volume(fields).role != "primary" or not isinstance(found, dict):
+        found = read_volume(self._client.volume(volume))
+        if found["role"] != "primary":
             return 0
         try:
-            return int(str(found.get("id")) or "0", 16)
+            return int(found["generation"]["id"] or "0", 16)
         except ValueError as error:
             raise _not_understood(volume) from error
 
 
-def _without(own_pid: int, own_clients: int, fields: dict[str, Any], demoting: bool) -> list[str]:
+def _without(own_pid: int, own_clients: int, volume: VolumeStatus, demoting: bool) -> list[str]:
     """Return the names of a primary's clients without those of this process."""
-    volume, found = read_volume(fields), fields.get("client_names")
-    if volume.role != "primary" or not isinstance(found, list):
+    if volume["role"] != "primary":
         return []
-    names = clients_that_hold(fields) if demoting else [str(name) for name in found]
+    names = clients_that_hold(volume) if demoting else volume["client_names"]
     others = [name for name in names if name.partition(" (")[0] != f"unix pid {own_pid}"]
     if len(others) == len(names) <= own_clients:
         others = []
-    if not demoting and volume.forwarding is not None and volume.forwarding.peer_clients:
-        others += [f"{volume.forwarding.peer_clients} on {peer.name}" for peer in volume.peers]
+    if not demoting and (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]:
+        others += [f"{forwarding['peer_clients']} on {peer['name']}" for peer in volume["peers"]]
     return others
 
 

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 from repl.api.activity import Activity, Latency, between
 from repl.api.remarks import ago, moment
-from repl.api.schema import NodeStatus, conform
+from repl.api.status import read_node
 from repl.api.wording import Line
 from repl.cli.output import check_reader, write_data
 from repl.cli.render.page import RED, Page, is_terminal
@@ -98,10 +98,10 @@ def _lost(error: ReplError, answered_s: float | None) -> str:
 
 
 def _text(before: Status | None, after: Status, verbose: bool) -> str:
-    earlier = {each.get("name"): each for each in conform(NodeStatus, before).get("volumes", ())}
+    earlier = {each["name"]: each for each in read_node(before)["volumes"]}
     activity = {}
-    for volume in conform(NodeStatus, after).get("volumes", ()):
-        name = volume.get("name", "")
+    for volume in read_node(after)["volumes"]:
+        name = volume["name"]
         if name in earlier and (found := between(earlier[name], volume)) is not None:
             activity[name] = list(_activity_lines(found))
     # A terminal may have room for only a few volumes.

@@ -180,7 +180,8 @@ def _status() -> Iterator[str]:
     for schema in objects:
         rows = []
         for name, hint in get_type_hints(schema, include_extras=True).items():
-            kind, meaning = get_args(get_args(hint)[0] if get_origin(hint) is NotRequired else hint)
+            described = get_args(hint)[0] if get_origin(hint) is NotRequired else hint
+            kind, *_, meaning = get_args(described)
             optional = ", optional" if name in schema.__optional_keys__ else ""
             rows.append((f"`{name}`", _json_type(kind, objects) + optional, meaning))
         yield f"### {schema.__name__}"

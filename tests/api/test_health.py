@@ -138,4 +138,4 @@ def test_sentence_of_the_node(volumes: list[dict[str, Any]], sentence: str) -> N
     "status", [{}, {"volumes": None}, {"volumes": {"r0": 1}}, {"volumes": [3]}]
 )
 def test_status_of_another_form_is_read_as_no_volumes(status: dict[str, Any]) -> None:
-    assert read_node(status).volumes == ()
+    assert read_node(status)["volumes"] == []

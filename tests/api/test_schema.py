@@ -7,23 +7,35 @@ import sys
 import pytest
 
 from nbdserver.counters import HandshakeCounters, TransmissionCounters
-from repl.api.schema import NegotiationStatus, VolumeNbdStatus, VolumeStatus, conform
+from repl.api.schema import UNKNOWN, NegotiationStatus, VolumeNbdStatus, VolumeStatus, conform
 from tests.cli import recorded
 
 
 @pytest.mark.parametrize("volume", [recorded.volume(), recorded.resyncing(), recorded.closed()])
 def test_a_valid_status_is_kept_whole(volume):
-    assert conform(VolumeStatus, volume) == volume
+    assert recorded.fits(VolumeStatus, volume)
 
 
 @pytest.mark.parametrize("size", [-1, True, "1", None, float("nan"), float("inf"), 10**400, [1]])
-def test_a_value_that_is_no_amount_is_left_out(size):
-    assert conform(VolumeStatus, {"name": "r0", "size_bytes": size}) == {"name": "r0"}
+def test_a_value_that_is_no_amount_is_zero_if_required_and_else_left_out(size):
+    volume = conform(VolumeStatus, {"size_bytes": size, "intent_bytes": size})
+    assert volume["size_bytes"] == 0 and "intent_bytes" not in volume
 
 
 def test_unknown_fields_and_invalid_elements_are_left_out_at_any_depth():
     given = {"new": 1, "peers": [3, {"new": 1}], "nbd": {"limits": {"idle_s": 2, "odd": "x"}}}
-    assert conform(VolumeStatus, given) == {"peers": [{}], "nbd": {"limits": {"idle_s": 2}}}
+    valid = {"peers": [{}], "nbd": {"limits": {"idle_s": 2}}}
+    assert conform(VolumeStatus, given) == conform(VolumeStatus, valid)
+    assert recorded.fits(VolumeStatus, valid)
+
+
+@pytest.mark.parametrize("given", [{}, None, [], recorded.hostile() | {"name": 3}])
+def test_every_required_field_can_be_read_whatever_was_sent(given):
+    volume = conform(VolumeStatus, given)
+    assert volume.keys() == VolumeStatus.__required_keys__
+    assert (volume["name"], volume["role"], volume["problem"]) == (UNKNOWN, UNKNOWN, None)
+    assert volume["generation"] == {"counter": 0, "id": ""}
+    assert conform(VolumeStatus, volume) == volume
 
 
 @pytest.mark.parametrize(
@@ -31,7 +43,7 @@ def test_unknown_fields_and_invalid_elements_are_left_out_at_any_depth():
     [(NegotiationStatus, HandshakeCounters()), (VolumeNbdStatus, TransmissionCounters())],
 )
 def test_every_counter_of_nbdserver_is_in_the_schema(schema, counters):
-    assert conform(schema, dataclasses.asdict(counters)) == dataclasses.asdict(counters)
+    assert recorded.fits(schema, dataclasses.asdict(counters))
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+from repl.api.schema import conform
+
 GIB = 1 << 30
+
+
+def fits(schema: Any, given: Any) -> bool:
+    """Return whether every field of an example is in `schema`, with that type. It may lack some."""
+
+    def is_kept(part: Any, kept: Any) -> bool:
+        if isinstance(part, dict):
+            return all(key in kept and is_kept(value, kept[key]) for key, value in part.items())
+        if isinstance(part, list):
+            return len(part) == len(kept) and all(map(is_kept, part, kept))
+        return bool(part == kept)
+
+    return is_kept(given, conform(schema, given))
 
 
 def peer(**changed: Any) -> dict[str, Any]:
@@ -202,6 +217,7 @@ def hostile() -> dict[str, Any]:
         "problem": "text",
         "promotable": True,
         "export": 3,
+        "worker_pid": 4711,
     }
 
 

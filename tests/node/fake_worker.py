@@ -50,6 +50,8 @@ class FakeWorker:
             "generation": {"counter": 1, "id": "0001"},
             "serving": serving,
             "clients": len(self._tasks),
+            "client_names": [],
+            "promotable": {"ok": False, "reason": "", "next": "", "code": ""},
             "peers": [
                 {
                     "name": peer["name"],

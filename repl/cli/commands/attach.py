@@ -65,10 +65,12 @@ def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[
 def _with_services(client: Client) -> list[str]:
     """Return the volumes that have services on this node; none if the daemon does not answer."""
     try:
-        volumes = read_node(client.status()).volumes
+        volumes = read_node(client.status())["volumes"]
     except ReplError:
         return []
-    return [each.name for each in volumes if each.services is not None and each.services.entries]
+    return [
+        each["name"] for each in volumes if (found := each.get("services")) and found["entries"]
+    ]
 
 
 def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -11,7 +11,8 @@ from typing import Any, Final
 import click
 
 from repl.api.commands import Grow, GrowStop
-from repl.api.status import Volume, read_volume
+from repl.api.schema import VolumeStatus
+from repl.api.status import read_volume
 from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import names, sizes
 from repl.cli.confirm import confirm_by_name
@@ -111,17 +112,17 @@ def grow(
         )
 
 
-def _beside_owner(advice: str, volume: Volume) -> str:
+def _beside_owner(advice: str, volume: VolumeStatus) -> str:
     """Adapt the monitor's advice to unmount, if the daemon or Pacemaker would mount it again."""
     where, unmounts, commands = advice.partition(GROW_UNMOUNTED)
     if not unmounts:
         return advice
-    if volume.failover is not None and volume.failover.engine == "pacemaker":
+    if (failover := volume.get("failover")) and failover["engine"] == "pacemaker":
         return f"{where}stop its users with the cluster in maintenance, and {unmounts}{commands}"
-    entries = volume.services.entries if volume.services is not None else ()
-    if not any(entry.startswith("mount:") for entry, _ in entries):
+    entries = services["entries"] if (services := volume.get("services")) else []
+    if not any(entry["service"].startswith("mount:") for entry in entries):
         return advice
-    restart = f"replctl services stop {volume.name} && replctl services start {volume.name}"
+    restart = f"replctl services stop {volume['name']} && replctl services start {volume['name']}"
     return f"{where}let the daemon grow it unmounted, which interrupts the services:  {restart}"
 
 

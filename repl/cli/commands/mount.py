@@ -12,7 +12,7 @@ from types import FrameType
 
 import click
 
-from repl.api.status import read_volume
+from repl.api.status import failover_blockers, read_volume
 from repl.attach.host.host import ENDING_SIGNALS, Host
 from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
@@ -129,8 +129,8 @@ def _await_own_services(session: Session, volume: str) -> None:
     deadline_s = time.monotonic() + SERVICES_WAIT_S
     with contextlib.suppress(ReplError):  # the mount itself reports it
         while time.monotonic() < deadline_s:
-            services = read_volume(session.client.volume(volume)).services
-            if services is None or services.state not in ("starting", "stopping"):
+            services = read_volume(session.client.volume(volume)).get("services")
+            if services is None or services["state"] not in ("starting", "stopping"):
                 return
             time.sleep(POLL_PAUSE_S)
 
@@ -140,14 +140,13 @@ def _staying(session: Session, volume: str) -> list[str]:
     if os.environ.get("REPL_VOLUME") == volume:
         return []
     try:
-        failover = read_volume(session.client.volume(volume)).failover
+        blockers = failover_blockers(read_volume(session.client.volume(volume)))
     except ReplError:
         return []
-    blockers = failover.blockers if failover is not None else ()
     return [
-        f"{each.why}. To make it follow: {each.next_step}"
+        f"{each['why']}. To make it follow: {each['next']}"
         for each in blockers
-        if each.code == "MOUNT_STAYS"
+        if each["code"] == "MOUNT_STAYS"
     ][:1]
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import click
 
-from repl.api.status import read_volume
+from repl.api.schema import VolumeStatus
+from repl.api.status import is_in_sync, read_volume
 from repl.api.usage import local_use
 from repl.cli import config_edits, names
 from repl.cli.confirm import confirm_by_name
@@ -30,7 +30,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
     Its data stays, unless --delete-data is given. The peer keeps its replica.
     """
     client = session.client
-    volume: Any = client.volume(name)
+    volume = read_volume(client.volume(name))
     if (refusal := local_use(volume)) is not None:
         raise refusal
     command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")
@@ -55,14 +55,13 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
         session.say(f"If {peers[0]} still has it, remove it there with:  {command}")
 
 
-def _stake(fields: Any, delete_data: bool) -> str:
-    volume = read_volume(fields)
+def _stake(volume: VolumeStatus, delete_data: bool) -> str:
     data = "Its backing file is DELETED." if delete_data else "Its data stays in its backing."
-    lines = [f"{volume.name} will be stopped and removed from this node. {data}"]
-    for peer in fields["peers"]:
+    lines = [f"{volume['name']} will be stopped and removed from this node. {data}"]
+    for peer in volume["peers"]:
         if peer["role"] == "primary":
             lines.append(f"{peer['name']} is primary, and loses its redundancy.")
-    if not (volume.peers and volume.is_in_sync):
+    if not (volume["peers"] and is_in_sync(volume)):
         lines.append("No other replica is known to have all of its data.")
     return "\n".join(lines)
 

@@ -8,7 +8,8 @@ import click
 
 from repl.api.commands import ResyncFull, ResyncLimit, ResyncPause, ResyncResume
 from repl.api.declaration import Command
-from repl.api.status import Volume, read_volume
+from repl.api.schema import VolumeStatus
+from repl.api.status import read_volume
 from repl.cli import names
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
@@ -118,28 +119,29 @@ def _compare(
     session.say("At its end, the event FULL_RESYNC_COMPARED tells what differed:  replctl events")
 
 
-def _may_be_accepted(volume: Volume, source: str) -> bool:
+def _may_be_accepted(volume: VolumeStatus, source: str) -> bool:
     """Return False where the daemon is certain to refuse, so that a question would be in vain."""
-    return volume.role != "primary" and any(peer.name == source for peer in volume.peers)
+    return volume["role"] != "primary" and any(peer["name"] == source for peer in volume["peers"])
 
 
-def _is_unrelated(volume: Volume, source: str) -> bool:
+def _is_unrelated(volume: VolumeStatus, source: str) -> bool:
     """Return whether this replica may hold writes that `source` lacks, which needs confirming."""
     return any(
-        peer.name == source and peer.connection_state == "refused" and peer.rule in UNRELATED_RULES
-        for peer in volume.peers
+        (handshake := peer.get("last_handshake")) and handshake["rule"] in UNRELATED_RULES
+        for peer in volume["peers"]
+        if peer["name"] == source and peer["connection_state"] == "refused"
     )
 
 
-def _stake(session: Session, volume: Volume, source: str) -> str:
-    name = volume.name
+def _stake(session: Session, volume: VolumeStatus, source: str) -> str:
+    name = volume["name"]
     if _is_unrelated(volume, source):
         lines = [
             f"The replica of {name} on this node and {source}'s have no common history:",
             f"every block that differs from {source}'s is overwritten here.",
         ]
-        if volume.why:
-            lines.append(f"Why   {one_line(volume.why)}")
+        if volume["why"]:
+            lines.append(f"Why   {one_line(volume['why'])}")
     else:
         lines = [
             f"Every block of {name} on this node that differs from {source}'s is overwritten,",

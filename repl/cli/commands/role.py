@@ -11,7 +11,8 @@ from typing import Any
 import click
 
 from repl.api.commands import Continue, Demote, Promote
-from repl.api.status import Peer, Volume, read_volume
+from repl.api.schema import PeerStatus, VolumeStatus, conform
+from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
 from repl.cli import names
 from repl.cli.confirm import confirm_by_name
@@ -128,19 +129,19 @@ def _frozen_for_a_grant(session: Session, volume: str, refusal: Refused) -> Refu
     if refusal.code == "CONTINUE_NOT_NEEDED":
         with contextlib.suppress(ReplError):
             found = read_volume(session.client.volume(volume))
-            if found.failover is not None and found.permit_wait is not None:
-                return Refused(refusal.what, found.why, found.next_step, code=refusal.code)
+            if found.get("failover") and found.get("alone"):
+                return Refused(refusal.what, found["why"], found["next"], code=refusal.code)
     return None
 
 
 def _report_successor(session: Session, volume: str) -> None:
     """Say whether a failover engine promotes the peer after this node's demotion."""
     found = read_volume(session.client.volume(volume))
-    if found.failover is None or not found.peers:
+    if found.get("failover") is None or not found["peers"]:
         return
-    peer, codes = found.peers[0], {blocker.code for blocker in found.failover.blockers}
-    name, again = one_line(peer.name), f"To serve it here again:  replctl promote {volume}"
-    if peer.role == "primary":
+    peer, codes = found["peers"][0], {blocker["code"] for blocker in failover_blockers(found)}
+    name, again = one_line(peer["name"]), f"To serve it here again:  replctl promote {volume}"
+    if peer["role"] == "primary":
         session.say(f"{name} is primary.")
     elif "PAUSED" in codes:
         session.say(f"Failover is paused, so {name} does not promote itself. {again}")
@@ -212,7 +213,8 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
 def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     """Return the statement that `--peer-dead` confirms. Raises NoSuchThing for an unknown node."""
     found = _known_volume(session, volume)
-    peers = {peer.name: peer for peer in (*found.peers, *found.removed_members)}
+    removed = [conform(PeerStatus, member) for member in found.get("removed_members", ())]
+    peers = {peer["name"]: peer for peer in (*found["peers"], *removed)}
     if peer_name not in peers:
         known = ", ".join(peers) or "none"
         raise NoSuchThing(
@@ -222,16 +224,16 @@ def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
             code="NO_SUCH_PEER",
         )
     # A peer that holds a promotion grant can be promoted without options, and would serve old data.
-    released = found.released or found.worker_silent
+    released = found.get("released") or is_worker_silent(found)
     lasting = ", and will not be promoted until the nodes have reconnected"
     statement = (
         f"You confirm: {peer_name} is down and acknowledged no write after contact was lost"
         f"{_time_of(peers[peer_name])}{lasting if released else ''}."
     )
-    if found.failover is None:
+    if (failover := found.get("failover")) is None:
         return statement
-    engine = one_line(found.failover.engine)
-    if {blocker.code for blocker in found.failover.blockers} & {"PEER_HAS_CLAIM", "RECORD_FOREIGN"}:
+    engine = one_line(failover["engine"])
+    if {blocker["code"] for blocker in failover["blockers"]} & {"PEER_HAS_CLAIM", "RECORD_FOREIGN"}:
         warning = f"But {engine} says that {peer_name} may have continued without this node."
     elif engine == "pacemaker":
         warning = f"If {peer_name} is only cut off and was not fenced, it may be serving {volume}."
@@ -240,27 +242,30 @@ def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     return f"{statement}\n{warning}"
 
 
-def _known_volume(session: Session, volume: str) -> Volume:
+def _known_volume(session: Session, volume: str) -> VolumeStatus:
     """Return the volume's status, waiting up to `WORKER_STATUS_TIMEOUT_S` for its worker.
 
     Right after the daemon starts, the worker has not reported yet. The operator would then confirm
     a statement that lacks the facts.
     """
     deadline_s = time.monotonic() + WORKER_STATUS_TIMEOUT_S
-    while (found := read_volume(session.client.volume(volume))).worker_silent:
+    while is_worker_silent(found := read_volume(session.client.volume(volume))):
         if time.monotonic() > deadline_s:
             break
         time.sleep(POLL_PAUSE_S)
     return found
 
 
-def _time_of(peer: Peer) -> str:
-    lost, before = _zoned(peer.contact_lost_time_s), _zoned(peer.contact_lost_before_s)
+def _time_of(peer: PeerStatus) -> str:
+    lost, before = (
+        _zoned(peer.get("contact_lost_time_s")),
+        _zoned(peer.get("contact_lost_before_s")),
+    )
     if lost:
         return f" at {lost}"
     if before:
         return f" (this node does not know when: before {before}, when it started)"
-    if peer.connection_state in ("connected", "split-brain", "refused"):
+    if peer["connection_state"] in ("connected", "split-brain", "refused"):
         return " (this node has contact with it now)"
     return " (this node does not know when)"
 
@@ -278,23 +283,23 @@ def _zoned(time_s: float | None) -> str:
 def _stake(session: Session, volume: str) -> str:
     """Return what a promotion by --lose-data may cost, as far as this node knows."""
     found = _known_volume(session, volume)
-    lines = [f"{volume} on this node: the replica is {found.disk_state}{_differences(found)}."]
-    if found.promotable is not None and found.promotable.reason:
-        lines.append(f"Why   {one_line(found.promotable.reason)}")
+    lines = [f"{volume} on this node: the replica is {found['disk_state']}{_differences(found)}."]
+    if found["promotable"]["reason"]:
+        lines.append(f"Why   {one_line(found['promotable']['reason'])}")
     lines.append("Writes that only another replica has are discarded on this node.")
     lines.append("If that replica returns, it is not overwritten until you choose which to keep.")
-    if found.released:
-        peers = ", ".join(one_line(peer.name) for peer in found.peers) or "the other node"
+    if found.get("released"):
+        peers = ", ".join(one_line(peer["name"]) for peer in found["peers"]) or "the other node"
         lines.append(
             f"Do not promote {peers} until the nodes have reconnected: nothing would prevent it."
         )
     return "\n".join(lines)
 
 
-def _differences(volume: Volume) -> str:
+def _differences(volume: VolumeStatus) -> str:
     parts = [
-        f"{units.format_size(peer.out_of_sync_bytes)} differ from {one_line(peer.name)}"
-        for peer in volume.peers
-        if peer.out_of_sync_bytes
+        f"{units.format_size(peer['out_of_sync_bytes'])} differ from {one_line(peer['name'])}"
+        for peer in volume["peers"]
+        if peer["out_of_sync_bytes"]
     ]
     return f" and {', '.join(parts)}" if parts else ""

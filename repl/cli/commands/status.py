@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from repl.api import health
-from repl.api.status import Node, read_node
+from repl.api.schema import NodeStatus
+from repl.api.status import read_node
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.cli.render.status import render_status, render_witness
@@ -80,13 +81,13 @@ def _check_options(check: bool, watch: bool, interval_s: float | None) -> None:
         raise click.UsageError("--interval must be 0.1 to 3600 seconds.")
 
 
-def _check(session: Session, node: Node) -> int:
+def _check(session: Session, node: NodeStatus) -> int:
     level, line = health.check_line(node)
     if session.as_json:
-        findings = {volume.name: health.judge_volume(volume) for volume in node.volumes}
+        findings = {volume["name"]: health.judge_volume(volume) for volume in node["volumes"]}
         session.object(
             {
-                "node": node.name,
+                "node": node["node"],
                 "level": level.name.lower(),
                 "exit_status": level.value,
                 "sentence": line,
@@ -103,9 +104,9 @@ def _report_witness(session: Session, witness: Witness, check: bool) -> int:
     is_usable = problem is None or problem["code"] not in ("VOTER_DOWN", "VOTER_BEHIND")
     if problem is None:
         sentence = f"the voter of this witness works for {' and '.join(witness.nodes)}."
-        finding = health.Finding(health.Level.OK, sentence)
+        finding = health.Finding(health.Level.OK, "none", sentence)
     else:
-        finding = health.Finding(health.Level.DEGRADED, f"{problem['why']}.")
+        finding = health.Finding(health.Level.DEGRADED, "node", f"{problem['why']}.")
     level, line = finding.level, f"{finding.level.name} {finding.sentence}"
     found: dict[str, Any] = {"node": name, "witness": True, "volumes": []}
     if check and session.as_json:

@@ -50,8 +50,8 @@ def start(session: Session, volume: str) -> None:
     Run it on either node. Both nodes forget their failures.
     """
     reply = act_on_services(session.client, volume, ServicesStart())
-    found = read_volume(reply.get("volume", {})).services
-    if found is not None and "running" in (found.state, found.peer_state):
+    found = read_volume(reply.get("volume")).get("services")
+    if found is not None and "running" in (found["state"], found["peer_state"]):
         session.done(reply, f"The services of {volume} are running.")
     else:
         session.done(reply, f"The services of {volume} will start where it becomes primary.")
@@ -71,7 +71,9 @@ def stop(session: Session, volume: str) -> None:
 
 def act_on_services(client: Client, volume: str, command: Command) -> dict[str, Any]:
     """Run a command that starts or stops services, and wait as long as they may take."""
-    found = read_volume(client.volume(volume)).services
+    found = read_volume(client.volume(volume)).get("services")
+    entries = found["entries"] if found else []
+    limits_s = sum(each["start_timeout_s"] + each["stop_timeout_s"] for each in entries)
     # A failed switch stops the services twice and starts them twice.
-    timeout_s = ACTION_TIMEOUT_S + (0 if found is None else 2 * found.timeouts_s)
+    timeout_s = ACTION_TIMEOUT_S + 2 * limits_s
     return client.run(command, volume, timeout_s)

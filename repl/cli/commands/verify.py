@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
+from repl.api.progress import percent
 from repl.cli import names, sizes
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import UNREACHABLE_GRACE_S, Duration
@@ -195,7 +196,7 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
         with ProgressLine(plain) as line:
             while (run := reply["verify"]["run"])["state"] == "running":
                 text = render.progress(run, reply["verify"]["differing_bytes"])
-                line.show(name, text, render.percent(run))
+                line.show(name, text, percent(run))
                 time.sleep(POLL_INTERVAL_S)
                 try:
                     reply, answered_s = session.client.run(VerifyShow(), name), time.monotonic()

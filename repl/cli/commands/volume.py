@@ -74,8 +74,10 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
 def _stake(session: Session, name: str) -> str:
     found = read_volume(session.client.volume(name))
     lines = [f"Everything in the backing of {name} on this node will be overwritten."]
-    if found.problem is not None:
-        lines.append(f"Why   {one_line(found.problem.what)}")
-    peers = ", ".join(f"{p.name} ({p.connection_state}, {p.disk_state})" for p in found.peers)
+    if found["problem"] is not None:
+        lines.append(f"Why   {one_line(found['problem']['what'])}")
+    peers = ", ".join(
+        f"{p['name']} ({p['connection_state']}, {p['disk_state']})" for p in found["peers"]
+    )
     lines.append(f"It is resynced from: {one_line(peers) or 'no node, this volume has no peer'}.")
     return "\n".join(lines)

@@ -16,7 +16,8 @@ import click
 from repl.api import health
 from repl.api.client import READ_TIMEOUT_S
 from repl.api.progress import describe, percent
-from repl.api.status import Volume, read_volume
+from repl.api.schema import VolumeStatus
+from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
 from repl.cli import names
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
@@ -74,7 +75,7 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
         volume = _wait(session, name, state, timeout_s, line)
     waited_s = round(time.monotonic() - started_s, 3)
     if session.as_json:
-        session.object({"volume": volume.name, "reached": state, "waited_s": waited_s})
+        session.object({"volume": volume["name"], "reached": state, "waited_s": waited_s})
     else:
         session.say(f"{name} is {_in_words(state)}.")
 
@@ -85,7 +86,7 @@ def _in_words(state: str) -> str:
 
 def _wait(
     session: Session, name: str, state: str, timeout_s: float | None, line: ProgressLine
-) -> Volume:
+) -> VolumeStatus:
     now_s = last_contact_s = time.monotonic()
     deadline_s = None if timeout_s is None else now_s + timeout_s
     outcome: Outcome | None = None
@@ -120,54 +121,51 @@ def _wait(
         )
 
 
-def judge(volume: Volume, state: str) -> Outcome:
+def judge(volume: VolumeStatus, state: str) -> Outcome:
     """Return whether `volume` is in `state`. Raises ReplError if it never can be."""
     finding = health.judge_volume(volume)
-    why, next_step = volume.why or f"{volume.name}: {finding.sentence}", volume.next_step
-    if volume.problem is not None:
-        return Outcome(False, volume.problem.what, volume.problem.next_step)
+    why, next_step = volume["why"] or f"{volume['name']}: {finding.sentence}", volume["next"]
+    if volume["problem"] is not None:
+        return Outcome(False, volume["problem"]["what"], volume["problem"]["next"])
     if state == "services":
         return _judge_services(volume)
-    promotable = volume.promotable
+    promotable = volume["promotable"]
     if state == "primary":
-        if promotable is not None and not volume.resume_pending:
-            next_step = promotable.next_step or f"replctl promote {volume.name}"
-        return Outcome(volume.role == "primary", f"its role is {volume.role}", next_step)
+        if not is_resuming(volume):
+            next_step = promotable["next"] or f"replctl promote {volume['name']}"
+        return Outcome(volume["role"] == "primary", f"its role is {volume['role']}", next_step)
     if state == "promotable":
-        if promotable is None:
-            return Outcome(False, "the daemon does not say whether it can be promoted", next_step)
-        return Outcome(promotable.ok, promotable.reason, promotable.next_step)
-    if not volume.peers:
+        why = promotable["reason"] or "the daemon does not say whether it can be promoted"
+        return Outcome(promotable["ok"], why, promotable["next"])
+    if not volume["peers"]:
         raise NoSuchThing(
-            f"{volume.name} has no peer, so it can never be {state}.",
+            f"{volume['name']} has no peer, so it can never be {state}.",
             "its configuration names no peer",
-            f"replctl status {volume.name}",
+            f"replctl status {volume['name']}",
             code="NO_SUCH_PEER",
         )
     if state == "connected":
-        return Outcome(
-            all(peer.connection_state == "connected" for peer in volume.peers), why, next_step
-        )
-    return Outcome(volume.is_in_sync, why, next_step)
+        return Outcome(all(map(is_connected, volume["peers"])), why, next_step)
+    return Outcome(is_in_sync(volume), why, next_step)
 
 
-def _judge_services(volume: Volume) -> Outcome:
-    if volume.services is None or not volume.services.entries:
+def _judge_services(volume: VolumeStatus) -> Outcome:
+    if (services := volume.get("services")) is None or not services["entries"]:
         raise Refused(
-            f"{volume.name} has no services on this node, so they can never run.",
+            f"{volume['name']} has no services on this node, so they can never run.",
             "its configuration has no `start` list",
-            f"replctl wait {volume.name} --for primary",
+            f"replctl wait {volume['name']} --for primary",
             code="NO_SERVICES",
         )
-    if volume.services.state == "running" and volume.serving:
+    if services["state"] == "running" and volume["serving"]:
         return Outcome(True)
-    if (blocker := health.services_blocker(volume)) is not None:
-        return Outcome(False, blocker.why, blocker.next_step)
-    return Outcome(False, f"they are {volume.services.state}, and its role is {volume.role}")
+    if trouble := health.services_trouble(volume):
+        return Outcome(False, *trouble)
+    return Outcome(False, f"they are {services['state']}, and its role is {volume['role']}")
 
 
-def _show_resync(line: ProgressLine, volume: Volume) -> None:
-    for peer in volume.peers:
-        if peer.resync is not None:
-            line.show(volume.name, describe(peer, peer.resync), percent(peer.resync))
+def _show_resync(line: ProgressLine, volume: VolumeStatus) -> None:
+    for peer in volume["peers"]:
+        if peer["resync"] is not None:
+            line.show(volume["name"], describe(peer, peer["resync"]), percent(peer["resync"]))
             return

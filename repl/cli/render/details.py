@@ -1,4 +1,4 @@
-"""The lines that `replctl status --verbose` adds. Any field of the status may be absent."""
+"""The lines that `replctl status --verbose` adds."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from repl.api.wording import Line
 
 def of_node(node: NodeStatus) -> Iterator[Line]:
     """Yield the daemon's version, its listeners, its watchdog and its voters."""
-    yield "Version", f"repld {node.get('version', 'unknown')}, {node.get('build', 'unknown')}"
-    if (nbd := node.get("nbd")) and (socket := nbd.get("socket")):
+    yield "Version", f"repld {node['version']}, {node['build']}"
+    if socket := node["nbd"]["socket"]:
         yield "Listens", f"[nbd] socket on {socket}"
-    for listener in node.get("listeners", ()):
-        yield "Listens", f"{listener.get('setting')} on {listener.get('address')}"
+    for listener in node["listeners"]:
+        yield "Listens", f"{listener['setting']} on {listener['address']}"
     if watchdog := node.get("watchdog"):
-        state = "armed" if watchdog.get("armed") else "not armed"
-        yield "Watchdog", f"{watchdog.get('device')}, {watchdog.get('timeout_s', 0):g} s, {state}"
+        state = "armed" if watchdog["armed"] else "not armed"
+        yield "Watchdog", f"{watchdog['device']}, {watchdog['timeout_s']:g} s, {state}"
     for voter in node.get("voters", ()):
-        state = "usable" if voter.get("usable") else voter.get("why") or "not usable"
-        endpoint = f"{voter.get('endpoint')}: "
+        state = "usable" if voter["usable"] else voter["why"] or "not usable"
+        endpoint = f"{voter['endpoint']}: "
         yield "Voter", endpoint + state.removeprefix(endpoint)
 
 
@@ -30,28 +30,28 @@ def of_volume(volume: VolumeStatus) -> Iterator[Line]:
     if not volume.get("forwarding"):  # Otherwise the summary lists them, with their routes.
         yield "Clients", _clients(volume)
     yield "Lineage", _generation(volume)
-    for peer in volume.get("peers", ()):
-        if (handshake := peer.get("last_handshake")) and handshake.get("sentence"):
-            yield "", f"last handshake with {peer.get('name')}: {handshake['sentence']}"
-    if pid := volume.get("worker_pid"):
+    for peer in volume["peers"]:
+        if (handshake := peer.get("last_handshake")) and handshake["sentence"]:
+            yield "", f"last handshake with {peer['name']}: {handshake['sentence']}"
+    if pid := volume["worker_pid"]:
         found = volume.get("disk_io")
-        disk_io = f", {found.get('cache')} I/O through {found.get('engine')}" if found else ""
+        disk_io = f", {found['cache']} I/O through {found['engine']}" if found else ""
         yield "Worker", f"pid {pid}{disk_io}"
 
 
 def _clients(volume: VolumeStatus) -> str:
-    count, names = volume.get("clients", 0), volume.get("client_names", [])
+    count, names = volume["clients"], volume["client_names"]
     unnamed = [f"{count - len(names)} more"] if count > len(names) else []
     return f"{count}: {', '.join([*names, *unnamed])}" if names else str(count or "none")
 
 
 def _generation(volume: VolumeStatus) -> str:
-    found = volume.get("generation")
-    if not found or not found.get("counter"):
+    found = volume["generation"]
+    if not found["counter"]:
         return "no generation"
     when = moment(found.get("made_at_s"))
     parts = (
-        f"generation {found['counter']} ({found.get('id', 'unknown')})",
+        f"generation {found['counter']} ({found['id']})",
         f"since {when}" if when else "",
         ": ".join(filter(None, (found.get("origin"), found.get("permit")))),
     )

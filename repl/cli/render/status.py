@@ -11,8 +11,8 @@ from typing import TextIO
 from repl.api import health, wording
 from repl.api.health import Finding, Level
 from repl.api.progress import describe, describe_verify, percent
-from repl.api.schema import NodeStatus, conform
-from repl.api.status import Node, Peer, Volume, read_node
+from repl.api.schema import PeerStatus, VolumeStatus
+from repl.api.status import has_diverged, is_connected, is_split_brain, read_node, unfinished_verify
 from repl.api.wording import Line
 from repl.cli.render import details, progress
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
@@ -39,26 +39,28 @@ def render_status(
     `activity` has further lines for each volume, by its name.
     """
     node, page = read_node(status), Page(stream)
-    fields = conform(NodeStatus, status) if verbose else None
-    _add_headline(page, node, health.judge_node(node))
-    names = [node.name, *(peer.name for volume in node.volumes for peer in volume.peers)]
+    _add_headline(page, node["node"], node["uptime_s"], health.judge_node(node))
+    names = [
+        node["node"],
+        *(peer["name"] for volume in node["volumes"] for peer in volume["peers"]),
+    ]
     cells = max([_LABEL_CELLS, *(n for n in map(len, names) if n <= _LABEL_CELLS_MAX)])
-    if fields is not None:
-        _add_lines(page, cells, details.of_node(fields))
+    if verbose:
+        _add_lines(page, cells, details.of_node(node))
     _add_lines(page, cells, wording.node_explanations(node))
-    volumes = list(enumerate(node.volumes))
+    volumes = node["volumes"]
     if worst_first:
-        volumes.sort(key=lambda pair: -health.judge_volume(pair[1]).level.value)
-    for index, volume in volumes:
+        volumes.sort(key=lambda volume: -health.judge_volume(volume).level.value)
+    for volume in volumes:
         page.add("")
         _add_title(page, volume)
-        _add_lines(page, cells, _replicas(node.name, volume))
+        _add_lines(page, cells, _replicas(node["node"], volume))
         _add_lines(page, cells, _progress(volume, page.is_unicode))
-        _add_lines(page, cells, [("Link", wording.link(peer)) for peer in volume.peers])
+        _add_lines(page, cells, [("Link", wording.link(peer)) for peer in volume["peers"]])
         _add_lines(page, cells, wording.summaries(volume))
-        if fields is not None:
-            _add_lines(page, cells, details.of_volume(fields["volumes"][index]))
-        _add_lines(page, cells, (activity or {}).get(volume.name, ()))
+        if verbose:
+            _add_lines(page, cells, details.of_volume(volume))
+        _add_lines(page, cells, (activity or {}).get(volume["name"], ()))
         _add_lines(page, cells, wording.explanations(volume))
     return page.text()
 
@@ -66,16 +68,16 @@ def render_status(
 def render_witness(name: str, verdict: Finding, lines: Iterable[Line], stream: TextIO) -> str:
     """Return the status of a witness as text."""
     page = Page(stream)
-    _add_headline(page, Node(name, ()), verdict)
+    _add_headline(page, name, 0, verdict)
     _add_lines(page, _LABEL_CELLS, lines)
     return page.text()
 
 
-def _add_headline(page: Page, node: Node, verdict: Finding) -> None:
+def _add_headline(page: Page, node: str, uptime_s: float, verdict: Finding) -> None:
     label, sentence = f" {verdict.level.name}  ", one_line(verdict.sentence)
-    right = f"node {one_line(node.name)}"
-    if node.uptime_s is not None:
-        right += f", up {units.describe_duration(node.uptime_s)}"
+    right = f"node {one_line(node)}"
+    if uptime_s:
+        right += f", up {units.describe_duration(uptime_s)}"
     gap = min(page.columns or COLUMNS, COLUMNS) - 1 - len(label + sentence + right)
     if gap >= 3:
         page.add(label, sentence + " " * gap + right, _COLOURS[verdict.level])
@@ -84,11 +86,11 @@ def _add_headline(page: Page, node: Node, verdict: Finding) -> None:
         page.add(" " * len(label), right)
 
 
-def _add_title(page: Page, volume: Volume) -> None:
-    size = "size unknown" if not volume.size_bytes else units.format_size(volume.size_bytes)
+def _add_title(page: Page, volume: VolumeStatus) -> None:
+    size = "size unknown" if not volume["size_bytes"] else units.format_size(volume["size_bytes"])
     level = health.judge_volume(volume).level
     colour = BOLD if level is Level.OK else _COLOURS[level]
-    page.add(f" {volume.name}  ", f"{size}, {wording.redundancy(volume)}", colour)
+    page.add(f" {volume['name']}  ", f"{size}, {wording.redundancy(volume)}", colour)
 
 
 def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
@@ -99,33 +101,32 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
         page.add(f"{_INDENT}{shown:{cells}}  ", text, BOLD if label == "Next" else "")
 
 
-def _replicas(node: str, volume: Volume) -> Iterable[Line]:
+def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
-    disk = "diverged" if wording.has_diverged(volume) else volume.disk_state
-    yield node, f"{volume.role:9}  {disk:12}  {wording.service(volume)}"
-    for peer in volume.peers:
-        disk = "diverged" if peer.is_split_brain else peer.disk_state
-        yield peer.name, f"{peer.role:9}  {disk:12}  {_peer_state(volume, peer)}"
+    disk = "diverged" if has_diverged(volume) else volume["disk_state"]
+    yield node, f"{volume['role']:9}  {disk:12}  {wording.service(volume)}"
+    for peer in volume["peers"]:
+        disk = "diverged" if is_split_brain(peer) else peer["disk_state"]
+        yield peer["name"], f"{peer['role']:9}  {disk:12}  {_peer_state(volume, peer)}"
 
 
-def _peer_state(volume: Volume, peer: Peer) -> str:
-    if peer.connection_state != "connected":
-        state = "split-brain" if peer.connection_state == "split-brain" else "not connected"
+def _peer_state(volume: VolumeStatus, peer: PeerStatus) -> str:
+    if not is_connected(peer):
+        state = "split-brain" if peer["connection_state"] == "split-brain" else "not connected"
     else:
         state = wording.peer_state(peer)
-    if peer.resync is None and (behind_bytes := wording.out_of_sync_bytes(volume, peer)):
+    if peer["resync"] is None and (behind_bytes := wording.out_of_sync_bytes(volume, peer)):
         return f"{state}, {units.format_size(behind_bytes)} out of sync"
     return state
 
 
-def _progress(volume: Volume, is_unicode: bool) -> Iterable[Line]:
-    for peer in volume.peers:
-        if peer.resync is not None:
-            way = {"sync-source": f"to {peer.name}", "sync-target": f"from {peer.name}"}
-            bar = progress.bar(percent(peer.resync), is_unicode)
-            yield "Resync", f"{bar}  {way.get(peer.replication_state, '')}"
-            yield "", describe(peer, peer.resync)
-    if (verify := volume.verify) is not None and verify.progress is not None:
-        label = "Repair" if verify.is_repair else "Verify"
-        yield label, progress.bar(percent(verify.progress), is_unicode)
-        yield "", describe_verify(verify)
+def _progress(volume: VolumeStatus, is_unicode: bool) -> Iterable[Line]:
+    for peer in volume["peers"]:
+        if peer["resync"] is not None:
+            way = {"sync-source": f"to {peer['name']}", "sync-target": f"from {peer['name']}"}
+            bar = progress.bar(percent(peer["resync"]), is_unicode)
+            yield "Resync", f"{bar}  {way.get(peer['replication_state'], '')}"
+            yield "", describe(peer, peer["resync"])
+    if run := unfinished_verify(volume):
+        yield run["kind"].capitalize(), progress.bar(percent(run), is_unicode)
+        yield "", describe_verify(run)

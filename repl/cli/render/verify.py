@@ -5,18 +5,13 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from repl.api.progress import percent
 from repl.api.schema import VerifyRunStatus
 from repl.vocabulary.sanitize import one_line
 from repl.vocabulary.units import describe_duration, format_rate, format_size
 
 #: The most ranges that are listed without --json.
 LISTED_RANGES = 20
-
-
-def percent(run: VerifyRunStatus) -> float:
-    """Return the percentage done. It is below 100 while the run goes on."""
-    total_bytes = run["done_bytes"] + run["remaining_bytes"]
-    return min(run["done_bytes"] * 1000 // max(total_bytes, 1), 999) / 10
 
 
 def progress(run: VerifyRunStatus, differing_bytes: int) -> str:

@@ -13,8 +13,14 @@ from typing import Final
 from repl.api import health, progress, wording
 from repl.api.commands import JsonObject
 from repl.api.health import Level
-from repl.api.schema import NodeStatus, VoterStatus
-from repl.api.status import UNKNOWN, Peer, Volume, read_node
+from repl.api.schema import UNKNOWN, NodeStatus, PeerStatus, VolumeStatus, VoterStatus
+from repl.api.status import (
+    has_diverged,
+    is_connected,
+    is_forwarding,
+    is_split_brain,
+    unfinished_verify,
+)
 from repl.vocabulary import units
 
 _DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
@@ -22,28 +28,33 @@ _DIVERGED: Final = {"disk": "diverged", "level": "critical"}
 _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 
 
-def view_of(status: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
+def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     """Return the view of a node. `events` are the ones to show, newest first."""
-    node = read_node(status)
     verdict = health.judge_node(node)
-    volumes = sorted(node.volumes, key=lambda volume: -health.judge_volume(volume).level.value)
+    volumes = sorted(node["volumes"], key=lambda volume: -health.judge_volume(volume).level.value)
     # The worst volume is explained under the verdict, and every other one in its own card.
     worst = next((v for v in volumes if health.judge_volume(v).level is not Level.OK), None)
     advice = list(wording.explanations(worst)) if worst is not None else []
-    if worst is not None and len(volumes) > 1 and not verdict.sentence.startswith(f"{worst.name}:"):
-        advice.insert(0, ("Volume", worst.name))
-    peer_names = dict.fromkeys(peer.name for volume in node.volumes for peer in volume.peers)
+    if (
+        worst is not None
+        and len(volumes) > 1
+        and not verdict.sentence.startswith(f"{worst['name']}:")
+    ):
+        advice.insert(0, ("Volume", worst["name"]))
+    peer_names = dict.fromkeys(
+        peer["name"] for volume in node["volumes"] for peer in volume["peers"]
+    )
     return {
-        "node": node.name,
-        "version": status["version"],
-        "build": status["build"],
-        "uptime": units.describe_duration(status["uptime_s"]),
+        "node": node["node"],
+        "version": node["version"],
+        "build": node["build"],
+        "uptime": units.describe_duration(node["uptime_s"]),
         "verdict": {"level": verdict.level.name.lower(), "sentence": verdict.sentence},
         "advice": [*advice, *wording.node_explanations(node)],
-        "here": _machine(node.name, [volume.role for volume in volumes]),
+        "here": _machine(node["node"], [volume["role"] for volume in volumes]),
         "links": [_link(name, volumes) for name in peer_names],
-        "witness": _witness(volumes, status.get("voters", [])),
-        "volumes": [_volume(node.name, volume, volume is worst) for volume in volumes],
+        "witness": _witness(volumes, node.get("voters", [])),
+        "volumes": [_volume(node["node"], volume, volume is worst) for volume in volumes],
         "events": [{key: event[key] for key in _EVENT_KEYS} for event in events],
     }
 
@@ -62,52 +73,52 @@ def _machine(name: str, roles: list[str]) -> JsonObject:
     return {"name": name, "words": words, "is_primary": "primary" in counts, "is_reachable": True}
 
 
-def _link(name: str, volumes: Sequence[Volume]) -> JsonObject:
+def _link(name: str, volumes: Sequence[VolumeStatus]) -> JsonObject:
     """Describe a peer, and the connections of all volumes to it as one link."""
-    peers = [peer for volume in volumes for peer in volume.peers if peer.name == name]
-    up = [peer for peer in peers if peer.connection_state == "connected"]
-    answering = [peer for peer in peers if peer in up or peer.connection_state == "split-brain"]
-    if any(peer.is_split_brain for peer in peers):
+    peers = [peer for volume in volumes for peer in volume["peers"] if peer["name"] == name]
+    up = [peer for peer in peers if is_connected(peer)]
+    answering = [peer for peer in peers if peer in up or peer["connection_state"] == "split-brain"]
+    if any(is_split_brain(peer) for peer in peers):
         state = _state("critical", "split-brain")
     elif not up:
-        is_refused = any(peer.connection_state == "refused" for peer in peers)
+        is_refused = any(peer["connection_state"] == "refused" for peer in peers)
         state = _state("degraded", "refused" if is_refused else "not connected")
     elif len(up) < len(peers):
         state = _state("degraded", f"{len(up)} of {len(peers)} connected")
-    elif any(peer.slow is not None for peer in up):
+    elif any(peer.get("slow_s") is not None for peer in up):
         state = _state("degraded", "slow")
     else:
         state = _state("ok", "connected")
-    machine = _machine(name, [peer.role for peer in answering])
+    machine = _machine(name, [peer["role"] for peer in answering])
     if not answering:
         machine |= {"words": "state unknown", "is_reachable": False}
     return {"peer": machine, "state": state, "detail": " · ".join(_link_facts(up))}
 
 
-def _link_facts(up: Sequence[Peer]) -> Iterator[str]:
-    if trips_s := [peer.round_trip_s for peer in up if peer.round_trip_s is not None]:
+def _link_facts(up: Sequence[PeerStatus]) -> Iterator[str]:
+    if trips_s := [trip_s for peer in up if (trip_s := peer.get("round_trip_s")) is not None]:
         yield f"{min(trips_s) * 1000:.1f} ms"
-    if up and up[0].is_encrypted is not None:
-        yield "encrypted" if up[0].is_encrypted else "not encrypted"
+    if up and "encrypted" in up[0]:
+        yield "encrypted" if up[0]["encrypted"] else "not encrypted"
 
 
-def _witness(volumes: Sequence[Volume], voters: Sequence[VoterStatus]) -> JsonObject:
+def _witness(volumes: Sequence[VolumeStatus], voters: Sequence[VoterStatus]) -> JsonObject:
     """Describe what breaks a tie between the nodes."""
-    failovers = [volume.failover for volume in volumes if volume.failover is not None]
+    failovers = [failover for volume in volumes if (failover := volume.get("failover"))]
     if voters:
         usable = sum(voter["usable"] for voter in voters)
         level = "degraded" if 2 * usable > len(voters) else "critical"
         words = f"{usable} of {len(voters)} etcd voters"
         state = _state("ok" if usable == len(voters) else level, words)
-    elif any(failover.engine == "pacemaker" for failover in failovers):
-        codes = {blocker.code for failover in failovers for blocker in failover.blockers}
+    elif any(failover["engine"] == "pacemaker" for failover in failovers):
+        codes = {blocker["code"] for failover in failovers for blocker in failover["blockers"]}
         if "ARBITER_UNREACHABLE" in codes:
             state = _state("degraded", "Pacemaker does not answer")
         else:
             state = _state("info", "Pacemaker decides")
-    elif volumes and not any(volume.peers for volume in volumes):
+    elif volumes and not any(volume["peers"] for volume in volumes):
         state = _state("info", "none; this node has no peer")
-    elif any(volume.problem is None for volume in volumes):
+    elif any(volume["problem"] is None for volume in volumes):
         state = _state("info", "none; an operator decides on a failover")
     else:
         state = _state("unknown", "unknown while no volume is open")
@@ -120,17 +131,17 @@ def _voter(voter: VoterStatus) -> JsonObject:
     return state | {"detail": voter["why"] or voter["endpoint"]}
 
 
-def _volume(node: str, volume: Volume, is_explained: bool) -> JsonObject:
+def _volume(node: str, volume: VolumeStatus, is_explained: bool) -> JsonObject:
     level = health.judge_volume(volume).level
-    size = units.format_size(volume.size_bytes) if volume.size_bytes else "size unknown"
-    own = _replica(node, volume.role, volume.disk_state, wording.service(volume))
-    if wording.has_diverged(volume):
+    size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
+    own = _replica(node, volume["role"], volume["disk_state"], wording.service(volume))
+    if has_diverged(volume):
         own |= _DIVERGED
     return {
-        "name": volume.name,
+        "name": volume["name"],
         "summary": f"{size} · {wording.redundancy(volume)}",
         "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
-        "replicas": [own, *(_peer_replica(volume, peer) for peer in volume.peers)],
+        "replicas": [own, *(_peer_replica(volume, peer) for peer in volume["peers"])],
         "progress": list(_progress(volume)),
         "facts": [
             *wording.summaries(volume),
@@ -145,25 +156,26 @@ def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
     return {"node": node, "role": role, "disk": disk, "level": level, "detail": detail}
 
 
-def _peer_replica(volume: Volume, peer: Peer) -> JsonObject:
-    if peer.is_split_brain:
-        return _replica(peer.name, peer.role, UNKNOWN, "") | _DIVERGED
-    if peer.connection_state == "connected":
-        return _replica(peer.name, peer.role, peer.disk_state, wording.peer_state(peer))
+def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
+    if is_split_brain(peer):
+        return _replica(peer["name"], peer["role"], UNKNOWN, "") | _DIVERGED
+    if is_connected(peer):
+        return _replica(peer["name"], peer["role"], peer["disk_state"], wording.peer_state(peer))
     behind_bytes = wording.out_of_sync_bytes(volume, peer)
     detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
-    return _replica(peer.name, UNKNOWN, UNKNOWN, detail)
+    return _replica(peer["name"], UNKNOWN, UNKNOWN, detail)
 
 
-def _progress(volume: Volume) -> Iterator[JsonObject]:
-    for peer in volume.peers:
-        if peer.resync is not None:
-            way = {"sync-source": "to", "sync-target": "from"}.get(peer.replication_state, "with")
-            described = progress.describe(peer, peer.resync)
-            yield _bar(f"Resync {way} {peer.name}", progress.percent(peer.resync), described)
-    if (verify := volume.verify) is not None and verify.progress is not None:
-        title = "Repair" if verify.is_repair else "Verify"
-        yield _bar(title, progress.percent(verify.progress), progress.describe_verify(verify))
+def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
+    for peer in volume["peers"]:
+        if peer["resync"] is not None:
+            way = {"sync-source": "to", "sync-target": "from"}.get(
+                peer["replication_state"], "with"
+            )
+            described = progress.describe(peer, peer["resync"])
+            yield _bar(f"Resync {way} {peer['name']}", progress.percent(peer["resync"]), described)
+    if run := unfinished_verify(volume):
+        yield _bar(run["kind"].capitalize(), progress.percent(run), progress.describe_verify(run))
 
 
 def _bar(title: str, percent: float, described: str) -> JsonObject:
@@ -171,9 +183,9 @@ def _bar(title: str, percent: float, described: str) -> JsonObject:
     return {"title": title, "percent": percent, "detail": " · ".join(described.split("   ")[1:])}
 
 
-def _why_idle(volume: Volume) -> str:
+def _why_idle(volume: VolumeStatus) -> str:
     """Return the words for a chart without values."""
-    primary = next((peer.name for peer in volume.peers if peer.role == "primary"), None)
-    if volume.serving or volume.is_forwarding or primary is None:
+    primary = next((peer["name"] for peer in volume["peers"] if peer["role"] == "primary"), None)
+    if volume["serving"] or is_forwarding(volume) or primary is None:
         return "No requests"
     return f"Clients use {primary}"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
-from repl.api.schema import BlockerStatus, VolumeStatus, VoterStatus
+from repl.api.schema import ProblemStatus, VolumeStatus, VoterStatus
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import RegisterRequest, RegisterResult
@@ -131,7 +131,7 @@ class EtcdArbiter:
         """Return the volume's status with the failover blockers that concern the voters."""
         if (failover := volume.get("failover")) is None:
             return volume
-        found: list[BlockerStatus] = [
+        found: list[ProblemStatus] = [
             {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
             for each in self._watch.blockers()
         ]

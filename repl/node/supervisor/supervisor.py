@@ -27,7 +27,6 @@ import repl
 from repl.api.declaration import Command
 from repl.api.health import judge_node, judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
-from repl.api.status import read_node, read_volume
 from repl.config.settings import Config
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
@@ -347,7 +346,7 @@ class Supervisor:
         }
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             status["voters"] = self._volumes.arbiter.voters()
-        return status | {"health": judge_node(read_node(status)).to_json()}
+        return status | {"health": judge_node(status).to_json()}
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
         """Add what the worker does not see, such as services and waiting clients, then health."""
@@ -364,7 +363,7 @@ class Supervisor:
         if (nbd := self._nbd_listener) is not None:
             held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)
             volume = with_waiting_clients(volume, run, held, is_retried)
-        return volume | {"health": judge_volume(read_volume(volume)).to_json()}
+        return volume | {"health": judge_volume(volume).to_json()}
 
     def _event_counts(self) -> EventCounts:
         by_severity: Counter[str] = Counter()

@@ -6,7 +6,7 @@ import pytest
 
 from repl.api.health import Level, judge_volume
 from repl.api.placeholders import unanswered_volume
-from repl.api.schema import VolumeStatus, conform
+from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_volume
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
@@ -42,7 +42,7 @@ def test_status_says_where_requests_go_and_why_they_wait(
     tmp_path, changed, primary, stalled, level, words
 ):
     volume = recorded.forwarding(**changed)
-    assert conform(VolumeStatus, volume) == volume
+    assert recorded.fits(VolumeStatus, volume)
     volume |= {"export": {"serving": False, "primary": primary}}
     volume |= {"nbd": {"stalled_clients": stalled}}
     volume = with_waiting_clients(volume, tmp_path, held=0, is_retrying=False)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from repl.api.schema import NodeStatus, conform
+from repl.api.schema import NodeStatus
 from tests.cli import recorded
 from tests.cli.recorded import GIB
 
@@ -51,7 +51,7 @@ def of_node(**fields: Any) -> dict[str, Any]:
     ],
 )
 def test_state_is_shown_and_judged(daemon, replctl, monkeypatch, status, verdict, shown) -> None:
-    assert conform(NodeStatus, status) == status, "the example must fit the schema"
+    assert recorded.fits(NodeStatus, status), "the example must fit the schema"
     daemon.serve_status(status)
     assert replctl("status", "--check").exit_status == verdict
     out = replctl("status").out

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from repl.api.progress import describe, percent
-from repl.api.status import Peer, Resync, read_volume
+from repl.api.schema import PeerStatus, ResyncStatus
+from repl.api.status import read_volume
 from repl.cli.render import progress
 from tests.cli import recorded
 
@@ -18,11 +19,11 @@ ANY_NUMBER = st.one_of(
 )
 
 
-def resyncing_peer(**fields: Any) -> tuple[Peer, Resync]:
+def resyncing_peer(**fields: Any) -> tuple[PeerStatus, ResyncStatus]:
     """Return the peer of a volume whose `resync` has `fields`, as the command line reads it."""
-    peer = read_volume(recorded.resyncing(**fields)).peers[0]
-    assert peer.resync is not None
-    return peer, peer.resync
+    peer = read_volume(recorded.resyncing(**fields))["peers"][0]
+    assert peer["resync"] is not None
+    return peer, peer["resync"]
 
 
 @given(
@@ -78,6 +79,6 @@ def test_words_of_progress(fields: dict[str, Any], words: str) -> None:
 def test_paused_resync_says_so() -> None:
     fields = recorded.resyncing()
     fields["peers"][0]["replication_state"] = "paused"
-    peer = read_volume(fields).peers[0]
-    assert peer.resync is not None
-    assert describe(peer, peer.resync).endswith("left   paused")
+    peer = read_volume(fields)["peers"][0]
+    assert peer["resync"] is not None
+    assert describe(peer, peer["resync"]).endswith("left   paused")

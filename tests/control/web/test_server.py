@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 import uvloop
 
+from repl.api.status import read_node
 from repl.config.monitoring import web_context
 from repl.config.resolver import Endpoint
 from repl.control.web import connections, server
@@ -48,7 +49,7 @@ class Served:
 
     def _status(self):
         self.builds += 1
-        return recorded.status(*self.volumes) | {"uptime_s": 1.0}
+        return read_node(recorded.status(*self.volumes))
 
     def _emit(self, code, _text):
         self.emitted.append(code)

@@ -2,12 +2,13 @@
 
 import pytest
 
+from repl.api.status import read_node
 from repl.control.web.view import view_of
 from tests.cli import recorded
 
 
 def view(*volumes, **node):
-    return view_of(recorded.status(*volumes) | {"uptime_s": 5.0} | node, [])
+    return view_of(read_node(recorded.status(*volumes) | node), [])
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ def test_status_names_each_blocker_and_its_node(ready, lines, node, expected):
 def test_a_blocked_takeover_is_critical_unless_the_peer_has_continued(ready, lines, level, advice):
     ready.play(*lines.split(";"), "run 9s")
     status = ready.world.beta.core.status()
-    assert judge_volume(read_volume(status)).level is level
+    assert judge_volume(read_volume(status | {"worker_pid": 1})).level is level
     assert advice in status["next"].partition("--peer-dead")[0]
 
 

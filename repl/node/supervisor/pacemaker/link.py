@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, PacemakerRequest, PacemakerView
 from repl.node.supervisor.lifecycle import Lifecycle
@@ -212,7 +212,7 @@ class PacemakerLink:
         """Return the volume's status with the failover blockers that concern the cluster."""
         if (failover := volume.get("failover")) is None:
             return volume
-        found: list[BlockerStatus] = [
+        found: list[ProblemStatus] = [
             {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
             for each in self._blockers(volume["name"])
         ]

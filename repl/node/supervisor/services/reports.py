@@ -10,7 +10,7 @@ from typing import Final, TypedDict, cast
 
 from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
-from repl.api.schema import BlockerStatus, ServicesStatus
+from repl.api.schema import ProblemStatus, ServicesStatus
 from repl.core.model.fitness import Ailment
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
@@ -83,11 +83,11 @@ def read_report(fields: Message) -> Report:
 
 def hand_mounts(
     runner: Runner, site: Site, peer: str, theirs: Report | None
-) -> list[BlockerStatus]:
+) -> list[ProblemStatus]:
     """Return the blockers for the mounts on either node that a failover would leave behind."""
     places = {site.node: _hand_mount(runner, site), peer: theirs["mounted"] if theirs else ""}
     found = [mount_stays(site.volume, node, point) for node, point in places.items() if point]
-    return cast(list[BlockerStatus], escaped_strings(found))
+    return cast(list[ProblemStatus], escaped_strings(found))
 
 
 def _hand_mount(runner: Runner, site: Site) -> str:
@@ -138,7 +138,7 @@ def status_of(
             }
             for service in runner.services
         ],
-        "blockers": cast(list[BlockerStatus], blockers),
+        "blockers": cast(list[ProblemStatus], blockers),
     }
     return cast(ServicesStatus, escaped_strings(status))
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from repl.api.commands import Demote, Promote
-from repl.api.schema import AilmentStatus, VolumeStatus
+from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.api.status import clients_that_hold
 from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
@@ -199,7 +199,7 @@ class Switch:
         finally:
             self._worker.watchers.remove(on_status)
 
-    def _own_sickness(self, status: VolumeStatus) -> AilmentStatus | None:
+    def _own_sickness(self, status: VolumeStatus) -> ProblemStatus | None:
         return _ailment(status, self._site.node, frozenset({DISK_STUCK, DISK_FULL}))
 
     async def _check_peer(self) -> None:
@@ -436,7 +436,7 @@ class Switch:
             await self._worker.ask_volume()
 
 
-def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> AilmentStatus | None:
+def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> ProblemStatus | None:
     ailments = status["fitness"]["ailments"] if "fitness" in status else []
     return next((each for each in ailments if each["node"] == node and each["code"] in codes), None)
 

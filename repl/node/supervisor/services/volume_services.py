@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from repl.api import commands
-from repl.api.schema import BlockerStatus, VolumeStatus
+from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
 from repl.node.clock import volume_now_s
@@ -139,7 +139,7 @@ class VolumeServices:
             own = status["blockers"] if status is not None else []
             # The core lists some of them as ailments.
             listed = {(each["node"], each["code"]) for each in own}
-            blockers: list[BlockerStatus] = [
+            blockers: list[ProblemStatus] = [
                 each for each in failover["blockers"] if (each["node"], each["code"]) not in listed
             ]
             blockers += own

@@ -7,12 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from repl.api.schema import (
-    ClientStatus,
-    ClosedClientsStatus,
-    ForwardingRefusalStatus,
-    ForwardingStatus,
-)
+from repl.api.schema import ClientStatus, ClosedClientsStatus, ForwardingStatus, ProblemStatus
 from repl.core.forwarding.effects import Reason
 from repl.core.forwarding.gateway import Route
 from repl.core.forwarding.view import peer_hello
@@ -102,7 +97,7 @@ class Report:
         text = f"closed the clients {', '.join(names[:8])}: {why}"
         self._emit("CLIENTS_CLOSED", text, reason=reason.value, clients=len(names))
 
-    def refusal(self) -> ForwardingRefusalStatus | None:
+    def refusal(self) -> ProblemStatus | None:
         """Return why the peer takes no forwarded requests, or None if it may."""
         peer, name, data_path = self._peer, self._name, self._backend.data_path
         hello = None if data_path is None else peer_hello(data_path.volume)
