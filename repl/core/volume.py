@@ -121,7 +121,7 @@ class Volume:
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
         is_few_and_dated = is_few and trust is Trust.DATED
-        state.record = state.record.open(boot_id, state.peers)
+        state.change_record(state.record.open(boot_id, state.peers))
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers.values():
@@ -135,7 +135,7 @@ class Volume:
         if trust is Trust.REFUTED:
             is_only = state.record.alone and not state.record.inconsistent
             assert not is_only, "the only replica is the operator's to judge"
-            state.record = state.record.invalidate().become_secondary()
+            state.change_record(state.record.invalidate().become_secondary())
         state.commits.request(self._opened, with_maps=True)
 
     def _opened(self) -> None:
@@ -313,7 +313,7 @@ class Volume:
         if state.failed:
             return
         state.emit("DISK_FAILED", f"the local replica failed: {reason}", reason=reason)
-        state.record = state.record.mark_failed()
+        state.change_record(state.record.mark_failed())
         self.parts.roles.disk_failed()
         state.outbox.abandon_clients = state.is_primary
         self._writes.remove_mark()  # an unmarked generation can yield to a healthy replica
@@ -544,7 +544,7 @@ class Volume:
             self._writes.mark_unwritten()
             # A connection's logs become dirty bits only when it ends.
             exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
-            state.record = state.record.close(resume=resume, exact_peers=exact)
+            state.change_record(state.record.close(resume=resume, exact_peers=exact))
             state.commits.request(then, with_maps=True)
 
     # What the data path reads. It must not modify the results.

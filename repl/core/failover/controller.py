@@ -257,8 +257,7 @@ class Failover:
         is_member_left_behind = not (record.alone or record.outdated or record.inconsistent)
         if has_moved_on and is_cut_off and is_steady and is_member_left_behind:
             volume.cancel_resume()
-            volume.record = record.mark_outdated()
-            volume.commits.request()
+            volume.change_record(record.mark_outdated())
 
     def on_checked(self) -> None:
         pass

@@ -43,8 +43,7 @@ class ManagedFailover(Failover):
         self._first_attempt_s = self._last_attempt_s = -math.inf
         if inherited is None and volume.resume_pending:
             # Pacemaker expects a resource that it has just started to be unpromoted.
-            volume.cancel_resume()
-            volume.record = volume.record.become_secondary()
+            volume.give_up_stored_role()
 
     @property
     def takeover_wait_s(self) -> float:

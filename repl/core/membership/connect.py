@@ -296,7 +296,7 @@ class Session:
         events.decided(peer, decision)
         token = identity.record_handshake(peer, decision, theirs)
         if decision.action not in identity.UNRECORDED:
-            volume.record = volume.record.fix_size()
+            volume.change_record(volume.record.fix_size())
             self._growth.on_peer_size(peer, theirs.size_bytes)
         body = {"action": decision.action.value, "rule": decision.rule, "token": token}
         volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))

@@ -80,8 +80,7 @@ def take_grant(peer: Peer, fields: Fields) -> bool:
     if fields.number("grants") != record.generation.id or not peer.is_member:
         return False
     if not record.holds_release:
-        volume.record = record.take_grant()
-        volume.commits.request()
+        volume.change_record(record.take_grant())
     return True
 
 
@@ -94,5 +93,4 @@ def on_hello(peer: Peer) -> None:
         withdrawal.successor = peer.name
         is_steady = not (volume.is_changing_role or volume.is_changing_generation)
         if is_steady and not (record.alone or record.outdated or record.inconsistent):
-            volume.record = record.mark_outdated()  # so that `--peer-dead` cannot promote it
-            volume.commits.request()
+            volume.change_record(record.mark_outdated())  # so `--peer-dead` cannot promote it

@@ -269,7 +269,7 @@ class FullResync:
             peer.drop("this replica needs a full resync")
         volume.cancel_resume()
         keep_version(volume, Cause.FULL_RESYNC)
-        volume.record = volume.record.invalidate()
+        volume.change_record(volume.record.invalidate())
         text = (
             f"a full resync compares the replica on {volume.node} with {peer_name}'s; "
             "blocks that differ are overwritten"

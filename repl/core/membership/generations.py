@@ -244,7 +244,7 @@ class Generations:
         if peer.phase is Phase.JOINING:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
             volume.intents.clear_suspects()
-            volume.record = volume.record.confirm_join()
+            volume.change_record(volume.record.confirm_join())
             volume.commits.empty(MapName.DIRTY, peer.name)
             volume.commits.empty(MapName.REMAINING)
             self._writes.on_recovery_ended(peer)
@@ -282,7 +282,7 @@ class Generations:
         first = Generation(
             1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
         )
-        volume.record = volume.record.create(volume.random_id(), first)
+        volume.change_record(volume.record.create(volume.random_id(), first))
 
     # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 
@@ -322,7 +322,7 @@ class Generations:
             # A takeover (`Origin.ALONE`) is `answered` from the start. The old primary can no
             # longer claim, so this node must be able to resume even if nothing was written.
             self._extend(members, me, origin, permit, origin is Origin.ALONE)
-        volume.record = volume.record.become_primary()
+        volume.change_record(volume.record.become_primary())
         if origin is Origin.DATA_LOST:
             self._accept_data_loss()
         for peer in staying:
@@ -332,7 +332,7 @@ class Generations:
     def _accept_data_loss(self) -> None:
         """Declare this replica authoritative for `--lose-data`, and void every bitmap base."""
         volume = self._volume
-        volume.record = volume.record.accept_data_loss()
+        volume.change_record(volume.record.accept_data_loss())
         volume.commits.empty(MapName.REMAINING)
         for peer in volume.peers.values():
             volume.set_base(peer.name, 0)
@@ -388,7 +388,7 @@ class Generations:
             # others. A peer that has all of such a generation then does not look merely older, and
             # is not overwritten without an operator's decision.
             grown = (newest, *grown[1 + record.lacking :])
-        volume.record = volume.record.start_generation(grown)
+        volume.change_record(volume.record.start_generation(grown))
 
     def _end(self, then: Step = lambda: None) -> None:
         """Finish the change, call `then`, and resume the handshakes that waited.

@@ -70,7 +70,7 @@ class Handover:
     def _take_over(self, peer: Peer) -> None:
         volume, record = self._volume, self._volume.record
         if not record.released or grant_winner(record, peer.node_id) == record.node_id:
-            volume.record = volume.record.take_grant()
+            volume.change_record(volume.record.take_grant())
         stored = peer.on_this_connection(lambda: peer.send(Type.LEAVE_STORED))
         volume.commits.request(lambda: volume.syncs.request(stored))
         if volume.role_task is Task.COMPARING:

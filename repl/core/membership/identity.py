@@ -148,8 +148,7 @@ def may_still_report(peer: Peer, since_s: float) -> bool:
 def void_grant(volume: VolumeState) -> None:
     """Void our promotion grant, because the peer may have acknowledged writes alone since."""
     if volume.record.holds_release:
-        volume.record = volume.record.void_grant()
-        volume.commits.request()
+        volume.change_record(volume.record.void_grant())
 
 
 def mark_superseded(volume: VolumeState) -> None:
@@ -169,19 +168,7 @@ def _mark_restored(volume: VolumeState) -> None:
     The disks predate the peer's newest generation, so the role and rights in the record are stale.
     """
     volume.cancel_resume()
-    volume.record = volume.record.mark_outdated()
-    volume.commits.request()
-
-
-def _clear_stored_role(volume: VolumeState) -> None:
-    """Clear the stored primary role of a superseded node when no automatic resolution exists.
-
-    Otherwise the node could be restarted later, out of the peer's reach, and resume as primary.
-    """
-    volume.cancel_resume()
-    if volume.record.is_primary:
-        volume.record = volume.record.become_secondary()
-        volume.commits.request()
+    volume.change_record(volume.record.mark_outdated())
 
 
 def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
@@ -201,7 +188,8 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
             if relation in _PEER_IS_NEWER:
                 void_grant(volume)
                 if not volume.is_primary:
-                    _clear_stored_role(volume)
+                    # Otherwise it could be restarted out of the peer's reach, and resume.
+                    volume.give_up_stored_role()
                 volume.set_superseded(
                     suggests_restore(decision) or decision.action is Action.SPLIT_BRAIN
                 )
@@ -230,7 +218,7 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     # Our promotion grant is void if the peer may have continued without us. A fresh replica cannot
     # have done so.
     if record.holds_release and not theirs.fresh:
-        volume.record = volume.record.void_grant()
+        volume.change_record(volume.record.void_grant())
     return token
 
 
@@ -258,7 +246,6 @@ def _record_contact(peer: Peer) -> None:
     known = peer.volume.record.peer(peer.name)
     if known.contact_lost_s:
         peer.volume.update_peer(replace(known, contact_lost_s=0))
-        peer.volume.commits.request()
 
 
 def on_disconnected(peer: Peer) -> None:
@@ -309,13 +296,9 @@ def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
     volume = peer.volume
     known = volume.record.peer(peer.name)
     if token and token not in known.tokens:
-        known = replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT])
-    released = volume.record.released and (action in UNRECORDED or bool(removed_members(volume)))
-    if known is not volume.record.peer(peer.name) or released != volume.record.released:
-        volume.update_peer(known)
-        if released != volume.record.released:
-            volume.record = volume.record.end_handover()
-        volume.commits.request()
+        volume.update_peer(replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT]))
+    if volume.record.released and action not in UNRECORDED and not removed_members(volume):
+        volume.change_record(volume.record.end_handover())
 
 
 def _choose_token(peer: Peer, mine: tuple[int, ...], theirs: Hello) -> int:

@@ -190,7 +190,7 @@ class Resizing:
             volume.emit("REPLICA_RESIZED", text, size_bytes=size_bytes, before_bytes=before_bytes)
             then(granted(""))
 
-        volume.record = volume.record.resize(size_bytes)
+        volume.change_record(volume.record.resize(size_bytes))
         volume.commits.request(stored)
 
 

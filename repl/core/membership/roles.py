@@ -148,9 +148,7 @@ class Roles:
         if volume.role_task is Task.ASKING:
             self._refuse_own(f"{peer.name} asked at the same time and has the lower node id")
         volume.agree_to_promotion(None if fields.flag("resume") else peer)
-        volume.cancel_resume()
-        if volume.record.is_primary:
-            volume.record = volume.record.become_secondary()
+        volume.give_up_stored_role()
         yes = {"number": number, "agree": True, "reason": ""}
         agree = peer.on_this_connection(lambda: peer.send_control(Type.PROMOTE_ANSWER, yes))
         volume.commits.when_stored(volume.record, agree)
@@ -268,9 +266,7 @@ class Roles:
         """
         volume = self._volume
         if not volume.is_primary and volume.role_task is None:
-            volume.cancel_resume()
-            if volume.record.is_primary:
-                volume.record = volume.record.become_secondary()
+            volume.give_up_stored_role()
             volume.commits.request(lambda: volume.answer(number, granted("it was not primary")))
             return
         if volume.is_changing_role or (volume.full and volume.is_changing_generation):
@@ -326,7 +322,7 @@ class Roles:
             return
         self._step = None
         self._checkpoints.clear_all()
-        volume.record = volume.record.become_secondary()
+        volume.change_record(volume.record.become_secondary())
         volume.commits.request(self._during(lambda: self._stepped_down(then)), with_maps=True)
 
     def _stepped_down(self, then: Callable[[], None]) -> None:
@@ -353,7 +349,7 @@ class Roles:
         self._writes.abandon()
         self._become_secondary()
         self._writes.thaw("demoting")
-        volume.record = volume.record.become_secondary()
+        volume.change_record(volume.record.become_secondary())
         volume.cancel_resume()
         volume.commits.request(with_maps=True)
         for peer in volume.peers.values():
@@ -367,7 +363,7 @@ class Roles:
         """
         volume, number, self._number = self._volume, self._number, 0
         self.step_down("its disk is unfit, and its peer is to serve")
-        volume.record = volume.record.give_grant(outdated=False)
+        volume.change_record(volume.record.give_grant(outdated=False))
         send_grant()
         volume.answer(number, granted("it has stepped down without its disk"))
 
@@ -444,7 +440,7 @@ class Roles:
         """
         volume = self._volume
         behind_primary = peer.peer_status.get("role") == "primary"
-        volume.record = volume.record.give_grant(outdated=behind_primary)
+        volume.change_record(volume.record.give_grant(outdated=behind_primary))
         body = {"outdated": behind_primary, "compares": compares}
         if volume.resume_pending and volume.arbiter_id:
             body["resumes"] = True

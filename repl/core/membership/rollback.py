@@ -48,7 +48,7 @@ def roll_back(peer: Peer) -> None:
     if not lineage.within(mine.lineage, ancestor.id, known.base_from, known.base_to):
         remaining.mark_all()
     index = [entry.id for entry in mine.lineage].index(ancestor.id)
-    volume.record = volume.record.roll_back(mine.lineage[index:], theirs.lineage[0].id)
+    volume.change_record(volume.record.roll_back(mine.lineage[index:], theirs.lineage[0].id))
 
 
 def _fork_point(peer: Peer) -> Generation:

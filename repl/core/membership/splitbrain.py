@@ -318,7 +318,7 @@ class SplitBrain:
             self._lose_race()
         self._go(Step.AGREED)
         volume.cancel_resume()
-        volume.record = volume.record.mark_outdated()
+        volume.change_record(volume.record.mark_outdated())
 
         def agree() -> None:
             self._send_answer(number, granted(f"{volume.node} agrees to discard its changes"))
@@ -403,7 +403,7 @@ class SplitBrain:
         volume, discarded_id = self._volume, self._their_generation
         self._go(Step.KEEPING)
         older = [known for known in volume.record.discarded if known != discarded_id]
-        volume.record = volume.record.win_split_brain((discarded_id, *older)[:DISCARDED_KEPT])
+        volume.change_record(volume.record.win_split_brain((discarded_id, *older)[:DISCARDED_KEPT]))
         volume.commits.request(self._stored)
 
     def _stored(self) -> None:

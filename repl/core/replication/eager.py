@@ -28,7 +28,7 @@ class Eagerness:
         if volume.record.is_eager:
             self.check()
         elif volume.established_members() and self._suits(EAGER_BYTES_MAX // 2):
-            volume.record = volume.record.set_eager(True)
+            volume.change_record(volume.record.set_eager(True))
             volume.commits.request(self._on_stored)
 
     def _suits(self, bytes_max: int) -> bool:
@@ -55,5 +55,5 @@ class Eagerness:
             if peer.connection_number == connection and peer.acked_seq < seq:
                 return
         if volume.commits.stored.is_eager:
-            volume.record = volume.record.set_eager(False)
+            volume.change_record(volume.record.set_eager(False))
             volume.commits.request(with_maps=True)

@@ -705,7 +705,7 @@ class ClientWrites:
         if self._volume.unconfirmed_peers:
             return  # `reply_to_waiting` retries after the revalidation
         if not record.generation.answered:
-            self._volume.record = self._volume.record.set_answered(True)
+            self._volume.change_record(self._volume.record.set_answered(True))
             self.marked_ahead = record.generation.id
         self._volume.commits.request(self._answer)
 
@@ -730,7 +730,7 @@ class ClientWrites:
         if marked and marked == record.generation.id:
             self.marked_ahead = 0
             self.mark_removals_pending += 1
-            volume.record = volume.record.set_answered(False)
+            volume.change_record(volume.record.set_answered(False))
             volume.commits.request(self._mark_removed)
 
     def _mark_removed(self) -> None:

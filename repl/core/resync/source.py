@@ -184,7 +184,7 @@ class Source:
         self._answered = True
         if self._form is Form.AS_RESYNC:
             # The target has stored that it is inconsistent, so this is the best replica left.
-            volume.record = volume.record.finish_crash_recovery()
+            volume.change_record(volume.record.finish_crash_recovery())
         peer.trust_newest_only()
         volume.commits.when_stored(volume.record, peer.on_this_connection(self._begin))
 
@@ -538,7 +538,7 @@ class Source:
 
     def _end_crash_recovery(self) -> None:
         peer, volume = self._peer, self._volume
-        volume.record = volume.record.finish_crash_recovery()
+        volume.change_record(volume.record.finish_crash_recovery())
         volume.intents.clear_suspects()
         volume.commits.empty(MapName.DIRTY, peer.name)
         volume.commits.empty(MapName.REMAINING)

@@ -68,7 +68,7 @@ class Target:
         if not settle and source_generation:
             # The replica is inconsistent from now on, and that must be durable before any frame is
             # applied. At first contact START names no generation: both replicas are new and equal.
-            volume.record = volume.record.become_target(source_generation)
+            volume.change_record(volume.record.become_target(source_generation))
         volume.commits.request(self._ready, with_maps=True)
 
     def _ready(self) -> None:
@@ -92,7 +92,7 @@ class Target:
         if self._peer.phase is not Phase.TARGET or not self._settling:
             raise PeerError("SETTLED: no crash-recovery resync is running")
         volume, name = self._volume, self._peer.name
-        volume.record = volume.record.finish_crash_recovery()
+        volume.change_record(volume.record.finish_crash_recovery())
         volume.commits.empty(MapName.REMAINING)
         self._receiver.hold()
         volume.intents.clear_suspects()
@@ -115,13 +115,13 @@ class Target:
         if entries[0].id != volume.commits.generation_id:
             volume.cancel_resume()
         if volume.record.node_id not in entries[0].members:
-            volume.record = volume.record.follow_source(entries[0].id)
+            volume.change_record(volume.record.follow_source(entries[0].id))
             volume.commits.request(self._noted)
             return
         # Our LEAVE may have crossed this announcement on the wire. Keep `released` set, because the
         # peer will still act on that LEAVE.
         released = volume.record.released and volume.is_handing_over
-        volume.record = volume.record.join(volume_id, entries, released=released)
+        volume.change_record(volume.record.join(volume_id, entries, released=released))
         if peer.phase is Phase.TARGET:
             # By the join rule, the source announces this only when all it sent is durable here.
             volume.intents.clear_suspects()

@@ -257,10 +257,20 @@ class VolumeState:
         self.served_bytes = self.size_bytes
         self.outbox.changed = True
 
+    def change_record(self, record: VolumeRecord) -> None:
+        """Take the result of one of the record's transitions, and request a commit of it.
+
+        This is the only way to change the record. The change takes effect in memory at once. The
+        commit begins at the end of the turn, so the caller can add bitmaps or a callback to it.
+        """
+        if record is not self.record:
+            self.record = record
+            self.commits.request()
+
     def update_peer(self, known: PeerRecord) -> None:
         """Replace one peer's record in memory. An equal record causes no superblock write."""
         if known != self.record.peer(known.name):
-            self.record = self.record.with_peer(known)
+            self.change_record(self.record.with_peer(known))
 
     def set_base(self, peer: str, generation_id: int) -> None:
         """Set the base of the peer's dirty bitmap to a generation that the peer has stored.
@@ -464,6 +474,12 @@ class VolumeState:
     def cancel_resume(self) -> None:
         """Stop waiting to resume the primary role."""
         self.resume_pending = False
+
+    def give_up_stored_role(self) -> None:
+        """Do not resume the primary role, now or after a restart."""
+        self.cancel_resume()
+        if self.record.is_primary:
+            self.change_record(self.record.become_secondary())
 
     # Peers.
 
@@ -802,7 +818,6 @@ class Peer:
         known = volume.record.peer(self.name)
         if len(known.tokens) > 1:
             volume.update_peer(replace(known, tokens=known.tokens[:1]))
-            volume.commits.request()
 
     # The stream to the peer.
 

@@ -626,7 +626,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "keep-a-release-after-contact",
         "record_handshake",
-        "volume.record = volume.record.void_grant()",
+        "volume.change_record(volume.record.void_grant())",
         "pass",
         Rule.TWO_PRIMARIES,
         Rule.KEPT,
