@@ -73,7 +73,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),
         "serving": serving,
-        "frozen": serving and (volume.frozen or volume.reads_wait or bool(volume.full)),
+        "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
         "repaired_sectors": volume.sectors.status(),
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,

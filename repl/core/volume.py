@@ -92,8 +92,9 @@ class Volume:
             discarded_id=discarded_id,
             arbiter_id=policy.arbiter_id,
             lease_s=policy.lease_s if uses_lease else 0.0,
+            wide_intents=wide_intents,
+            trust=trust,
         )
-        self.state.wide_intents = self.state.intents.may_widen = wide_intents
         self.parts = Parts(self.state, provider or Manual(), policy, arming)
         self._timers = Timers(self.parts)
         self._writes = self.parts.writes
@@ -116,7 +117,7 @@ class Volume:
 
     def _open(self, boot_id: str, trust: Trust) -> None:
         state = self.state
-        was_eager, state.trust = state.record.is_eager, trust
+        was_eager = state.record.is_eager
         # A few blocks that are rewritten all the time make the right disk dated too. That must not
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX

@@ -405,7 +405,8 @@ class Scenario:
                 f"{node.name} {volume.state.role_text} {volume.state.disk_state_text}"
                 f" {session.phase.value} ({rule})"
                 f" changes={volume.state.generation_change} task={volume.state.role_task}"
-                f" pending={volume.parts.writes.pending} freezes={sorted(volume.state._freezes)}"
+                f" pending={volume.parts.writes.pending}"
+                f" freezes={sorted(volume.parts.writes._freezes)}"
                 f" blockers={failover.blockers(node)}"
             )
         return "; ".join(parts)

@@ -81,8 +81,9 @@ class Lease:
             self._renew(peer)
         givers = [peer for peer in volume.members() if self._needs(peer)]
         ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)
-        waited = volume.reads_wait
-        volume.set_lease(ends_s)
+        waited, volume.reads_wait = volume.reads_wait, volume.now > ends_s
+        volume.lease_ends_s = math.inf if volume.reads_wait else ends_s
+        volume.outbox.changed |= waited != volume.reads_wait
         if waited and not volume.reads_wait:
             self._writes.on_lease_renewed()
 

@@ -74,7 +74,7 @@ class Examination:
         """Take the end of the running probe."""
         assert self._probing_since_s is not None, "no probe runs"
         if not error and self._probing_since_s == self._synced_s:
-            self._volume.on_disk_proven(self._probing_since_s)
+            self._volume.disk_proven_s = self._probing_since_s
         self._probing_since_s, self._probe_error = None, error
         self._update()
 
@@ -101,7 +101,8 @@ class Examination:
             slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
             report = Report(report.ailments, wait_s, slow_s)
         self._emit_changes(volume.fitness, report)
-        volume.set_fitness(report, "" if trouble is None else trouble.why)
+        volume.outbox.changed |= report.ailments != volume.fitness.ailments
+        volume.fitness, volume.disk_trouble = report, "" if trouble is None else trouble.why
         for peer in volume.peers.values():
             news, sent = (peer.connection_number, report), self._sent.get(peer.name)
             has_news = news != sent and (volume.is_watched or bool(ailments) or sent is not None)

@@ -146,7 +146,7 @@ class GivingWay:
         assert heir.node_id in stored.generation.members, "withdrawal rule: the peer is no member"
         self._announce(heir)
         volume.hooks.on_withdrawing()
-        volume.begin_withdrawal(Withdrawal(stored.generation.id, volume.now, by))
+        volume.withdrawal = Withdrawal(stored.generation.id, volume.now, by)
         # A peer without a connection gets the grant in answer to its next HELLO.
         self._roles.withdraw(
             partial(dismissal.dismiss, heir) if heir.is_established else lambda: None
@@ -160,7 +160,8 @@ class GivingWay:
         is_settled = bool(withdrawal.successor) or volume.now - withdrawal.since_s > OFFER_S
         is_forced = volume.is_primary or volume.record.generation.id != withdrawal.generation_id
         if is_forced or (is_settled and not (volume.disk_trouble or volume.full)):
-            volume.end_withdrawal()
+            volume.withdrawal = None
+            volume.outbox.changed = True
             volume.hooks.on_handshakes_unblocked()
 
     # Commands.

@@ -226,7 +226,6 @@ class FullResync:
         elif peer.phase is Phase.ESTABLISHED and self._volume.agreed_to is None:
             self._step = _Step.ASKED
             self._leave_connection = peer.connection_number
-            self._volume.hand_over_for_comparison()
             self._roles.send_leave(peer, compares=True)
         elif self._volume.now >= self._until_s:
             self._refuse("a crash-recovery resync of this replica is still running")

@@ -106,8 +106,8 @@ class Generations:
         it, or if the peer or the arbiter `agreed`. This node must be primary, with no other change
         in progress.
         """
-        assert self._volume.is_primary and not self._volume.is_changing_generation
-        self._volume.begin_generation_change(ChangeKind.LOSE)
+        assert self._volume.is_primary
+        self._begin(ChangeKind.LOSE)
         for peer in lost:
             peer.drop("this node continues without it")
         self._volume.note("warning", f"continuing without {', '.join(s.name for s in lost)}")
@@ -127,8 +127,8 @@ class Generations:
         # Check this only now, because the clients that were waiting at the start may have been
         # disconnected since. Also, no write is acknowledged while this node is still checking
         # whether it was superseded during a process pause.
-        waits = (
-            any(peer.awaited_by(Waiter.WRITE) for peer in absent) and not volume.unconfirmed_peers
+        waits = not volume.unconfirmed_peers and any(
+            self._writes.has_client_waiting(peer, Waiter.WRITE) for peer in absent
         )
         answered = agreed or waits
         self._extend(members, volume.record.node_id, Origin.ALONE, permit, answered)
@@ -166,10 +166,10 @@ class Generations:
             return  # an operator must first confirm, by promoting, that no newer replica is left
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
-        volume.begin_generation_change(ChangeKind.JOIN)
+        self._begin(ChangeKind.JOIN)
         self._joining = peer
         peer.move(Phase.JOINING)
-        volume.freeze("joining")
+        self._writes.freeze("joining")
         self._step = self._join_drained
 
     def _join_drained(self) -> None:
@@ -255,7 +255,7 @@ class Generations:
 
     def _first_contact(self, peer: Peer) -> None:
         volume = self._volume
-        volume.begin_generation_change(ChangeKind.CREATE)
+        self._begin(ChangeKind.CREATE)
         peer.move(Phase.JOINING)
         members = tuple(sorted({volume.record.node_id, peer.node_id}))
         self._create(members, primary=0, origin=Origin.FIRST_CONTACT, answered=False)
@@ -266,8 +266,8 @@ class Generations:
 
     def adopt(self, then: Step) -> None:
         """Create the first generation with this node as its only member, then call `then`."""
-        assert self._volume.record.fresh and not self._volume.is_changing_generation
-        self._volume.begin_generation_change(ChangeKind.CREATE)
+        assert self._volume.record.fresh
+        self._begin(ChangeKind.CREATE)
         self._sync(lambda: self._adopt_synced(then))
 
     def _adopt_synced(self, then: Step) -> None:
@@ -291,8 +291,7 @@ class Generations:
 
         `asked` is the peer that agreed to the promotion, if any.
         """
-        assert not self._volume.is_changing_generation
-        self._volume.begin_generation_change(ChangeKind.PROMOTE)
+        self._begin(ChangeKind.PROMOTE)
         self._sync(lambda: self._promote_synced(origin, permit, then, asked))
 
     def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
@@ -351,6 +350,10 @@ class Generations:
 
     # Shared steps.
 
+    def _begin(self, kind: ChangeKind) -> None:
+        assert not self._volume.is_changing_generation, "one generation change runs at a time"
+        self._volume.generation_change = kind
+
     def _sync(self, then: Step) -> None:
         """Sync the local disk before a generation is created (the sync-first rule)."""
         self._syncs_before = self._volume.syncs.ended
@@ -396,7 +399,7 @@ class Generations:
         `then` runs first because it may make this node primary, which changes how a handshake is
         decided.
         """
-        self._volume.end_generation_change()
+        self._volume.generation_change = None
         self._step = None
         self._joining = None
         then()

@@ -153,7 +153,7 @@ def void_grant(volume: VolumeState) -> None:
 
 def mark_superseded(volume: VolumeState) -> None:
     """Note that the peer is primary or continued without us, though no handshake completed."""
-    volume.set_superseded(True)
+    volume.superseded = True
     void_grant(volume)
 
 
@@ -180,8 +180,8 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     record = volume.record
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
-    volume.set_superseded(decision.action in AWAITED and theirs.is_primary)
-    volume.count_handshake()
+    volume.superseded = decision.action in AWAITED and theirs.is_primary
+    volume.handshakes_decided += 1
     if decision.action in UNRECORDED:
         if not (theirs.fresh or record.fresh):
             relation = relate(record.lineage, theirs.lineage)
@@ -190,7 +190,7 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
                 if not volume.is_primary:
                     # Otherwise it could be restarted out of the peer's reach, and resume.
                     volume.give_up_stored_role()
-                volume.set_superseded(
+                volume.superseded = (
                     suggests_restore(decision) or decision.action is Action.SPLIT_BRAIN
                 )
             older = relation is Relation.ANCESTOR and not theirs.inconsistent

@@ -137,11 +137,11 @@ class Permits:
         """Return the permit if dropping the member cannot lead to two primaries, else ""."""
         volume = self._volume
         demotes = volume.role_task in (Task.DEMOTING, Task.LEAVING)
-        has_stopped_serving = demotes and (volume.replies_suppressed or self._writes.drained)
+        has_stopped_serving = demotes and (self._writes.replies_suppressed or self._writes.drained)
         # With a lease, the member may be overdue although no write waits. A primary that can still
         # reply to any request must ask, because it needs neither lease nor ACK without the member.
         must_ask = bool(volume.lease_s) and not has_stopped_serving
-        if not must_ask and not peer.awaited_by(Waiter.WRITE, Waiter.FLUSH):
+        if not must_ask and not self._writes.has_client_waiting(peer, Waiter.WRITE, Waiter.FLUSH):
             return f"{peer.name} did not answer, and no write is acknowledged by this"
         if peer.source is not None and peer.source.target_is_inconsistent:
             return f"{peer.name} has stored that its replica is inconsistent"
@@ -151,7 +151,7 @@ class Permits:
         volume = self._volume
         self.question = question
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
-        volume.freeze(_FREEZE)
+        self._writes.freeze(_FREEZE)
         volume.emit(
             "FROZEN",
             f"{volume.name} is frozen: {question.peer} did not answer, and no operator has "

@@ -97,8 +97,8 @@ class ProcessPause:
             self._back_at_s = self._unconfirmed_since_s = volume.now
             self._follows_long_pause = pause_s >= SHORT_PAUSE_S
         for peer in to_confirm:
-            volume.await_confirmation(peer, peer.ping() if peer.connected else 0)
-        volume.freeze(_FREEZE)
+            volume.unconfirmed_peers[peer.name] = peer.ping() if peer.connected else 0
+        self._writes.freeze(_FREEZE)
         names = ", ".join(volume.unconfirmed_peers)
         if pause_s > LONG_PAUSE_S:
             text = f"this node did not run for {pause_s:.1f} s: clients wait to hear from {names}"
@@ -111,7 +111,7 @@ class ProcessPause:
             return
         if peer.phase in (Phase.HANDSHAKE, Phase.IDLE):
             # The peer is alive but may have been promoted. Only a completed handshake shows that.
-            self._volume.await_confirmation(peer, 0)
+            self._volume.unconfirmed_peers[peer.name] = 0
         else:
             self._confirm(peer)
 
@@ -125,14 +125,14 @@ class ProcessPause:
             self._confirm(peer)
 
     def _confirm(self, peer: Peer) -> None:
-        self._volume.confirm_peer(peer)
+        del self._volume.unconfirmed_peers[peer.name]
         if not self._volume.unconfirmed_peers:
             self._proceed()
 
     def connection_ended(self, peer: Peer) -> None:
         """Require a handshake from an unconfirmed peer whose ping can no longer be answered."""
         if peer.name in self._volume.unconfirmed_peers:
-            self._volume.await_confirmation(peer, 0)
+            self._volume.unconfirmed_peers[peer.name] = 0
 
     def tick(self) -> None:
         """Stop waiting after `meeting_s`, the time that two reachable nodes need to reconnect."""
@@ -157,7 +157,7 @@ class ProcessPause:
     def end_revalidation(self) -> None:
         """End the revalidation, because it timed out or this node is no longer primary."""
         if self._volume.unconfirmed_peers:
-            self._volume.clear_unconfirmed_peers()
+            self._volume.unconfirmed_peers.clear()
             self._proceed()
 
     def _proceed(self) -> None:

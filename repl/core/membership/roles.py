@@ -122,7 +122,7 @@ class Roles:
         self._start_promotion(Origin.ALONE, permit, None)
 
     def _ask(self, peer: Peer, *, resume: bool) -> None:
-        self._volume.begin_role_task(Task.ASKING)
+        self._begin(Task.ASKING)
         self._asked = peer
         self._ask_number += 1
         peer.live.unagreed_since_s = self._volume.now
@@ -201,12 +201,11 @@ class Roles:
 
     def _start_promotion(self, origin: Origin, permit: str, asked: Peer | None) -> None:
         volume = self._volume
+        self._begin(Task.PROMOTING)
         joining = any(peer.phase is Phase.JOINING for peer in volume.peers.values())
         if volume.is_changing_generation or joining:
             self._step = lambda: self._start_promotion(origin, permit, asked)
-            volume.begin_role_task(Task.PROMOTING)
             return
-        volume.begin_role_task(Task.PROMOTING)
         self._step = None
         self._generations.promote(origin, permit, self._during(self._promoted), asked)
 
@@ -291,8 +290,8 @@ class Roles:
 
     def _begin_demotion(self, task: Task, drop_clients: bool, then: Callable[[], None]) -> None:
         volume = self._volume
-        volume.begin_role_task(task)
-        volume.freeze("demoting")
+        self._begin(task)
+        self._writes.freeze("demoting")
         if drop_clients:
             volume.outbox.abandon_clients = True
             self._writes.suppress_replies()
@@ -331,7 +330,7 @@ class Roles:
         # Requests that arrived after the drain had no effect. Drop them without a reply.
         volume.outbox.abandon_clients = True
         self._writes.drop_held()
-        volume.allow_replies()
+        self._writes.allow_replies()
         self._writes.thaw("demoting")
         then()
 
@@ -394,7 +393,7 @@ class Roles:
         elif volume.failed:
             volume.commits.request(self._left)
         else:
-            volume.begin_role_task(Task.LEAVING)
+            self._begin(Task.LEAVING)
             volume.syncs.request(self._during(self._hand_over))
 
     def _demoted_for_stop(self) -> None:
@@ -439,6 +438,7 @@ class Roles:
         `compares` is true if the reason is a full comparison of this replica rather than a stop.
         """
         volume = self._volume
+        volume.is_handing_over |= compares
         behind_primary = peer.peer_status.get("role") == "primary"
         volume.change_record(volume.record.give_grant(outdated=behind_primary))
         body = {"outdated": behind_primary, "compares": compares}
@@ -479,7 +479,7 @@ class Roles:
         `end_full_resync`.
         """
         assert not self._volume.is_changing_role and not self._volume.is_primary
-        self._volume.begin_role_task(Task.COMPARING)
+        self._begin(Task.COMPARING)
         self._number = number
         self._on_comparison_stored = on_leave_stored
         self._step = poll
@@ -491,6 +491,13 @@ class Roles:
         return number
 
     # Shared.
+
+    def _begin(self, task: Task) -> None:
+        """Begin a procedure. Only a promotion has two stages, and may retry the second."""
+        volume = self._volume
+        goes_on = task is Task.PROMOTING and volume.role_task in (Task.ASKING, Task.PROMOTING)
+        assert volume.role_task is None or goes_on, "one role change runs at a time"
+        volume.role_task, volume.is_handing_over = task, task is Task.LEAVING
 
     def _become_primary(self) -> None:
         """Switch to the primary role. The role and its generation must already be stored."""
@@ -546,7 +553,7 @@ class Roles:
 
     def _end(self) -> None:
         self._ended += 1
-        self._volume.end_role_task()
+        self._volume.role_task, self._volume.is_handing_over = None, False
         self._step = None
         self._asked = None
         self._granted = None

@@ -38,7 +38,7 @@ class Eagerness:
 
     def _on_stored(self) -> None:
         volume = self._volume
-        volume.set_eager(volume.record.is_eager and volume.commits.stored.is_eager)
+        volume.is_eager = volume.record.is_eager and volume.commits.stored.is_eager
 
     def check(self) -> None:
         """End eager writing if too much is marked. Call it before a commit takes new intents."""
@@ -48,7 +48,7 @@ class Eagerness:
         if volume.is_eager:
             if self._suits(EAGER_BYTES_MAX):
                 return
-            volume.set_eager(False)
+            volume.is_eager = False
             self._last_frames = {p.name: (p.connection_number, p.sent_seq) for p in peers}
         for peer in peers:
             connection, seq = self._last_frames.get(peer.name, (0, 0))

@@ -135,6 +135,10 @@ class ClientWrites:
         #: The number of the last admitted write. Each hot region records that of its last write.
         self.number = 0
         self.ranges = Ranges()
+        #: The reasons for which new requests are held.
+        self._freezes: set[str] = set()
+        #: All clients were disconnected. Their requests in flight finish, but get no reply.
+        self.replies_suppressed = False
         #: Requests that arrived during a freeze, in arrival order: (method, arguments).
         self._held: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
         #: Reads and flushes that wait for the read lease: (method, request).
@@ -168,6 +172,11 @@ class ClientWrites:
         self.mark_removals_pending = 0
 
     @property
+    def frozen(self) -> bool:
+        """Whether new requests wait."""
+        return not self._volume.is_primary or bool(self._freezes or self._volume.failed)
+
+    @property
     def drained(self) -> bool:
         """Whether no request is in flight. Requests held by a freeze have not begun."""
         waiting = self.slots.waiting or self.has_blocked_write
@@ -178,6 +187,10 @@ class ClientWrites:
     def has_blocked_write(self) -> bool:
         """Whether a write waits for an overlapping write or reservation."""
         return any(isinstance(entry, Write) for entry in self._blocked)
+
+    def has_client_waiting(self, peer: Peer, *waiters: Waiter) -> bool:
+        """Return whether a reply waits for this absent member; see `Peer.awaited_by`."""
+        return not self.replies_suppressed and peer.awaited_by(*waiters)
 
     def applying(self, start: int, end: int) -> bool:
         """Return whether a launched write into start..end has yet to reach the local backing."""
@@ -225,7 +238,7 @@ class ClientWrites:
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write of `length` > 0 bytes inside the volume."""
-        if self._volume.frozen:
+        if self.frozen:
             self._held.append((self.write, (op, kind, offset, length, fua)))
             return
         write = Write(op, kind, offset, length, fua)
@@ -237,7 +250,7 @@ class ClientWrites:
     def read(self, op: Op) -> None:
         """Accept a read. It is performed once the volume is thawed and has its read lease."""
         volume = self._volume
-        if volume.frozen:
+        if self.frozen:
             self._held.append((self.read, (op,)))
         elif volume.reads_wait:
             self._awaiting_lease.append((self.read, op))
@@ -258,7 +271,7 @@ class ClientWrites:
 
     def flush(self, op: Op) -> None:
         """Accept a flush. Its reply waits until all writes acknowledged before it are durable."""
-        if self._volume.frozen:
+        if self.frozen:
             self._held.append((self.flush, (op,)))
         elif self._volume.reads_wait:
             # A flush with nothing to sync asks no member. It would not cover a successor's writes.
@@ -295,14 +308,18 @@ class ClientWrites:
             else:
                 self.refuse(op)
 
+    def freeze(self, reason: str) -> None:
+        """Hold new requests until `thaw` is called with the same `reason`."""
+        self._freezes.add(reason)
+
     def thaw(self, reason: str) -> None:
         """Lift the freeze for `reason`. Held requests continue when no freeze is left."""
-        self._volume.lift_freeze(reason)
+        self._freezes.discard(reason)
         self.release_held()
 
     def release_held(self) -> None:
         """Resubmit the requests held by a freeze, in arrival order, while the volume is thawed."""
-        while self._held and not self._volume.frozen:
+        while self._held and not self.frozen:
             method, arguments = self._held.popleft()
             method(*arguments)
 
@@ -311,10 +328,14 @@ class ClientWrites:
 
         A generation that is created only to finish those requests is then never marked `answered`.
         """
-        self._volume.suppress_replies()
+        self.replies_suppressed = True
         self._volume.outbox.forget += self._unacknowledged
         self._unacknowledged.clear()
         self.remove_mark()
+
+    def allow_replies(self) -> None:
+        """End `suppress_replies`. No request of the closed clients may be left."""
+        self.replies_suppressed = False
 
     def drop_held(self) -> None:
         """Drop the requests that have not begun, because their clients were closed."""
@@ -339,8 +360,10 @@ class ClientWrites:
             peer.forget_waiters()
         self.mark_unwritten()
         # Writes that the local disk is still working on are released later, in `disk_done`.
-        volume.abandon_writes(op for op, write in self._applying.items() if write.is_issued)
-        volume.abandon_writes(self._surveyed)
+        volume.abandoned_writes.update(
+            op for op, write in self._applying.items() if write.is_issued
+        )
+        volume.abandoned_writes.update(self._surveyed)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
         waiting = (*self.slots.waiting, *self._blocked)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
@@ -354,7 +377,7 @@ class ClientWrites:
         self.slots.clear()
         self._unacknowledged.clear()
         self._flushes.clear()
-        volume.allow_replies()
+        self.allow_replies()
         self._epoch += 1
 
     def reserve(self, reservation: Reservation) -> None:
@@ -382,7 +405,7 @@ class ClientWrites:
         if write is None:
             volume = self._volume
             if op in volume.abandoned_writes:
-                volume.end_abandoned_writes([op])
+                volume.abandoned_writes.remove(op)
                 volume.outbox.forget.append(op)
                 if not volume.abandoned_writes:
                     volume.hooks.on_handshakes_unblocked()
@@ -464,7 +487,7 @@ class ClientWrites:
 
     def never_done(self, ops: list[Op]) -> None:
         """Release abandoned writes that were never submitted to the local disk."""
-        self._volume.end_abandoned_writes(ops)
+        self._volume.abandoned_writes.difference_update(ops)
         self._volume.outbox.forget += ops
 
     def one_done(self, write: Write) -> None:
@@ -655,7 +678,7 @@ class ClientWrites:
 
     def reply(self, op: Op, waiter: Waiter = Waiter.WRITE) -> None:
         """Reply to a finished request, now or as soon as `_may_acknowledge` allows it."""
-        if self._volume.replies_suppressed:
+        if self.replies_suppressed:
             self._volume.outbox.forget.append(op)
             return
         if self._may_acknowledge() or (waiter is Waiter.FLUSH and self._set_is_stored()):

@@ -1,8 +1,9 @@
 """The state that the parts of the core share: `VolumeState`, and a `Peer` for each peer.
 
-The state holds no part of the core. Any part may read it. A flag that several parts use changes
-only through a method, and the volume record only through one of its named transitions. The few
-calls from a lower layer to a higher one go through `Hooks`.
+The state holds no part of the core. Any part may read a field, but only the module in the "Owner"
+line above it may change it. If several parts cause changes of a field, its class is the owner, and
+has a method for each transition. The few calls from a lower layer to a higher one go through
+`Hooks`.
 
 `VolumeState` and `Peer` refer to each other, which is why they share this module. A "member" is a
 node in the in-sync set. The rules that comments name are in `docs/internals/replication.md`.
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -133,110 +134,135 @@ class VolumeState:
         discarded_id: int,
         arbiter_id: str,
         lease_s: float,
+        wide_intents: bool,
+        trust: Trust,
     ) -> None:
+        # Owner: none. These are never replaced. The objects among them have their own operations.
         self.name = name
         self.node = node
-        #: The replica's stored size.
-        self.size_bytes = record.size_bytes
-        #: The size that clients get. It lags behind `size_bytes` until every member has grown.
-        self.served_bytes = record.size_bytes
         self.random_id = random_id
-        self.now = now_s
-        self.wall_clock_s = self.opened_wall_s = wall_clock_s
-        self.timeouts = timeouts
-        self.outbox = Outbox()
-
-        #: The volume record in memory. `commits.stored` is the durable one.
-        self.record = record
+        self.opened_wall_s = wall_clock_s
+        #: The node id of the replica that an operator has just discarded in favour of the peer's.
+        self.discarded_id = discarded_id
+        #: Whether this node allows wide regions of write intents, and long recoveries.
+        self.wide_intents = wide_intents
+        #: The id of this node's arbiter; empty for manual failover.
+        self.arbiter_id = arbiter_id
+        #: The read lease that this node gives and expects; 0 if it uses none.
+        self.lease_s = lease_s
         self.maps = maps
         self.intents = Intents(maps.intents)
+        self.intents.may_widen = wide_intents
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)
         self.pins = self.commits.pins
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
-        self._chunk_number = 0
+        self.sectors = Sectors(self)
+        self.disk = DiskWatch(now_s)
 
+        # Owner: volume.py
+        self.now = now_s
+        self.wall_clock_s = wall_clock_s
+        #: The effects of the current turn. Every part adds to it.
+        self.outbox = Outbox()
+        self.timeouts = timeouts
+        #: The export's clients, as last reported by the data path. Shown here and on the peer;
+        #: a clean stop also checks whether there are any.
+        self.client_names: list[str] = []
+        #: Whether this node has a gateway (`export = "any"`). Its hello says so.
+        self.forwards = False
+
+        # Owner: state/volume_state.py
+        #: The volume record in memory. `commits.stored` is the durable one.
+        self.record = record
+        #: The replica's stored size.
+        self.size_bytes = record.size_bytes
+        #: The size that clients get. It lags behind `size_bytes` until every member has grown.
+        self.served_bytes = record.size_bytes
         #: Why the local replica failed. Empty while it is healthy.
         self.failed = ""
         #: Describes the write that found the backing's filesystem full. Empty while none is
         #: waiting.
         self.full = ""
-        self.sectors = Sectors(self)
-        self.disk = DiskWatch(now_s)
-        #: This node's ailments, as its peers are told them.
-        self.fitness = Report()
-        #: Why the disks are stuck or fail their probes. Empty while they work.
-        self.disk_trouble = ""
-        #: When the last probe that has succeeded began.
-        self.disk_proven_s = -math.inf
-        self.withdrawal: Withdrawal | None = None
-        #: The room in this node's undo area; None until the caller has reported it.
-        self.undo_room: Room | None = None
-        #: The node id of the replica that an operator has just discarded in favour of the peer's.
-        self.discarded_id = discarded_id
-        #: Whether this node has a gateway (`export = "any"`). Its hello says so.
-        self.forwards = False
-        #: Whether this node can verify and repair. Its hello says so.
-        self.verifies = False
-        #: Whether this node allows wide regions of write intents, and long recoveries.
-        self.wide_intents = True
-        #: What the check at the start has shown of the backing, until the replicas are in sync.
-        self.trust = Trust.PROVEN
-        #: The differences that a verify has listed. No resync overwrites them unasked.
-        self.listed: Differences = ()
-
-        #: The export's clients, as last reported by the data path. Shown here and on the peer;
-        #: a clean stop also checks whether there are any.
-        self.client_names: list[str] = []
-        self._freezes: set[str] = set()
-        #: All clients were disconnected. Their requests in flight finish, but get no reply.
-        self.replies_suppressed = False
-        #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
-        #: because such a write could overwrite data from the peer.
-        self.abandoned_writes: set[Op] = set()
-
         self.is_primary = False
-        #: Whether local writes start without a receipt; see `Eagerness`.
-        self.is_eager = False
-        #: The generation change in progress. Hellos and further changes wait until it ends.
-        self.generation_change: ChangeKind | None = None
-        #: The role change in progress.
-        self.role_task: Task | None = None
         #: The peer whose promotion this node agreed to, until its new generation arrives.
         self.agreed_to: Peer | None = None
-        self._hands_over_for_comparison = False
         was_primary = record.is_primary and not (record.fresh or record.inconsistent)
         #: This node was primary when it crashed or was stopped with clients, and waits to resume.
         self.resume_pending = was_primary and record.generation.primary == record.node_id
-
-        #: Peers that a primary has not confirmed since a process pause. While there are any, it
-        #: must not reply to clients or remove a member from the set. Maps the peer's name to the
-        #: number of the ping whose reply confirms it, or to 0 if only a handshake can.
-        self.unconfirmed_peers: dict[str, int] = {}
-        #: A peer reported a newer generation, and no rollback or resync has resolved that yet.
-        self.superseded = False
-        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
-        #: another.
-        self.handshakes_decided = 0
         #: When this process started, or came back from its last long pause.
         self.running_since_s = now_s
         #: The current generation at that time. Any later one was made since, and is not stale.
         self.generation_at_start = self.commits.generation_id
         #: Whether this node has had contact with a peer (`Peer.in_contact`) since that time.
         self.had_contact = False
+        self._chunk_number = 0
+        self.peers: dict[str, Peer] = {}
+        for peer_name in maps.dirty:
+            self.peers[peer_name] = Peer(self, peer_name)
 
-        #: The id of this node's arbiter; empty for manual failover.
-        self.arbiter_id = arbiter_id
-        #: The read lease that this node gives and expects; 0 if it uses none.
-        self.lease_s = lease_s
+        # Owner: state/undo.py
+        #: The room in this node's undo area; None until the caller has reported it.
+        self.undo_room: Room | None = None
+
+        # Owner: replication/writes.py
+        #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
+        #: because such a write could overwrite data from the peer.
+        self.abandoned_writes: set[Op] = set()
+
+        # Owner: replication/eager.py
+        #: Whether local writes start without a receipt.
+        self.is_eager = False
+
+        # Owner: verify/verification.py
+        #: Whether this node can verify and repair. Its hello says so.
+        self.verifies = False
+        #: The differences that a verify has listed. No resync overwrites them unasked.
+        self.listed: Differences = ()
+
+        # Owner: membership/connect.py
+        #: What the check at the start has shown of the backing, until the replicas are in sync.
+        self.trust = trust
+
+        # Owner: membership/identity.py
+        #: A peer reported a newer generation, and no rollback or resync has resolved that yet.
+        self.superseded = False
+        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
+        #: another.
+        self.handshakes_decided = 0
+
+        # Owner: membership/generations.py
+        #: The generation change in progress. Hellos and further changes wait until it ends.
+        self.generation_change: ChangeKind | None = None
+
+        # Owner: membership/roles.py
+        #: The role change in progress.
+        self.role_task: Task | None = None
+        #: The peer was told, or is about to be told, to continue without this replica.
+        self.is_handing_over = False
+
+        # Owner: membership/process_pause.py
+        #: Peers that a primary has not confirmed since a process pause. While there are any, it
+        #: must not reply to clients or remove a member from the set. Maps the peer's name to the
+        #: number of the ping whose reply confirms it, or to 0 if only a handshake can.
+        self.unconfirmed_peers: dict[str, int] = {}
+
+        # Owner: failover/lease.py
         #: When `Lease` must look again. Infinite while reads need no lease, or wait already.
         self.lease_ends_s = math.inf
         #: The read lease has lapsed.
         self.reads_wait = False
 
-        self.peers: dict[str, Peer] = {}
-        for peer_name in maps.dirty:
-            self.peers[peer_name] = Peer(self, peer_name)
+        # Owner: fitness/examination.py
+        #: This node's ailments, as its peers are told them.
+        self.fitness = Report()
+        #: Why the disks are stuck or fail their probes. Empty while they work.
+        self.disk_trouble = ""
+        #: When the last probe that has succeeded began.
+        self.disk_proven_s = -math.inf
+
+        # Owner: fitness/giving_way.py
+        self.withdrawal: Withdrawal | None = None
 
     # The volume record and the replica.
 
@@ -327,26 +353,10 @@ class VolumeState:
         """Whether the disks are in trouble, or an operation has waited so long that they may be."""
         return bool(self.disk_trouble) or (self.is_watched and self.disk.wait_s >= STALL_S)
 
-    def set_fitness(self, report: Report, disk_trouble: str) -> None:
-        """Record this node's ailments. Only `Examination` does that."""
-        self.outbox.changed |= report.ailments != self.fitness.ailments
-        self.fitness, self.disk_trouble = report, disk_trouble
-
     def fitness_reports(self) -> list[tuple[str, Report]]:
         """Return the known reports with the names of their nodes, this node's first."""
         peers = self.peers.items()
         return [(self.node, self.fitness), *((n, p.fitness) for n, p in peers if p.fitness)]
-
-    def on_disk_proven(self, since_s: float) -> None:
-        """Record that a probe which began at that time has succeeded."""
-        self.disk_proven_s = since_s
-
-    def begin_withdrawal(self, withdrawal: Withdrawal) -> None:
-        self.withdrawal = withdrawal
-
-    def end_withdrawal(self) -> None:
-        self.withdrawal = None
-        self.outbox.changed = True
 
     @property
     def is_sole_survivor(self) -> bool:
@@ -370,55 +380,12 @@ class VolumeState:
             return str(state.value)
         return DiskState.CONSISTENT.value
 
-    # Clients.
-
-    @property
-    def frozen(self) -> bool:
-        """Whether client requests wait."""
-        return not self.is_primary or bool(self._freezes or self.failed)
-
-    def freeze(self, reason: str) -> None:
-        """Hold new client requests until `ClientWrites.thaw` is called with the same `reason`."""
-        self._freezes.add(reason)
-
-    def lift_freeze(self, reason: str) -> None:
-        """Lift the freeze for `reason`. Use `ClientWrites.thaw`, which releases held requests."""
-        self._freezes.discard(reason)
-
-    def set_lease(self, ends_s: float) -> None:
-        """Allow reads until `ends_s`. Use `Lease.update`, which also releases waiting reads."""
-        reads_wait = self.now > ends_s
-        self.outbox.changed |= reads_wait != self.reads_wait
-        self.reads_wait = reads_wait
-        self.lease_ends_s = math.inf if reads_wait else ends_s
-
-    def suppress_replies(self) -> None:
-        """Stop replying to the requests in flight, because their clients were closed."""
-        self.replies_suppressed = True
-
-    def allow_replies(self) -> None:
-        """End `suppress_replies`. No request of the closed clients may be left."""
-        self.replies_suppressed = False
-
-    def abandon_writes(self, ops: Iterable[Op]) -> None:
-        """Record writes that will get no reply, but that the local disk still works on."""
-        self.abandoned_writes.update(ops)
-
-    def end_abandoned_writes(self, ops: Iterable[Op]) -> None:
-        """Record that the local disk has finished these writes, or will never start them."""
-        self.abandoned_writes.difference_update(ops)
-
     # Roles and generations.
 
     def set_role(self, role: Role) -> None:
         """Switch the role in memory. Only `Roles` does that."""
         self.is_primary = role is Role.PRIMARY
         self.syncs.unsynced.add_unknown()  # a former process, or the peer, may have written
-
-    def set_eager(self, is_eager: bool) -> None:
-        """Let local writes start without a receipt, or end that."""
-        assert self.commits.stored.is_eager or not is_eager, "receipt rule: it is not stored"
-        self.is_eager = is_eager
 
     @property
     def role_text(self) -> str:
@@ -431,32 +398,10 @@ class VolumeState:
         """Whether a generation change is in progress."""
         return self.generation_change is not None
 
-    def begin_generation_change(self, kind: ChangeKind) -> None:
-        self.generation_change = kind
-
-    def end_generation_change(self) -> None:
-        self.generation_change = None
-
     @property
     def is_changing_role(self) -> bool:
         """Whether this node is changing its role, or awaits a promotion that it agreed to."""
         return self.role_task is not None or self.agreed_to is not None
-
-    def begin_role_task(self, task: Task) -> None:
-        self.role_task = task
-
-    def end_role_task(self) -> None:
-        self.role_task = None
-        self._hands_over_for_comparison = False
-
-    @property
-    def is_handing_over(self) -> bool:
-        """Whether the peer was told, or is about to be told, to continue without this replica."""
-        return self._hands_over_for_comparison or self.role_task is Task.LEAVING
-
-    def hand_over_for_comparison(self) -> None:
-        """Record that the running full comparison sends LEAVE. This ends with its role task."""
-        self._hands_over_for_comparison = True
 
     def agree_to_promotion(self, peer: Peer | None) -> None:
         """Record the peer whose new generation this node now awaits; None if it awaits none."""
@@ -496,23 +441,6 @@ class VolumeState:
         for peer in self.peers.values():
             if peer.phase is not Phase.DOWN:
                 peer.send_status({})
-
-    def await_confirmation(self, peer: Peer, ping: int) -> None:
-        """Mark the peer as unconfirmed until it replies to `ping`, or if 0, until a handshake."""
-        self.unconfirmed_peers[peer.name] = ping
-
-    def confirm_peer(self, peer: Peer) -> None:
-        del self.unconfirmed_peers[peer.name]
-
-    def clear_unconfirmed_peers(self) -> None:
-        self.unconfirmed_peers.clear()
-
-    def set_superseded(self, superseded: bool) -> None:
-        """Record whether the peer is known to have continued without this node."""
-        self.superseded = superseded
-
-    def count_handshake(self) -> None:
-        self.handshakes_decided += 1
 
     def note_contact(self) -> None:
         self.had_contact = True
@@ -931,8 +859,6 @@ class Peer:
 
         The wait ends when the member is established again or is removed from the in-sync set.
         """
-        if self.volume.replies_suppressed:
-            return False
         return bool(self.waiting_writes) or any(
             each.waiter in waiters for each in self._waiting_barriers
         )

@@ -405,7 +405,7 @@ def test_what_the_peer_made_durable_is_not_dirty_when_it_drops() -> None:
 def test_a_frozen_volume_keeps_requests_in_their_order() -> None:
     pair = established_pair()
     warm(pair)
-    pair.alpha.volume.state.freeze("test")
+    pair.alpha.volume.parts.writes.freeze("test")
     first, second = pair.alpha.write(0, data(1)), pair.alpha.write(0, data(2))
     read = pair.alpha.read()
     pair.run()

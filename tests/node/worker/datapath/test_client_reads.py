@@ -470,7 +470,7 @@ def test_new_client_waits_for_the_writes_of_one_who_left(tmp_path: Path) -> None
         served = await ServedEngine.primary(tmp_path)
         first = served.client()
         engine, volume = served.engine, served.engine.volume
-        volume.state.freeze("test")
+        volume.parts.writes.freeze("test")
         await first.send(write(0, b"old"))
         await eventually(lambda: volume.parts.writes.pending == 1, "the write is held")
         old = served.connection
@@ -496,7 +496,7 @@ def test_status_waits_while_the_volume_is_frozen(tmp_path: Path) -> None:
         served = await ServedEngine.primary(tmp_path)
         client = served.client(STRUCTURED)
         volume = served.engine.volume
-        volume.state.freeze("test")
+        volume.parts.writes.freeze("test")
         await client.send(request(STATUS, 0, MIB) + request(nbd.NBD_CMD_CACHE, 0, MIB))
         await eventually(lambda: volume.parts.writes.pending == 2, "both are held")
         volume.parts.writes.thaw("test")
