@@ -39,7 +39,7 @@ def route(parts: Parts, peer_name: str, frames: list[Frame]) -> None:
     peer = session.peer
     index, count = 0, len(frames)
     while index < count and peer.phase is not _DOWN:
-        peer.live.received_s = volume.now
+        peer.live.on_received(volume.now)
         frame = frames[index]
         if frame[0] is _WRITE and not volume.failed:
             behind = session.receiver.writes(frames, index)

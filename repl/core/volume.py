@@ -16,7 +16,7 @@ from repl.core import dispatch
 from repl.core.actions import Action
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
-from repl.core.membership import dismissal, identity
+from repl.core.membership import dismissal
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.failover import (
@@ -450,7 +450,7 @@ class Volume:
 
     def peer_unheard(self, peer: str) -> None:
         """Report that the data path does not read from the peer, whose silence so means nothing."""
-        self.state.peers[peer].live.received_s = self.state.now
+        self.state.peers[peer].live.on_received(self.state.now)
 
     def peer_down(self, peer: str, reason: str, *, broken: bool = False) -> None:
         """Report the end of a connection. `broken` means that its bytes were damaged."""
@@ -478,7 +478,7 @@ class Volume:
 
     def peer_unreachable(self, peer: str, refusal: str = "", code: str = "") -> None:
         """Report a failed connection attempt, with the peer's reason and code if it gave any."""
-        identity.on_unreachable(self.state.peers[peer], refusal, code)
+        self._sessions[peer].on_unreachable(refusal, code)
 
     def probe_peer(self, peer: str) -> Callable[[], bool] | None:
         """Ping the peer. Return a test of whether it has replied or its connection has ended.

@@ -162,13 +162,11 @@ class Session:
         The peer has stored it too, or will before it applies any later frame.
         """
         peer, volume = self.peer, self._volume
-        peer.move(Phase.ESTABLISHED)
+        peer.establish(is_exact=peer.keeps_log and self._is_log_complete)
         events.in_sync(peer)
         self.source = None
         peer.source = None
-        peer.confirmed = True
-        peer.set_exact(peer.keeps_log and self._is_log_complete)
-        peer.missed, volume.trust = None, Trust.PROVEN
+        volume.trust = Trust.PROVEN
         identity.on_in_sync(peer)
         self._writes.release_waiting(peer)
         volume.end_agreement(peer)
@@ -203,6 +201,10 @@ class Session:
             # The peer reports no frame of this connection while an older write is pending.
             self._is_log_complete = True
             peer.set_exact(peer.is_exact or peer.is_established)
+
+    def on_unreachable(self, refusal: str, code: str) -> None:
+        """Record the peer's reason for a failed attempt to connect. An earlier one is stale."""
+        self.peer.refusal, self.peer.refusal_code = refusal, code
 
     def on_goodbye(self, fields: Fields) -> None:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""
@@ -262,8 +264,7 @@ class Session:
             peer, theirs, decide(self._build_hello(), theirs)
         ):
             replacement.refuse(peer)
-        elif peer.shows_replacement:
-            peer.shows_replacement = False
+        elif replacement.end_refusal(peer):
             self.send_hello()
         else:
             self._try_decide()
@@ -291,7 +292,7 @@ class Session:
         peer.decision = decision
         self._decided = True
         if decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
-            peer.missed = None  # the peer may have written by itself, or has other data
+            peer.forget_missed()  # the peer may have written by itself, or has other data
         volume = self._volume
         events.decided(peer, decision)
         token = identity.record_handshake(peer, decision, theirs)
@@ -426,7 +427,7 @@ class Session:
         assert theirs is not None
         peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
         peer.lease_s = theirs.lease_ms / 1000
-        peer.will_resume = False
+        self._roles.handover.on_handshake_agreed(peer)
         peer.allows_wide = self._their_bytes is not None
         volume.limit_width()
         peer.keeps_log = theirs.is_exact is not None

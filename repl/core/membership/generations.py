@@ -23,7 +23,7 @@ from repl.core.model.states import ChangeKind, Phase
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import PeerError, Type
+from repl.core.wire import PeerError
 
 Step = Callable[[], None]
 
@@ -221,11 +221,8 @@ class Generations:
             "volume_id": record.volume_id,
             "lineage": [hellos.generation_to_json(entry) for entry in record.lineage],
         }
-        peer.confirmed = False
-        if peer.node_id in record.generation.members:
-            # Only a member must confirm. A resync target outside the set just notes the generation.
-            peer.live.unconfirmed_since_s = self._volume.now
-        peer.send_control(Type.GENERATION, body)
+        # Only a member must confirm. A resync target outside the set just notes the generation.
+        peer.send_generation(body, must_confirm=peer.node_id in record.generation.members)
 
     def confirmed(self, peer: Peer, generation_id: int) -> None:
         """Handle GENERATION_STORED, and complete the peer's join if one is in progress.
@@ -237,9 +234,7 @@ class Generations:
             raise PeerError("GENERATION_STORED: nothing was announced")
         if not volume.record.lineage or generation_id != volume.record.generation.id:
             return
-        peer.confirmed = True
-        peer.live.unconfirmed_since_s = None
-        peer.release_durable()
+        peer.on_confirmed()
         volume.set_base(peer.name, generation_id)
         if peer.phase is Phase.JOINING:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"

@@ -45,6 +45,10 @@ class Handover:
         else:
             leaves()
 
+    def on_handshake_agreed(self, peer: Peer) -> None:
+        """Forget what the peer announced when it stopped, because it is back."""
+        peer.will_resume = False
+
     def poll(self) -> None:
         """Handle a LEAVE that was deferred until this node's promotion ended."""
         volume = self._volume

@@ -70,14 +70,6 @@ def refusal_and_fix(peer: Peer) -> tuple[str, str]:
 _FORCED_ORIGINS = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
 
 
-def on_unreachable(peer: Peer, refusal: str = "", code: str = "") -> None:
-    """Record a failed connection attempt, replacing any earlier refusal as stale.
-
-    `refusal` and `code` are the peer's reason for this attempt, or empty if it gave none.
-    """
-    peer.refusal, peer.refusal_code = refusal, code
-
-
 def possibly_newer(record: VolumeRecord) -> set[int]:
     """Return the ids of the replicas that may have acknowledged writes without this node.
 

@@ -60,6 +60,12 @@ def refuse(peer: Peer) -> None:
     peer.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})
 
 
+def end_refusal(peer: Peer) -> bool:
+    """Record that the peer's hello needs no confirmation. Return whether its last one did."""
+    was_refused, peer.shows_replacement = peer.shows_replacement, False
+    return was_refused
+
+
 def why_and_next(peer: Peer) -> tuple[str, str]:
     """Return the reason and the advice for the status and for a refused promotion."""
     volume, peer_name = peer.volume, peer.name

@@ -125,7 +125,7 @@ class Roles:
         self._begin(Task.ASKING)
         self._asked = peer
         self._ask_number += 1
-        peer.live.unagreed_since_s = self._volume.now
+        peer.live.await_agreement(self._volume.now)
         generation = self._volume.commits.stored.generation.id
         peer.send_control(
             Type.PROMOTE_ASK,
@@ -180,7 +180,7 @@ class Roles:
         if not 0 < number <= self._ask_number:
             raise PeerError("PROMOTE_ANSWER: nothing was asked")
         if number == self._ask_number:
-            peer.live.unagreed_since_s = None
+            peer.live.on_answered()
         if self._volume.role_task is not Task.ASKING or number != self._ask_number:
             # This node has since withdrawn its request in favour of the peer's.
             if agree:

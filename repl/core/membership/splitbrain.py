@@ -230,7 +230,7 @@ class SplitBrain:
     def _ask(self) -> None:
         """Ask the peer to agree to being discarded, so that this replica is kept."""
         self._go(Step.ASKING)
-        self._peer.live.unagreed_since_s = self._volume.now
+        self._peer.live.await_agreement(self._volume.now)
         self._send_ask(keep_me=True, generation=self._their_generation)
 
     # Requests from the peer.
@@ -378,7 +378,7 @@ class SplitBrain:
         if number > self._asks:
             raise PeerError("RESOLVE_ANSWER: nothing was asked")
         if number == self._asks:
-            self._peer.live.unagreed_since_s = None
+            self._peer.live.on_answered()
         refusal = refused(
             code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", reason, next_step
         )

@@ -64,6 +64,18 @@ class Liveness:
         self.reported_slow = False
         self._slow_s = now_s
 
+    def on_received(self, now_s: float) -> None:
+        """End the peer's silence."""
+        self.received_s = now_s
+
+    def await_agreement(self, now_s: float) -> None:
+        """Start the timeout for a question whose answer the peer must store first."""
+        self.unagreed_since_s = now_s
+
+    def on_answered(self) -> None:
+        """End the timeout of `await_agreement`."""
+        self.unagreed_since_s = None
+
     def pinged(self) -> int:
         """Count an outgoing ping and return its number."""
         self._pings += 1

@@ -358,6 +358,8 @@ class ClientWrites:
         volume = self._volume
         for peer in volume.peers.values():
             peer.forget_waiters()
+            peer.awaiting.clear()
+            peer.unreceived.clear()
         self.mark_unwritten()
         # Writes that the local disk is still working on are released later, in `disk_done`.
         volume.abandoned_writes.update(
@@ -433,12 +435,10 @@ class ClientWrites:
         while unreceived and unreceived[0][0] <= known_seq:
             self._on_known(unreceived.popleft()[1])
         if applied > peer.acked_seq:
-            peer.acked_seq = applied
+            peer.on_applied(applied)
             recovering = self._recovering_members
             if recovering and applied > recovering.get(peer.name, applied):
                 del recovering[peer.name]
-            left = applied < peer.sent_seq
-            peer.live.unapplied_since_s = self._volume.now if left else None
             awaiting = peer.awaiting
             while awaiting and awaiting[0][0] <= applied:
                 self.one_done(awaiting.popleft()[1])
@@ -449,11 +449,7 @@ class ClientWrites:
 
     def release_waiting(self, peer: Peer) -> None:
         """Release the writes and barriers that wait for a peer that is in sync or left the set."""
-        peer.needed_since_s = None
-        waiting, peer.waiting_writes = peer.waiting_writes, []
-        for write in waiting:
-            self.one_done(write)
-        peer.release_barriers()
+        peer.release_waiters(self.one_done)
 
     def on_recovery_started(self, peer: Peer) -> None:
         """Sync each write locally before it is acknowledged, until this member has recovered."""
@@ -795,9 +791,7 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
         seq = peer.send_numbered(_WRITE_FRAME, offset, length, flags, write.op)
     else:
         seq = _send_pieces(peer, write, flags)
-    peer.recent.append((seq, offset, length))
-    if peer.source is not None:
-        peer.source.write_launched(offset, length)
+    peer.note_sent(seq, offset, length)
     if peer.is_member:
         write.waiting += 1
         peer.awaiting.append((seq, write))
@@ -817,8 +811,7 @@ def _mark_for_absent(peer: Peer, write: Write) -> None:
         peer.mark_dirty(offset, length)
     if peer.is_member:
         write.waiting += 1
-        peer.waiting_writes.append(write)
-        peer.note_needed()
+        peer.add_waiting_write(write)
 
 
 def _replicate_changes(
@@ -836,9 +829,7 @@ def _replicate_changes(
             send_zeroes(peer, Type.ZERO, position, offset - position, flags | FLAG_HOLE)
         if length:
             seq = send_zeroes(peer, Type.ZERO, offset, length, flags)
-            peer.recent.append((seq, offset, length))
-            if peer.source is not None:
-                peer.source.write_launched(offset, length)
+            peer.note_sent(seq, offset, length)
         position = offset + length
     if peer.is_member:
         write.waiting += 1

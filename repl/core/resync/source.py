@@ -119,7 +119,6 @@ class Source:
         self._here_durable = False
         #: The sequence number up to which the target must be durable before the resync can end.
         self._target_durable = 0
-        self.total_bytes = 0
 
     # Start.
 
@@ -131,8 +130,8 @@ class Source:
             peer.is_exact and not theirs.inconsistent and self.action is not Action.FULL_SOURCE
         )
         if peer.missed is None and (self._is_recovery or is_known):
-            peer.missed = self._dirty.copy()
-            peer.missed_is_all = is_known or self._volume.record.cache_lost or not theirs.cache_lost
+            is_all = is_known or self._volume.record.cache_lost or not theirs.cache_lost
+            peer.track_missed(is_all=is_all)
         if self._form is Form.AS_RESYNC:
             # Only the target may have a write on stable storage, and it becomes inconsistent next.
             self._volume.syncs.request(self._peer.on_this_connection(self._send_start))
@@ -206,13 +205,13 @@ class Source:
         self._dirty.merge(self._compare)
         self._dirty.merge(self._copy)
         listed.spare(peer, [self._dirty, self._compare, self._copy])
-        self.total_bytes = self._dirty.set_bytes
+        total_bytes = self._dirty.set_bytes
         self._working = True
         peer.progress.begin(volume.now)
         peer.move(Phase.SOURCE)
         volume.send_status()
-        if self.total_bytes:
-            events.resync_started(peer, self.total_bytes, source=True)
+        if total_bytes:
+            events.resync_started(peer, total_bytes, source=True)
         self.advance()
         volume.hooks.on_resync_started(peer)
 

@@ -490,52 +490,29 @@ class Peer:
     """
 
     def __init__(self, volume: VolumeState, name: str) -> None:
+        # Owner: none
         self.volume = volume
         self.name = name
-        self.phase = Phase.DOWN
-        self._in_mirroring_phase = self._in_receiving_phase = False
-        #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
-        self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
-        #: When the peer was last established or joining, or last showed a newer generation, on the
-        #: volume's monotonic clock. `reconnect_grace_s` counts from here.
-        self.down_since_s = volume.now
-        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
-        self.last_away: tuple[int, int] | None = None
-        #: Since when an acknowledgement has waited for this member while it is not established.
-        self.needed_since_s: float | None = None
         #: The rejoin backoff: whether the peer's next join has to wait.
         self.rejoin_backoff = RejoinBackoff(volume.now)
-        #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
-        self.resync_sent_bytes = 0
-        self.decision: Decision | None = None
         #: The events already emitted about this peer. A repetition only goes to the log.
         self.reported = Reported()
-        #: Connections that ended because the peer's bytes were damaged or broke the protocol.
-        self.broken_connections = 0
-        #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
-        self.refusal = self.refusal_code = ""
-        #: This node refused the peer's last hello, which showed a replica without history.
-        self.shows_replacement = False
-        #: Whether the peer named this node's arbiter in the last agreed handshake; None before one.
-        self.shares_arbiter: bool | None = None
-        #: The read lease that the peer announced in that handshake, or 0.
-        self.lease_s = 0.0
-        #: The stored size that the peer showed last, or 0 if this process has not met it.
-        self.size_bytes = 0
-        #: The peer's last HELLO was from a version that cannot change a replica's size.
-        self.cannot_grow = False
-        #: The peer was stopped as a primary with clients, and will ask for that role again.
-        self.will_resume = False
-        #: Until then, this primary refuses the peer's connections because of its slow disk.
-        self.shunned_until_s = -math.inf
+
+        # Owner: state/volume_state.py
+        self.phase = Phase.DOWN
+        self._in_mirroring_phase = self._in_receiving_phase = False
+        #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
+        self.connection_number = 0
+        #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
+        self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
         #: `heard_s` for connections that have ended. An earlier process may have heard the peer
         #: until this one started.
         self._heard_before_s = volume.now
+        #: Since when an acknowledgement has waited for this member while it is not established.
+        self.needed_since_s: float | None = None
         #: Writes whose acknowledgement waits for this member to reconnect and finish its resync.
         self.waiting_writes: list[Write] = []
         self._waiting_barriers: list[Barrier] = []
-        #: Whether the peer allowed wide intents in the last agreed handshake.
-        self.allows_wide = False
         #: See `is_exact`.
         self._is_exact = any(known.is_exact for known in volume.record.peers if known.name == name)
         #: From the start of a resync until the replicas are in sync: the dirty blocks that a write
@@ -544,52 +521,106 @@ class Peer:
         self.missed: Bitmap | None = None
         #: In those other blocks, the peer also has every acknowledged write that this node has.
         self.missed_is_all = False
-        #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
-        self.connection_number = 0
+
+        # Owner: membership/connect.py
+        #: When the peer was last established or joining, or last showed a newer generation, on the
+        #: volume's monotonic clock. `reconnect_grace_s` counts from here.
+        self.down_since_s = volume.now
+        #: Connections that ended because the peer's bytes were damaged or broke the protocol.
+        self.broken_connections = 0
+        #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
+        self.refusal = self.refusal_code = ""
+        #: The peer's last HELLO was from a version that cannot change a replica's size.
+        self.cannot_grow = False
+        self.decision: Decision | None = None
+        #: Whether the peer named this node's arbiter in the last agreed handshake; None before one.
+        self.shares_arbiter: bool | None = None
+        #: The read lease that the peer announced in that handshake, or 0.
+        self.lease_s = 0.0
+        #: Whether the peer allowed wide intents in that handshake.
+        self.allows_wide = False
+
+        # Owner: membership/identity.py
+        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
+        self.last_away: tuple[int, int] | None = None
+
+        # Owner: membership/replacement.py
+        #: This node refused the peer's last hello, which showed a replica without history.
+        self.shows_replacement = False
+
+        # Owner: membership/handover.py
+        #: The peer was stopped as a primary with clients, and will ask for that role again.
+        self.will_resume = False
+
+        # Owner: membership/growth.py
+        #: The stored size that the peer showed last, or 0 if this process has not met it.
+        self.size_bytes = 0
+
+        # Owner: resync/source.py
+        #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
+        self.resync_sent_bytes = 0
+
+        # Owner: fitness/slow_peers.py
+        #: Until then, this primary refuses the peer's connections because of its slow disk.
+        self.shunned_until_s = -math.inf
+
         self.reset_connection()
 
     def reset_connection(self) -> None:
-        """Reset everything that belongs to one connection."""
-        self.connection_number += 1
-        self.my_hello: Hello | None = None
-        self.their_hello: Hello | None = None
-        #: While the handshake waits for both replicas to have the same size: that size. Else 0.
-        self.common_bytes = 0
-        #: This connection's handshake reached an agreement that both nodes recorded.
-        self.in_contact = False
-        #: The resync from this node to the peer, if one is running.
-        self.source: ResyncObserver | None = None
+        """Reset everything that belongs to one connection, whichever module owns it."""
+        # Owner: none
         self.progress = Progress(self.volume.now)
+        self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
+
+        # Owner: state/volume_state.py
+        self.connection_number += 1
         self.sent_seq = 0
         self.acked_seq = 0
         self.durable_seq = 0
         self._sync_asked_seq = 0
         #: The value of `sent_seq` when the last checkpoint was due.
         self._checkpoint_seq = 0
-        #: Whether the peer sends receipts and reports, and expects them. Set by the handshake.
-        self.keeps_log = False
-        #: The writes whose local part waits for the peer's receipt of the given frame.
-        self.unreceived: deque[tuple[int, Write]] = deque()
+        #: The ranges sent beyond the peer's durable watermark.
+        self.recent: deque[tuple[int, int, int]] = deque()
         #: The writes that have left `recent`, until the peer reports evidence of them.
         self.unpinned = WriteLog(self.volume.maps.remaining)
         self._pinned_seq = 0
-        #: `awaiting` holds the writes that wait for this member's ACK. `recent` holds the ranges
-        #: sent beyond the peer's durable watermark. `replicate` fills both.
-        self.awaiting: deque[tuple[int, Write]] = deque()
-        self.recent: deque[tuple[int, int, int]] = deque()
         self._barriers: deque[tuple[int, Barrier]] = deque()
         #: The peer has stored the current generation: it showed it in HELLO, or confirmed it.
         self.confirmed = False
-        #: The peer has sent LEAVE on this connection.
-        self.is_leaving = False
+
+        # Owner: replication/writes.py
+        #: The writes whose local part waits for the peer's receipt of the given frame.
+        self.unreceived: deque[tuple[int, Write]] = deque()
+        #: The writes that wait for this member's ACK of the given frame.
+        self.awaiting: deque[tuple[int, Write]] = deque()
+
+        # Owner: membership/connect.py
+        self.my_hello: Hello | None = None
+        self.their_hello: Hello | None = None
+        #: While the handshake waits for both replicas to have the same size: that size. Else 0.
+        self.common_bytes = 0
+        #: Whether the peer sends receipts and reports, and expects them.
+        self.keeps_log = False
+        #: The resync from this node to the peer, if one is running.
+        self.source: ResyncObserver | None = None
         self.peer_status: dict[str, str] = {}
-        #: The peer's ailments; None until it reports them, which release 0.2.0 never does.
-        self.fitness: Report | None = None
         #: The peer's resync settings: pause and rate limit.
         self.their_throttle = ThrottleSettings()
         #: The room in the peer's undo area; None if the peer reports none.
         self.undo_room: Room | None = None
-        self.live = Liveness(self.volume.now, self.volume.wall_clock_s)
+
+        # Owner: membership/identity.py
+        #: This connection's handshake reached an agreement that both nodes recorded.
+        self.in_contact = False
+
+        # Owner: membership/handover.py
+        #: The peer has sent LEAVE on this connection.
+        self.is_leaving = False
+
+        # Owner: fitness/examination.py
+        #: The peer's ailments; None until it reports them, which release 0.2.0 never does.
+        self.fitness: Report | None = None
 
     # Queries for the rest of the core.
 
@@ -648,6 +679,15 @@ class Peer:
         else:
             self.volume.intents.mark_suspects_in(blocks)
 
+    def track_missed(self, *, is_all: bool) -> None:
+        """Begin `missed` with the dirty bitmap, before a resync adds the write intents to that."""
+        assert self.missed is None, "the dirty bitmap may have such intents already"
+        self.missed, self.missed_is_all = self.volume.maps.dirty[self.name].copy(), is_all
+
+    def forget_missed(self) -> None:
+        """Stop telling missed writes from other dirty blocks."""
+        self.missed = None
+
     def mark_dirty(self, offset: int, length: int) -> None:
         """Record a write that the peer may lack."""
         self.volume.maps.dirty[self.name].mark(offset, length)
@@ -691,6 +731,11 @@ class Peer:
         self.volume.outbox.changed = True
 
     # Connection life cycle.
+
+    def establish(self, *, is_exact: bool) -> None:
+        """Enter ESTABLISHED: the peer has every write, and the current generation."""
+        self.move(Phase.ESTABLISHED)
+        self.confirmed, self._is_exact, self.missed = True, is_exact, None
 
     def drop(self, reason: str, *, broken: bool = False) -> None:
         """Close the connection from this side.
@@ -816,6 +861,29 @@ class Peer:
         self.send(kind, seq, offset, length, flags, source)
         return seq
 
+    def note_sent(self, seq: int, offset: int, length: int) -> None:
+        """Record that the frames up to `seq` carry a client's write to this range."""
+        self.recent.append((seq, offset, length))
+        if self.source is not None:
+            self.source.write_launched(offset, length)
+
+    def on_applied(self, applied: int) -> None:
+        """Advance the peer's applied watermark."""
+        self.acked_seq = applied
+        self.live.unapplied_since_s = self.volume.now if applied < self.sent_seq else None
+
+    def send_generation(self, body: dict[str, Any], *, must_confirm: bool) -> None:
+        """Announce the stored generation. Barriers wait from now until `on_confirmed`."""
+        self.confirmed = False
+        if must_confirm:
+            self.live.unconfirmed_since_s = self.volume.now
+        self.send_control(Type.GENERATION, body)
+
+    def on_confirmed(self) -> None:
+        """Record that the peer has stored the current generation."""
+        self.confirmed, self.live.unconfirmed_since_s = True, None
+        self._release_durable()
+
     def require_durable(self, barrier: Barrier, *, established: bool = True) -> None:
         """Notify `barrier` once everything sent so far is durable on the peer.
 
@@ -832,9 +900,9 @@ class Peer:
             self._barriers.append((seq, barrier))
             if seq > self._sync_asked_seq and seq > self.durable_seq:
                 self.ask_sync()
-            self.release_durable()
+            self._release_durable()
 
-    def release_durable(self) -> None:
+    def _release_durable(self) -> None:
         """Complete the barriers that the peer's durable watermark has passed.
 
         All but checkpoint barriers also wait until the peer has stored the current generation.
@@ -882,7 +950,7 @@ class Peer:
             if self.keeps_log and entry[0] > self._pinned_seq:
                 self.unpinned.entries.append(entry)
         self.unpinned.bound()
-        self.release_durable()
+        self._release_durable()
 
     def on_pinned(self, seq: int) -> None:
         """Forget the writes up to frame `seq`, of which the peer has stored evidence."""
@@ -891,8 +959,17 @@ class Peer:
 
     # The peer entered or left the set.
 
-    def release_barriers(self) -> None:
-        """Release the waiting barriers: the peer is in sync again, or has left the set."""
+    def add_waiting_write(self, write: Write) -> None:
+        """Let a write wait for this member, which cannot receive it."""
+        self.waiting_writes.append(write)
+        self.note_needed()
+
+    def release_waiters(self, on_done: Callable[[Write], None]) -> None:
+        """Release the waiting writes and barriers: the peer is in sync again, or left the set."""
+        self.needed_since_s = None
+        writes, self.waiting_writes = self.waiting_writes, []
+        for write in writes:
+            on_done(write)
         barriers, self._waiting_barriers = self._waiting_barriers, []
         for barrier in barriers:
             if self.is_member and self.is_established:
@@ -901,12 +978,10 @@ class Peer:
                 barrier.peer_done(self.name)
 
     def forget_waiters(self) -> None:
-        """Drop all writes and barriers that wait for this peer, without completing them."""
+        """Drop the waiting writes and all barriers, without completing them."""
         self.waiting_writes.clear()
         self._waiting_barriers.clear()
         self.needed_since_s = None
-        self.awaiting.clear()
-        self.unreceived.clear()
         self._barriers.clear()
 
     def note_needed(self) -> None:

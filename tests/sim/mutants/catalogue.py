@@ -391,7 +391,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "answer-a-flush-without-the-peer",
-        "Peer.release_durable",
+        "Peer._release_durable",
         "while self._barriers and self._barriers[0][0] <= self.durable_seq:",
         "while self._barriers:",
         Rule.LEDGER,
