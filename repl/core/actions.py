@@ -198,3 +198,13 @@ class Grow:
 class StopGrow:
     def apply(self, parts: Parts, number: int) -> None:
         parts.growth.stop(number)
+
+
+# Forwarding.
+
+
+class LeavePeerBehind:
+    """It has no verdict. The gateway repeats it until its view shows the new generation."""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.generations.leave_peer_behind()

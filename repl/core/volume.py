@@ -16,6 +16,8 @@ from repl.core import dispatch
 from repl.core.actions import Action
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
+from repl.core.forwarding.view import View
+from repl.core.handshake.hello import Hello
 from repl.core.membership import dismissal
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.model.bitmap import Bitmap, runs_of
@@ -30,7 +32,7 @@ from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import Phase
+from repl.core.model.states import Phase, Task
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.undo import Room
@@ -526,6 +528,10 @@ class Volume:
         """Report the room in the undo area, which the peer's operator is shown too."""
         undo.set_room(self.state, room)
 
+    def enable_forwarding(self) -> None:
+        """Tell the peer, in each hello from now on, that this node has a gateway."""
+        self.state.forwards = True
+
     def close(self, then: Callable[[], None]) -> None:
         """Finish a clean stop: sync, commit the record as cleanly closed, then call `then`."""
         self._writes.suppress_replies()
@@ -606,14 +612,26 @@ class Volume:
         return bool(self.state.unconfirmed_peers)
 
     @property
-    def has_peer_hello(self) -> bool:
-        """Whether any connected peer has described its replica in a HELLO."""
-        return any(peer.their_hello is not None for peer in self.state.peers.values())
+    def peer_hello(self) -> Hello | None:
+        """The HELLO in which the connected peer has described its replica, or None."""
+        for peer in self.state.peers.values():
+            return peer.their_hello
+        return None
 
     @property
     def has_peer_in_sync(self) -> bool:
         """Whether any peer is connected and in sync."""
         return any(peer.is_established for peer in self.state.peers.values())
+
+    def forwarding_view(self) -> View:
+        """Return all that this node's gateway knows of the volume."""
+        state, stored, hello = self.state, self.stored_record, self.peer_hello
+        task = state.role_task
+        serving = self.serving and (task is None or task not in (Task.DEMOTING, Task.LEAVING))
+        forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
+        return View(
+            serving, stored.node_id, stored.volume_id, state.served_bytes, stored.lineage, forwards
+        )
 
     def out_of_sync(self, peer: str) -> Bitmap:
         """Return the blocks known to be out of sync with `peer`."""

@@ -95,8 +95,6 @@ class Type(enum.IntEnum):
     PINNED = 39
 
 
-#: Frames that carry a sequence number, which an ACK acknowledges.
-NUMBERED = frozenset({Type.WRITE, Type.ZERO, Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
 _JSON_TYPES = frozenset(
     {
         Type.HELLO,

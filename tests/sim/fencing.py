@@ -158,7 +158,7 @@ class Fencing:
             "failover is paused": replaced["paused"],
             "its peer had the claim": claimant not in (0, node.node_id),
             "the record shows that it is behind": not (is_known or is_given_up),
-            "its peer is in contact": node.core.has_peer_hello,
+            "its peer is in contact": node.core.peer_hello is not None,
         }
         return next((text for text, is_so in found.items() if is_so), "")
 

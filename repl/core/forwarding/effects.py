@@ -126,7 +126,7 @@ class Effects:
         #: Tokens of the peer's new writers. For each, report the clients that have left by now
         #: with `Gateway.disconnect`, and then call `Gateway.settled`.
         self.new_writers: list[int] = []
-        #: Call `view.leave_peer_behind`.
+        #: Give the volume `actions.LeavePeerBehind`.
         self.new_generation = False
 
     @property

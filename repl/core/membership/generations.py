@@ -99,6 +99,14 @@ class Generations:
         else:
             self.lose([peer], f"{peer.name} was promoted as it was", agreed=True)
 
+    def leave_peer_behind(self) -> None:
+        """Start another generation of a primary that is alone, unless the volume is busy."""
+        volume = self._volume
+        is_busy = volume.is_changing_generation or volume.is_changing_role or volume.failed
+        if volume.is_primary and volume.record.alone and not (is_busy or volume.unconfirmed_peers):
+            # The new generation only continues the old one, so it needs no permit of its own.
+            self.lose(list(volume.peers.values()), volume.record.generation.permit)
+
     def lose(self, lost: list[Peer], permit: str, *, agreed: bool = False) -> None:
         """Create a generation without the `lost` members, then release the requests they held up.
 

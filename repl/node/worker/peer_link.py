@@ -90,7 +90,7 @@ class PeerLink:
         """Note the progress of the handshake."""
         if self._engine is None or not self._is_connected():
             return
-        if not self._is_answered and self._engine.volume.has_peer_hello:
+        if not self._is_answered and self._engine.volume.peer_hello is not None:
             self._is_answered = True
             self._reported.clear()
             self._diagnosis.on_answered()

@@ -11,7 +11,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from repl.core.forwarding import view
+from repl.core import actions
 from repl.core.forwarding.effects import Effects, Job, Reason
 from repl.core.forwarding.gateway import Gateway, Route
 from repl.core.forwarding.messages import Forward, Heard, Ping, Reply
@@ -60,8 +60,8 @@ class GatewayPort(ClientPort):
         super().__init__(node)
         self._world = world = node.world
         self._history = world.history
-        view.enable(node.core)
-        self._view = view.view_of(node.core)
+        node.core.enable_forwarding()
+        self._view = node.core.forwarding_view()
         self.gateway = Gateway(self._view, world.random_id, node.core.now, world.timeouts)
         self.began = self._history.now()
         self._accepts_from_s = world.clock.now_s + world.timeouts.meeting_s
@@ -153,7 +153,7 @@ class GatewayPort(ClientPort):
 
     def on_reopened(self) -> None:
         """The process has a new core, for a replica that was discarded."""
-        view.enable(self._node.core)
+        self._node.core.enable_forwarding()
         self.loop.move_to(self._node.backlog)
         self._stalled.clear()
         for op in list(self._in_flight):
@@ -163,7 +163,7 @@ class GatewayPort(ClientPort):
         self.gateway.tick(self._node.core.now)
 
     def _observe(self) -> None:
-        before, self._view = self._view, view.view_of(self._node.core)
+        before, self._view = self._view, self._node.core.forwarding_view()
         if before.serving and not self._view.serving:
             self.term += 1
         self.gateway.observe(self._view)
@@ -329,7 +329,7 @@ class GatewayPort(ClientPort):
             self._notice(list(self._unnoticed))
             self.gateway.settled(token)
         if effects.new_generation:
-            view.leave_peer_behind(node.core)
+            node.core.command(0, actions.LeavePeerBehind())
 
     def _return(self, request: Request) -> None:
         if request not in self._requests:

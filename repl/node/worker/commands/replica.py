@@ -59,7 +59,7 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         served.reopen(discard=discard, in_contact=False)
     elif discard:
         # While the nodes are in contact, the operator chooses between two replicas that both exist.
-        in_contact = call.volume.has_peer_hello
+        in_contact = call.volume.peer_hello is not None
         verdict = call.volume.query(queries.judge_discard)
         primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
         require_granted(f"Cannot discard the replica of {call.here}{primary}", verdict)

@@ -17,7 +17,7 @@ from nbdserver.connection import Connection
 from nbdserver.limits import Limits
 from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.requests import Request, StatusRequest
-from repl.core.forwarding import view as views
+from repl.core import actions
 from repl.core.forwarding.effects import Effects, Job, Reason
 from repl.core.forwarding.gateway import Gateway
 from repl.core.forwarding.messages import Forward, Message, Reply
@@ -67,7 +67,7 @@ class ForwardingBackend:
         self._on_change = on_change
         self._on_closed = on_closed
         self._on_link_lost = on_link_lost
-        self.gateway = Gateway(views.view_of(volume), random_id, volume_now_s(), volume.timeouts)
+        self.gateway = Gateway(volume.forwarding_view(), random_id, volume_now_s(), volume.timeouts)
         self._route = self.gateway.route
         #: Each connected client, and whether it must stay on the primary.
         self.clients: dict[Connection, bool] = {}
@@ -96,7 +96,7 @@ class ForwardingBackend:
                 self._size_bytes = volume.size_bytes
                 if self.link is not None:
                     self.link.set_size(volume.size_bytes)
-            view = views.view_of(volume)
+            view = volume.forwarding_view()
             self.gateway.observe(view)
             if not view.serving and self._attempts is not None:
                 self._attempts.close()
@@ -315,7 +315,7 @@ class ForwardingBackend:
 
     def _leave_peer_behind(self) -> None:
         if self.data_path is not None and not self.gateway.is_in_session:
-            views.leave_peer_behind(self.data_path.volume)
+            self.data_path.volume.command(0, actions.LeavePeerBehind())
             self.data_path.run()
 
 

@@ -10,7 +10,6 @@ from typing import Any, Final
 from repl.api.schema import ClientStatus, ClosedClientsStatus, ForwardingStatus, ProblemStatus
 from repl.core.forwarding.effects import Reason
 from repl.core.forwarding.gateway import Route
-from repl.core.forwarding.view import peer_hello
 from repl.core.model.timeouts import Timeouts
 from repl.node.clock import volume_now_s
 from repl.node.worker.forwarding.backend import ForwardingBackend
@@ -100,7 +99,7 @@ class Report:
     def refusal(self) -> ProblemStatus | None:
         """Return why the peer takes no forwarded requests, or None if it may."""
         peer, name, data_path = self._peer, self._name, self._backend.data_path
-        hello = None if data_path is None else peer_hello(data_path.volume)
+        hello = None if data_path is None else data_path.volume.peer_hello
         if hello is not None and hello.forwards is None:
             return {
                 "code": "PEER_TOO_OLD",

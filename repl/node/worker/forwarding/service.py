@@ -7,7 +7,6 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-from repl.core.forwarding import view as views
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.forwarding.backend import ForwardingBackend
@@ -61,7 +60,7 @@ class Forwarding:
     def use(self, data_path: DataPath | None) -> None:
         """Take the volume's data path before its first hello, or None when it closes."""
         if data_path is not None:
-            views.enable(data_path.volume)
+            data_path.volume.enable_forwarding()
         self.backend.data_path = data_path
 
     def close(self) -> None:
