@@ -102,7 +102,7 @@ class Volume:
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
         self._failed_reads = FailedReads(self.state, self.parts.verification)
-        self._closing: Callable[[], None] | None = None  # waits for the sync of a clean stop
+        self._is_closing = False  # a clean stop waits for its sync
         self.name = name
         self.node = node
         self.peer_names = tuple(maps.dirty)
@@ -323,9 +323,8 @@ class Volume:
         self._writes.abandon()
         state.fail(reason)
         state.commits.request(self._failure_stored)
-        if self._closing is not None:
-            state.commits.request(self._closing)  # the stop's sync may be the one that failed
-            self._closing = None
+        if self._is_closing:
+            state.commits.request(self._on_closed)  # `sync_done` ignores the stop's sync from now
 
     def mend_read(self, op: Op, offset: int, length: int) -> bool:
         """Report that a client's read has met a bad sector. It then appears in `reads` again.
@@ -532,27 +531,30 @@ class Volume:
         """Tell the peer, in each hello from now on, that this node has a gateway."""
         self.state.forwards = True
 
-    def close(self, then: Callable[[], None]) -> None:
-        """Finish a clean stop: sync, commit the record as cleanly closed, then call `then`."""
+    def close(self) -> None:
+        """Finish a clean stop: sync, and commit the record as closed. `Outbox.closed` follows."""
         self._writes.suppress_replies()
         if self.state.failed:
             # The record of the failure must be durable before the exit. The data cannot be synced.
-            self.state.commits.request(then)
+            self.state.commits.request(self._on_closed)
         else:
-            self._closing = then
-            self.state.syncs.request(self._closed)
+            self._is_closing = True
+            self.state.syncs.request(self._store_close)
 
-    def _closed(self) -> None:
-        state = self.state
-        then, self._closing = self._closing, None
-        if then is not None:
-            # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
-            resume = state.record.is_primary or state.resume_pending
-            self._writes.mark_unwritten()
-            # A connection's logs become dirty bits only when it ends.
-            exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
-            state.change_record(state.record.close(resume=resume, exact_peers=exact))
-            state.commits.request(then, with_maps=True)
+    def _store_close(self) -> None:
+        if not self._is_closing:
+            return
+        state, self._is_closing = self.state, False
+        # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
+        resume = state.record.is_primary or state.resume_pending
+        self._writes.mark_unwritten()
+        # A connection's logs become dirty bits only when it ends.
+        exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
+        state.change_record(state.record.close(resume=resume, exact_peers=exact))
+        state.commits.request(self._on_closed, with_maps=True)
+
+    def _on_closed(self) -> None:
+        self.state.outbox.closed = True
 
     # What the data path reads. It must not modify the results.
 

@@ -29,10 +29,10 @@ def left(pair: Pair, node: Node) -> None:
     number = node.leave()
     pair.run()
     assert number in node.answers
-    closed: list[bool] = []
-    node.begin_turn().close(lambda: closed.append(True))
+    before = node.closings
+    node.begin_turn().close()
     pair.run()
-    assert closed
+    assert node.closings == before + 1
 
 
 def contact_until_rest(pair: Pair) -> None:

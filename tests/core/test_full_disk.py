@@ -131,12 +131,11 @@ def test_stop_of_a_full_primary_leaves_no_sign_of_answers_that_nobody_got() -> N
     assert node.answers[number].ok
     node.hold_syncs = True
     node.peer_state.drop("it is being stopped")
-    closed: list[bool] = []
-    node.begin_turn().close(lambda: closed.append(True))
+    node.begin_turn().close()
     pair.advance(3)
     node.hold_syncs = node.hold_disk = False
     pair.advance(1)
-    assert closed and op not in node.replies
+    assert node.closings and op not in node.replies
     stored = node.metadata.record.generation
     assert len(stored.members) == 2 or not stored.answered
     pair.restart(node)

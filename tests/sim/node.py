@@ -110,6 +110,7 @@ class Node:
         #: It lost power, and was not started since.
         self.without_cache = False
         self.stopping = False
+        self._on_closed: Callable[[], None] = lambda: None
         #: For its next process: the id of the replica that an operator discarded while connected.
         self.discarded_id = 0
         #: The promotion that an operator asked for last.
@@ -366,7 +367,8 @@ class Node:
         def close() -> None:
             self.client_port.abandon()
             self.core.state.peers[self.peer].drop("this node is stopping")
-            self.core.close(lambda: self.later(0.0, closed))
+            self._on_closed = closed
+            self.core.close()
 
         def closed() -> None:
             self._end(silent=False, died=False)
@@ -504,6 +506,8 @@ class Node:
     # Carrying out.
 
     def _carry_out(self, box: Outbox) -> None:
+        if box.closed:
+            self.later(0.0, self._on_closed)
         for message in box.messages or ():
             self.effect()
             if isinstance(message, Arming):

@@ -159,8 +159,7 @@ class Examination:
         waited_s = volume.now - self._probed_s
         if needs_proof or waited_s >= (PROBE_RETRY_S if self._probe_error else interval_s):
             has_synced = syncs.ended != self._syncs_at_probe and not needs_proof
-            probe = Probe(syncs=not (has_synced or syncs.is_running))
-            volume.outbox.order_probe(probe)
+            probe = volume.outbox.probe = Probe(syncs=not (has_synced or syncs.is_running))
             self._synced_s = volume.now if probe.syncs else self._synced_s
             self._probing_since_s = self._probed_s = volume.now
             self._syncs_at_probe = syncs.ended

@@ -136,6 +136,7 @@ class GivingWay:
         why = ailments[0].why if ailments else "no space is left for its replica"
         text = f"{volume.node} gives {volume.name} up to {heir.name}: {why}"
         volume.emit("GAVE_WAY", text, peer=heir.name, ailments=[each.code for each in ailments])
+        volume.outbox.cut_device_off |= volume.fitness.has(SUPERVISOR_SILENT)
 
     # The withdrawal rule.
 

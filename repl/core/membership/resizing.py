@@ -101,6 +101,7 @@ class Resizing:
         self._jobs[self._number] = then
         job = GrowthJob(self._number, step, size_bytes, overwrites)
         self._volume.outbox.add_growth(job)
+        self._volume.outbox.changed = True
         return job
 
     def _grow_step(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:

@@ -99,7 +99,7 @@ class WriteKind(enum.IntEnum):
 
 
 class Outbox:
-    """The effects of one turn. An empty field requests nothing.
+    """The effects of one turn. Each has a field of its own, and an empty one requests nothing.
 
     This is not a dataclass: one may be created on every turn, and a generated `__init__` is not
     compiled in the compiled build.
@@ -110,8 +110,10 @@ class Outbox:
         "answers",
         "apply",
         "changed",
+        "closed",
         "commit",
         "copies",
+        "cut_device_off",
         "disk",
         "drop",
         "forget",
@@ -122,19 +124,21 @@ class Outbox:
         "probe",
         "reads",
         "replies",
+        "resized",
         "send",
         "sync",
         "verify",
     )
 
     def __init__(self) -> None:
+        #: The replica has a new stored size.
+        self.resized = False
         #: Messages for the supervisor. None while there is none, which saves a list in each turn.
         self.messages: list[FailoverMessage] | None = None
-        #: Keep the replica's content as an undo version, before this and any later commit. It
-        #: comes together with `changed`.
-        self.keep: Cause | None = None
         #: The jobs of a verify or a repair. None while there is none, like `messages`.
         self.verify: list[VerifyJob] | None = None
+        #: Keep the replica's content as an undo version, before this and any later commit.
+        self.keep: Cause | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail. The type is wider than
@@ -146,21 +150,25 @@ class Outbox:
         self.copies: list[CopyJob] = []
         #: Number of a sync of the backing to start after all of the above; 0 for none.
         self.sync = 0
-        #: The steps of a grow. None while there is none. They come together with `changed`.
-        self.growth: list[GrowthJob] | None = None
-        #: A probe of the disks to start. It comes together with `changed`.
-        self.probe: Probe | None = None
-        #: Requests of disconnected clients that were never carried out. Release their payloads.
-        self.forget: list[Op] = []
         #: Close every client connection without replying, so that the clients resend elsewhere.
         self.abandon_clients = False
+        #: Requests of disconnected clients that were never carried out. Release their payloads.
+        self.forget: list[Op] = []
         #: Connections to close: (peer, reason).
         self.drop: list[tuple[str, str]] = []
+        #: Events and log messages. They only report, and no effect may depend on one.
+        self.notes: list[Note] = []
+        #: Force-detach the local device, because the supervisor that would do so is silent.
+        self.cut_device_off = False
         #: Results of operators' commands: (command number, verdict).
         self.answers: list[tuple[int, Verdict]] = []
-        #: Events and log messages.
-        self.notes: list[Note] = []
-        #: Whether the volume's status has changed.
+        #: The steps of a grow. None while there is none.
+        self.growth: list[GrowthJob] | None = None
+        #: A probe of the disks to start.
+        self.probe: Probe | None = None
+        #: The last commit of `Volume.close` is durable, so the process may end.
+        self.closed = False
+        #: The volume's status has changed. It is also published after an answer or a drop.
         self.changed = False
 
     def add_message(self, message: FailoverMessage) -> None:
@@ -173,11 +181,7 @@ class Outbox:
 
     def add_growth(self, job: GrowthJob) -> None:
         """Queue a step of a grow."""
-        self.growth, self.changed = [*(self.growth or ()), job], True
-
-    def order_probe(self, probe: Probe) -> None:
-        """Queue a probe of the disks."""
-        self.probe, self.changed = probe, True
+        self.growth = [*(self.growth or ()), job]
 
     @property
     def empty(self) -> bool:
@@ -199,4 +203,10 @@ class Outbox:
             or self.changed
             or self.messages
             or self.verify
+            or self.keep is not None
+            or self.growth
+            or self.probe is not None
+            or self.resized
+            or self.cut_device_off
+            or self.closed
         )

@@ -16,7 +16,6 @@ def keep_version(volume: VolumeState, cause: Cause) -> None:
     """
     if not volume.record.inconsistent:
         volume.outbox.keep = cause
-        volume.outbox.changed = True
 
 
 def keep_listed(volume: VolumeState) -> None:
@@ -27,7 +26,6 @@ def keep_listed(volume: VolumeState) -> None:
     """
     if not (volume.undo_room is not None and volume.undo_room.has_whole):
         volume.outbox.keep = Cause.RESYNC
-        volume.outbox.changed = True
 
 
 def set_room(volume: VolumeState, room: Room) -> None:

@@ -269,7 +269,7 @@ class VolumeState:
     def _on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if new.size_bytes != old.size_bytes:
             self.size_bytes = new.size_bytes
-            self.outbox.changed = True
+            self.outbox.resized = self.outbox.changed = True
             self.served_bytes = min(self.served_bytes, new.size_bytes)
             for peer in self.peers.values():
                 if peer.missed is not None:

@@ -11,11 +11,11 @@ import contextlib
 import os
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import replace
 from pathlib import Path
+from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
@@ -23,7 +23,7 @@ from repl.api.placeholders import closed_volume
 from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
-from repl.core.model.fitness import SUPERVISOR_SILENT, Ailment
+from repl.core.model.fitness import Ailment
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import Timeouts
@@ -158,11 +158,12 @@ class ServedVolume:
             self._loop,
             core,
             store,
-            on_note=self._on_note,
+            on_note=self._on_event,
             on_change=self._changed,
             on_lost=self._peer_lost,
             on_fatal=self._on_fatal,
             on_message=self._failover_link.for_new_core(),
+            cut_device_off=lambda: Thread(target=self._cut_device_off, daemon=True).start(),
             limits=self._clients.limits,
             spin=self.settings.volume.spin,
             direct=self.settings.volume.cache == "direct",
@@ -313,11 +314,6 @@ class ServedVolume:
         """Take what the supervisor has found, which also shows that it runs."""
         if self._engine is not None:
             self._engine.set_ailments(ailments)
-
-    def _on_note(self, note: Note) -> None:
-        self._on_event(note)
-        if note.code == "GAVE_WAY" and SUPERVISOR_SILENT in note.fields["ailments"]:
-            threading.Thread(target=self._cut_device_off, daemon=True).start()
 
     def _cut_device_off(self) -> None:
         """Force-detach the local device in place of the supervisor. Its files may block."""

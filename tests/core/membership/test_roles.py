@@ -433,11 +433,10 @@ def test_a_sync_that_fails_while_the_volume_closes_still_lets_it_close() -> None
     """The mark that the copy failed is the last commit then, and the process may end."""
     pair = established_pair()
     pair.alpha.hold_syncs = True
-    closed: list[bool] = []
-    pair.alpha.begin_turn().close(lambda: closed.append(True))
+    pair.alpha.begin_turn().close()
     pair.run()
-    assert not closed
+    assert not pair.alpha.closings
     pair.alpha.begin_turn().disk_failed("the disk said no")
     pair.run()
-    assert closed == [True]
+    assert pair.alpha.closings == 1
     assert pair.alpha.metadata.record.inconsistent and not pair.alpha.metadata.record.clean

@@ -99,7 +99,7 @@ def test_crashed_primary_gets_only_its_last_writes_and_overwrites_nothing(
     pair.alpha.durable = pair.alpha.durable[:COLD] + bytes([ROT]) + pair.alpha.durable[COLD + 1 :]
     pair.restart(pair.alpha, power_loss=power_loss)
     if survivor == "is-restarted-cleanly":
-        pair.beta.begin_turn().close(lambda: None)
+        pair.beta.begin_turn().close()
         pair.run()
         pair.restart(pair.beta)
     before = bytes(pair.beta.disk)

@@ -90,6 +90,7 @@ class DataPath:
         on_lost: Callable[[str, str], None],
         on_fatal: Callable[[str], None],
         on_message: Callable[[FailoverMessage], None] = lambda _message: None,
+        cut_device_off: Callable[[], None] = lambda: None,
         limits: Limits | None = None,
         spin: bool = False,
         direct: bool = False,
@@ -105,6 +106,8 @@ class DataPath:
         self._on_lost = on_lost
         self._on_fatal = on_fatal
         self._on_message = on_message
+        self._cut_device_off = cut_device_off
+        self._on_closed: Callable[[], None] = lambda: None
         self._commit_threads = IoThreads(loop, "commit", 1)
         self._disk_threads = IoThreads(loop, "disk", 4)
         #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
@@ -445,8 +448,9 @@ class DataPath:
 
     def last_commit(self, done: Callable[[], None]) -> None:
         """Start the final commit of a clean stop; call `done` when it is durable."""
+        self._on_closed = done
         self._now()
-        self.volume.close(done)
+        self.volume.close()
         self.run()
 
     # The turn.
@@ -480,6 +484,8 @@ class DataPath:
             self._writer.let_go()
 
     def _carry_out(self, box: Outbox) -> None:
+        if box.resized:
+            self._reader.on_resized()
         if box.messages is not None:
             for message in box.messages:
                 self._on_message(message)
@@ -516,14 +522,19 @@ class DataPath:
             self._drop(name, reason)
         for note in box.notes:
             self._on_note(note)
+        if box.cut_device_off:
+            self._cut_device_off()
         for number, verdict in box.answers:
             if (answer := self._answers.pop(number, None)) is not None:
                 answer(verdict)
-        if box.changed or box.answers or box.drop:
-            for job in box.growth or ():
+        if box.growth is not None:
+            for job in box.growth:
                 self.grower.start(job)
-            if box.probe is not None:
-                self._prober.start(box.probe)
+        if box.probe is not None:
+            self._prober.start(box.probe)
+        if box.closed:
+            self._on_closed()
+        if box.changed or box.answers or box.drop:
             self._on_change()
 
     def _run_for_disk(self, deliver: Callable[[], None]) -> None:
@@ -565,10 +576,7 @@ class DataPath:
             self._on_fatal(f"the metadata cannot be written: {error}")
             return
         self._now()
-        size_bytes = self.volume.size_bytes
         self.volume.metadata_done(number, pins)
-        if self.volume.size_bytes != size_bytes:
-            self._reader.on_resized()
         self.run()
 
     def _sync(self, number: int) -> None:

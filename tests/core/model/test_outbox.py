@@ -1,0 +1,50 @@
+"""Each effect of a turn stands by itself in the outbox, and the data path carries each one out."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from repl.core.model.outbox import Outbox
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def method(path: str, name: str) -> ast.FunctionDef:
+    nodes = ast.walk(ast.parse((ROOT / path).read_text()))
+    return next(node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == name)
+
+
+def attributes_of(holder: str, tree: ast.AST) -> list[str]:
+    """Return the attributes of `holder` that the tree uses, in the order of their first use."""
+    found = sorted(
+        (node.lineno, node.col_offset, node.attr)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) == holder
+    )
+    return list(dict.fromkeys(name for _line, _column, name in found))
+
+
+FIELDS = attributes_of("self", method("repl/core/model/outbox.py", "__init__"))
+CARRY_OUT = method("repl/node/worker/datapath/loop.py", "_carry_out")
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("field", FIELDS)
+def test_any_one_effect_is_enough_for_an_outbox_to_be_taken(field: str) -> None:
+    box = Outbox()
+    assert box.empty
+    setattr(box, field, ["an effect"])
+    assert not box.empty
+
+
+def test_the_data_path_carries_out_every_field_in_the_declared_order() -> None:
+    assert attributes_of("box", CARRY_OUT) == FIELDS
+
+
+def test_no_effect_waits_for_another_field() -> None:
+    for step in CARRY_OUT.body:
+        if isinstance(step, ast.If):
+            assert set(attributes_of("box", step)) == set(attributes_of("box", step.test))
