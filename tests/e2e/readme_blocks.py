@@ -21,28 +21,25 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[2]
 NODES = ("alpha", "beta")
 MACHINES = (*NODES, "witness")
-#: The pages for two nodes, in the order of execution. Each starts where the previous one ended.
-PAIR_PAGES = (
-    "docs/two-nodes.md",
-    "docs/operations/daily.md",
-    "docs/operations/status.md",
-    "docs/operations/verify.md",
-    "docs/operations/split-brain.md",
-    "docs/operations/undo.md",
-    "docs/operations/tls.md",
-    "docs/operations/mounting.md",
-    "docs/operations/grow.md",
-)
+#: Each list runs on the README's cluster. A page leaves that cluster as it found it, with `r0`
+#: mounted on alpha and ready to fail over. Only the last page of a list need not.
+HOW_TOS = {
+    "daily": ("daily.md", "status.md", "etcd.md", "tls.md", "mounting.md", "services.md"),
+    "repair": ("verify.md", "split-brain.md", "undo.md", "renaming.md"),
+}
 #: A page whose commands run on a cluster with automatic failover, apart from the others.
 FAILOVER_PAGE = "docs/operations/failover.md"
-#: The same for a cluster with a blank volume and a `mount:` service.
-SERVICES_PAGE = "docs/operations/services.md"
-#: The same for three machines. The README's guide starts on blank machines of its own.
-CLUSTER_PAGES = ("docs/getting-started.md", "docs/operations/cluster.md")
-PAGES = ("README.md", *PAIR_PAGES, *CLUSTER_PAGES)
+#: These pages begin on three blank machines. Each starts where the previous one ended.
+CLUSTER_PAGES = (
+    "docs/getting-started.md",
+    "docs/operations/cluster.md",
+    "docs/operations/install.md",
+)
 _KINDS = "run|file|crash|power-off|boot|reinstall"
 _MARKER = re.compile(rf"<!--\s*(?P<kind>{_KINDS})\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
@@ -77,6 +74,13 @@ def steps_of(markdown: str) -> list[Step]:
         elif re.match(rf"\s*<!--\s*({_KINDS})\b", line):
             raise ReadmeMalformed(f"line {index + 1}: not a marker: {line.strip()}")
     return steps
+
+
+def steps_in(page: str, *headings: str) -> list[Step]:
+    """Return the steps of a page of the repository, or of its sections with these headings."""
+    text = (ROOT / page).read_text()
+    parts = [text.split(f"\n## {each}\n")[1].partition("\n## ")[0] for each in headings]
+    return [step for part in parts or [text] for step in steps_of(part)]
 
 
 def _step(lines: list[str], index: int, kind: str, rest: str) -> Step:

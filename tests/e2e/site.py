@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from tests.e2e import stand_ins
-from tests.e2e.readme_blocks import MACHINES, NODES, steps_of
+from tests.e2e.readme_blocks import MACHINES, NODES, steps_in
 from tests.support.attached import dead_devices, loop_devices
 from tests.support.cluster import install_programs
-from tests.support.daemon import ROOT, wait_for
+from tests.support.daemon import wait_for
 from tests.support.etcd import ETCD
 from tests.support.lab_machine import LabMachine, Switch
 from tests.support.probes import no_network_namespaces
@@ -78,6 +78,11 @@ class Site:
 
             wait_for(is_ready, what=f"{name} is ready for a failover")
 
+    def wait_as_in_readme(self):
+        """Wait until alpha has `r0` mounted, and a failover would work."""
+        self.run("alpha", "replctl wait r0 --for services --timeout 60; mountpoint /srv/data")
+        self.wait_ready()
+
     def power_off(self, name):
         self.wait_ready()
         self.machines[name].power_off()
@@ -90,11 +95,13 @@ class Site:
 
     def follow(self, page):
         faults = {"power-off": self.power_off, "boot": self.boot, "reinstall": self.reinstall}
-        for step in steps_of((ROOT / page).read_text()):
+        for step in steps_in(page):
             if step.kind == "run":
                 self.run(step.node, step.text, step.exit_status)
                 if "cluster re" in step.text:
                     self.wait_renewed()
+            elif step.kind == "file":
+                self.machines[step.node].write_file(step.path, step.text)
             else:
                 faults[step.kind](step.node)
 
@@ -126,3 +133,12 @@ def blank_site(*, packages=False):
         stack.callback(site.print_logs)
         yield site
     wait_for(lambda: not dead_devices(others), what="no loop device is left")
+
+
+@contextlib.contextmanager
+def readme_site():
+    """Yield a `Site` with the README's cluster, from which the how-to pages continue."""
+    with blank_site() as site:
+        site.follow("README.md")
+        site.wait_as_in_readme()
+        yield site

@@ -1,20 +1,13 @@
 """The commands of docs/operations/backup.md give an image that restores the volume."""
 
-import subprocess
-
 import pytest
 
-from tests.e2e.machines import two_machines
-from tests.e2e.readme_blocks import steps_of
-from tests.e2e.test_readme_commands import carry_out
-from tests.support.attached import dead_devices, loop_devices
-from tests.support.daemon import ROOT, wait_for
-from tests.support.probes import no_network_namespaces
+from tests.e2e.readme_blocks import steps_in
+from tests.e2e.site import readme_site
 
-PAGE = "docs/operations/backup.md"
-SET_UP = "docs/two-nodes.md"
 #: Appends 1, 2, 3 and so on, each number synced before the next.
 START_WRITER = """
+echo "written on alpha" > /srv/data/file; sync /srv/data/file
 (n=0; until [ -e /run/stop ]; do n=$((n + 1)); echo $n >> /srv/data/log; sync /srv/data/log; done
  touch /run/stopped) &
 until [ -s /srv/data/log ]; do sleep 0.1; done
@@ -27,31 +20,18 @@ seq "$(tail -n 1 /srv/data/log)" | cmp - /srv/data/log
 
 
 @pytest.mark.slow
-def test_image_from_either_node_restores_the_volume(tmp_path):
-    if no_network_namespaces():
-        pytest.skip("this machine allows no namespaces")
-    output, others = tmp_path / "said.txt", loop_devices()
-    *backups, restore = steps_of((ROOT / PAGE).read_text())
+def test_image_from_either_node_restores_the_volume():
+    *backups, restore = steps_in("docs/operations/backup.md")
     assert [step.node for step in backups] == ["beta", "alpha"]
-    with two_machines() as machines:
-
-        def run(node, script):
-            assert machines[node].run(script, output).returncode == 0, output.read_text()
-
-        for step in steps_of((ROOT / SET_UP).read_text()):
-            if step.kind == "crash":
-                break
-            carry_out(SET_UP, step, machines[step.node], output)
-        run("alpha", START_WRITER)
+    with readme_site() as site:
+        site.run("alpha", START_WRITER)
         for step in backups:
-            carry_out(PAGE, step, machines[step.node], output)
-        run("alpha", STOP_WRITER)
-        from_beta = f"/proc/{machines['beta'].pid}/root/srv/backup/r0.img"
-        for image in (None, from_beta):
-            if image:
-                copy = f"/proc/{machines['alpha'].pid}/root/srv/backup/r0.img"
-                subprocess.run(["cp", "--sparse=always", image, copy], check=True)
-            run("alpha", "rm /srv/data/file /srv/data/log; sync /srv/data")
-            carry_out(PAGE, restore, machines["alpha"], output)
-            run("alpha", CHECK)
-    wait_for(lambda: not dead_devices(others), what="no loop device is left")
+            site.run(step.node, step.text)
+        site.run("alpha", STOP_WRITER)
+        for name in ("alpha", "beta"):
+            if name == "beta":
+                image = site.machines[name].folder / "srv/backup/r0.img"
+                site.run("alpha", f"cp --sparse=always {image} /srv/backup/r0.img")
+            site.run("alpha", "rm /srv/data/file /srv/data/log; sync /srv/data")
+            site.run(restore.node, restore.text)
+            site.run("alpha", CHECK)

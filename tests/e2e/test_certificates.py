@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.e2e.readme_blocks import NODES, steps_of
+from tests.e2e.readme_blocks import NODES, steps_in
 from tests.e2e.site import blank_site
 from tests.support.certificates import (
     issue,
@@ -14,9 +14,10 @@ from tests.support.certificates import (
     make_certificates,
     make_released_certificates,
 )
-from tests.support.daemon import ROOT, wait_for
+from tests.support.daemon import wait_for
 
 slow = pytest.mark.slow
+PAIR_PAGE = "docs/operations/pair.md"
 
 
 def problems(node):
@@ -123,12 +124,6 @@ def ask(site, name, *words):
     return site.machines[name].call(site.folder / "venv/replctl", "--json", *words).stdout
 
 
-def steps(page, heading=""):
-    """Return the marked steps of a page, or of its section with this heading."""
-    text = (ROOT / "docs" / page).read_text()
-    return steps_of(text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] or text)
-
-
 def disconnects(site):
     found = [json.loads(ask(site, name, "events"))["events"] for name in NODES]
     ends = ("PEER_DISCONNECTED", "DAEMON_STOPPED")
@@ -155,7 +150,7 @@ def set_up_pair(site, folder):
     """Install the pair of the manual, with certificates of the last release."""
     make_released_certificates(folder, *NODES)
     site.run("witness", f"cp -a {folder} /srv/pki")
-    for step in steps("two-nodes.md"):
+    for step in steps_in("docs/two-nodes.md"):
         if step.kind == "file":
             name = step.node
             tls = f'certificate = "{name}.crt"\nkey = "{name}.key"\nauthority = "ca.crt"'
@@ -175,7 +170,7 @@ def set_up_pair(site, folder):
 def test_manual_renews_and_changes_the_authority_of_a_pair(site):
     set_up_pair(site, site.folder / "pki")
     old = fingerprints(site)
-    for step in steps("operations/certificates.md"):
+    for step in steps_in(PAIR_PAGE, "Renew a certificate", "Change the CA"):
         run_without_a_disconnect(site, step)
     assert not old & fingerprints(site)
     for name in NODES:
@@ -185,7 +180,7 @@ def test_manual_renews_and_changes_the_authority_of_a_pair(site):
 @slow
 def test_manual_moves_a_node_to_a_new_address(site):
     set_up_pair(site, site.folder / "pki")
-    *reloads, last = steps("operations/addresses.md")
+    *reloads, last = steps_in(PAIR_PAGE, "Move a node to a new address")
     for step in reloads:
         run_without_a_disconnect(site, step)
     site.run(last.node, last.text)
@@ -194,19 +189,11 @@ def test_manual_moves_a_node_to_a_new_address(site):
 
 @slow
 def test_manual_renews_and_changes_the_authorities_of_a_cluster(site):
-    site.run(
-        "alpha",
-        """replctl cluster init cluster alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 \\
-            --volume r0=4MiB
-        replctl cluster join cluster/alpha.tgz
-        ssh 10.0.0.2 replctl cluster join - <cluster/beta.tgz
-        ssh 10.0.0.3 replctl cluster join - <cluster/witness.tgz
-        replctl wait r0 --for primary --timeout 60""",
-    )
-    site.wait_ready()
+    site.follow("README.md")
+    site.wait_as_in_readme()
     old = fingerprints(site)
     assert len(old) == 6
-    for step in steps("operations/cluster.md", "Renew the certificates"):
+    for step in steps_in("docs/operations/certificates.md"):
         run_without_a_disconnect(site, step)
         site.wait_renewed()
     assert not old & fingerprints(site)

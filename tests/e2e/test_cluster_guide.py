@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.e2e.readme_blocks import CLUSTER_PAGES
-from tests.e2e.site import blank_site
+from tests.e2e.readme_blocks import CLUSTER_PAGES, HOW_TOS
+from tests.e2e.site import blank_site, readme_site
+from tests.support.daemon import ROOT
 
 
 @pytest.fixture
@@ -25,6 +26,37 @@ def test_manual_leads_through_the_life_of_a_cluster(site):
     for page in CLUSTER_PAGES:
         site.follow(page)
     site.run("alpha", "grep 'written on beta' /srv/data/file; touch /srv/data/last; sync /srv/data")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("group", HOW_TOS)
+def test_how_tos_continue_from_the_readmes_cluster(group):
+    with readme_site() as site:
+        for name in HOW_TOS[group]:
+            site.wait_as_in_readme()
+            site.follow(f"docs/operations/{name}")
+        site.run("alpha", "mountpoint /srv/data; touch /srv/data/last; sync /srv/data")
+        site.wait_ready()
+
+
+@pytest.mark.slow
+def test_manual_adds_changes_and_removes_a_volume():
+    page = "docs/operations/reload.md"
+    with readme_site() as site:
+        site.follow(page)
+        site.wait_as_in_readme()
+        shown = (ROOT / page).read_text().partition("--dry-run\n")[2].partition("```")[0]
+        assert shown in site.output.read_text()
+
+
+@pytest.mark.slow
+def test_manual_grows_the_volume():
+    with readme_site() as site:
+        # The page's way for a machine without CAP_SYS_RESOURCE, as this one may be.
+        site.run("alpha", "replctl services stop r0")
+        site.follow("docs/operations/grow.md")
+        site.run("alpha", "replctl services start r0")
+        site.run("alpha", "test $(df --block-size=1M --output=size /srv/data | tail -1) -gt 2048")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Run the marked commands of the manual, unchanged, on two machines made of namespaces."""
+"""Run the guide for two nodes, unchanged, on two machines made of namespaces."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.machines import Machine, two_machines
-from tests.e2e.readme_blocks import NODES, PAIR_PAGES, Step, steps_of
+from tests.e2e.readme_blocks import NODES, Step, steps_in
 from tests.support.attached import dead_devices, loop_devices
-from tests.support.daemon import ROOT, wait_for
+from tests.support.daemon import wait_for
 from tests.support.probes import no_network_namespaces
 
+GUIDE, PAIR_PAGE = "docs/two-nodes.md", "docs/operations/pair.md"
 #: What a crash and a reboot leave: no process of ours, no mount of a volume, and an empty /run.
 #: It runs in the machine's own process namespace. The brackets keep pkill from matching itself.
 CRASH = """
@@ -47,7 +48,7 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
 
 
 def test_guide_for_two_nodes_shows_commands_for_both_nodes() -> None:
-    steps = steps_of((ROOT / "docs/two-nodes.md").read_text())
+    steps = steps_in(GUIDE)
     run_on = {step.node for step in steps if step.kind == "run"}
     assert run_on == set(NODES)
     commands = "\n".join(step.text for step in steps)
@@ -62,8 +63,8 @@ def test_readme_commands_work_on_two_nodes(tmp_path: Path) -> None:
     output = tmp_path / "said.txt"
     others = loop_devices()
     with two_machines() as machines:
-        for page in PAIR_PAGES:
-            for step in steps_of((ROOT / page).read_text()):
+        for page, *headings in ((GUIDE,), (PAIR_PAGE, "Encrypt replication")):
+            for step in steps_in(page, *headings):
                 carry_out(page, step, machines[step.node], output)
     # The devices belonged to machines that were switched off; the kernel clears them with those.
     wait_for(lambda: not dead_devices(others), what="no loop device is left")

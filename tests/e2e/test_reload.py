@@ -12,13 +12,9 @@ from repl.api.client import Client
 from repl.api.commands import COMMANDS, Reload
 from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_promises_kept
-from tests.e2e.machines import two_machines
-from tests.e2e.readme_blocks import steps_of
-from tests.e2e.test_readme_commands import carry_out
 from tests.support.daemon import MIB, PORTS, ROOT, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
-from tests.support.probes import no_network_namespaces
 from tests.support.released import released_tree
 
 slow = pytest.mark.slow
@@ -339,18 +335,3 @@ def test_a_daemon_of_the_last_release_is_named_as_too_old(small_pair):
     assert ctl(alpha, "config", "reload") == "DAEMON_TOO_OLD"
     assert ctl(alpha, "volume", "create", "r1", "--size", "1M") == "DAEMON_TOO_OLD"
     assert not (alpha.folder / "conf.d").exists()
-
-
-@slow
-def test_the_manuals_commands_work(tmp_path):
-    if no_network_namespaces():
-        pytest.skip("this machine allows no namespaces")
-    start = (ROOT / "docs/two-nodes.md").read_text().partition("## Mount")[0]
-    page = (ROOT / "docs/operations/reload.md").read_text()
-    with two_machines() as machines:
-        for name, text in (("two-nodes.md", start), ("reload.md", page)):
-            for step in steps_of(text):
-                carry_out(name, step, machines[step.node], tmp_path / "said.txt")
-    said = (tmp_path / "said.txt").read_text()
-    shown = page.partition("--dry-run\n")[2].partition("```")[0]
-    assert shown in said

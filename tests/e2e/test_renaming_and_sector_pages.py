@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.e2e.judging import sent_in_resyncs
-from tests.e2e.readme_blocks import steps_of
+from tests.e2e.readme_blocks import Step, steps_in
 from tests.e2e.test_disk_errors import Faulty, faulty
 from tests.e2e.test_undo import write
 from tests.support import libnbd
@@ -20,9 +20,9 @@ from tests.support.pair import Pair
 __all__ = ["faulty"]
 
 
-def follow(page: str, pair: Pair) -> None:
+def follow(steps: list[Step], pair: Pair) -> None:
     """Run a page's commands line by line. The test itself stands in for systemd."""
-    for step in steps_of((ROOT / page).read_text()):
+    for step in steps:
         node = pair.alpha if step.node == "alpha" else pair.beta
         program = shlex.join([sys.executable, "-m", "repl.cli.main", "--socket", str(node.control)])
         for line in step.text.splitlines():
@@ -44,7 +44,11 @@ def test_renaming_copies_nothing(small_pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     write(pair.alpha, 0, 8 * MIB)
     pair.alpha.ctl_ok("demote", "r0", "--drop-clients")
-    follow("docs/operations/renaming.md", pair)
+    follow(steps_in("docs/operations/pair.md", "Rename a node"), pair)
+    for node in (pair.beta, pair.alpha):
+        text = node.config_path.read_text()
+        node.config_path.write_text(text.replace("[volumes.r0]", "[volumes.data]"))
+        node.ctl_ok("config", "reload")
     pair.wait_in_sync("data")
     peer = pair.alpha.peer_of("data")
     assert (peer["name"], peer["last_handshake"]["rule"]) == ("gamma", "equal")
@@ -83,6 +87,6 @@ def test_verify_repairs_the_sectors_that_no_client_has_read(faulty: Faulty) -> N
     handle.connect_uri(pair.alpha.uri())
     handle.pread(512, 0)
     assert disk.bad_sectors == 1
-    follow("docs/operations/bad-sectors.md", pair)
+    follow(steps_in("docs/operations/bad-sectors.md"), pair)
     assert disk.bad_sectors == 0
     pair.assert_copies_equal()

@@ -9,9 +9,8 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import COMMANDS
-from tests.e2e.readme_blocks import SERVICES_PAGE, steps_of
 from tests.support.attached import attaching_pair, mount_point, shell, traces_of
-from tests.support.daemon import ROOT, Node, VolumeSpec, wait_for
+from tests.support.daemon import Node, VolumeSpec, wait_for
 from tests.support.etcd import Voters
 from tests.support.lab import Lab
 from tests.support.pair import Pair
@@ -228,17 +227,6 @@ def mounting_lab(**options):
         finally:
             for node in lab.nodes:
                 node.ctl("detach-all")
-
-
-@pytest.mark.slow
-def test_commands_of_the_manual_work(tmp_path):
-    output = tmp_path / "said.txt"
-    with mounting_lab() as lab:
-        for step in steps_of((ROOT / SERVICES_PAGE).read_text()):
-            node = getattr(lab, step.node)
-            script = f"export PYTHONPATH={ROOT} REPL_SOCKET={node.control}\n{step.text}"
-            assert node.machine.run(script, output).returncode == 0, output.read_text()
-        assert lab.beta.volume()["services"]["state"] == "running"
 
 
 @pytest.mark.slow

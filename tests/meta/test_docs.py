@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -26,13 +27,21 @@ PAGES = pages_matching(
 OPERATOR_PAGES = pages_matching("README.md", "docs/*.md", "docs/operations/*.md")
 #: The how-tos whose marked commands a test in `tests/e2e/` runs apart from the other pages.
 OWN_TESTS = {
-    "addresses.md": "test_certificates.py",
     "backup.md": "test_backup.py",
     "bad-sectors.md": "test_renaming_and_sector_pages.py",
     "certificates.md": "test_certificates.py",
-    "reload.md": "test_reload.py",
-    "renaming.md": "test_renaming_and_sector_pages.py",
+    "grow.md": "test_cluster_guide.py",
+    "reload.md": "test_cluster_guide.py",
 }
+#: The page for a pair without `replctl cluster`, and the tests that each run some of its sections.
+PAIR_PAGE = "docs/operations/pair.md"
+PAIR_TESTS = (
+    "test_readme_commands.py",
+    "test_certificates.py",
+    "test_renaming_and_sector_pages.py",
+)
+#: The most words that the pages of the first week may have, with the README and the index.
+FIRST_WEEK_WORDS = 13_000
 
 FENCE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -138,13 +147,29 @@ def test_replctl_has_every_command_and_option_that_is_shown(page):
 def test_every_page_with_marked_commands_is_executed():
     marked = {page for page in PAGES if readme_blocks.steps_of(text_of(page))}
     assert marked == {
-        *readme_blocks.PAGES,
+        "README.md",
+        "docs/two-nodes.md",
+        PAIR_PAGE,
+        *readme_blocks.CLUSTER_PAGES,
         readme_blocks.FAILOVER_PAGE,
-        readme_blocks.SERVICES_PAGE,
-        *(f"docs/operations/{name}" for name in OWN_TESTS),
+        *(f"docs/operations/{name}" for name in chain(OWN_TESTS, *readme_blocks.HOW_TOS.values())),
     }
 
 
 @pytest.mark.parametrize(("name", "test"), OWN_TESTS.items())
 def test_a_page_that_runs_by_itself_is_named_in_its_test(name, test):
     assert f'operations/{name}"' in text_of(f"tests/e2e/{test}")
+
+
+def test_every_section_with_marked_commands_for_a_pair_is_named_in_a_test():
+    tests = "".join(text_of(f"tests/e2e/{name}") for name in PAIR_TESTS)
+    headings = re.findall(r"^## (.+)$", text_of(PAIR_PAGE), re.MULTILINE)
+    marked = [heading for heading in headings if readme_blocks.steps_in(PAIR_PAGE, heading)]
+    assert marked
+    assert not [heading for heading in marked if f'"{heading}"' not in tests]
+
+
+def test_first_week_stays_short():
+    section = text_of("docs/README.md").split("\n## The first week\n")[1].split("\n## ")[0]
+    pages = ["README.md", *re.findall(r"\]\(([^)#]+)\)", section)]
+    assert sum(len(text_of(f"docs/{page}").split()) for page in pages) <= FIRST_WEEK_WORDS

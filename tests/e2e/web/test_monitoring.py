@@ -97,7 +97,7 @@ def test_hundred_pages_and_a_hook_that_hangs_are_logged_and_disturb_no_client(pa
 def test_busy_port_is_named_and_a_reload_turns_the_page_on_protects_it_and_turns_it_off(pair):
     node, port = pair.alpha, PORTS.take()
     folder = make_certificates(pair.folder / "etc", "alpha")
-    here = {"9791": port, "0.0.0.0": "127.0.0.1", "/etc/repl": folder}
+    here = {"9791": port, "0.0.0.0": "127.0.0.1", "/tls/": "/", "/etc/repl": folder}
     plain, protected = (node_lines(fence, here) for fence in fences_of(WEB_PAGE, "toml"))
     (make_token,) = (node_lines(fence, here) for fence in fences_of(WEB_PAGE, "sh"))
     node.start()
